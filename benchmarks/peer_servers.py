@@ -16,6 +16,8 @@ from tempfile import TemporaryDirectory
 from benchmarks.impossible import BenchmarkImpossible
 
 START_SECONDS = 60.0
+AS_IN_THE_IMAGE = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+"""Variables that the container image sets for the allocator."""
 
 
 @contextmanager

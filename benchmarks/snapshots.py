@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import shutil
 import subprocess
 import time
@@ -25,6 +26,7 @@ from tempfile import TemporaryDirectory
 import redis.asyncio as redis
 
 from benchmarks.impossible import BenchmarkImpossible
+from benchmarks.peer_servers import AS_IN_THE_IMAGE
 from cacheservice.client import Client
 from cacheservice.v1.admin_pb2 import SnapshotRequest
 from tests.integration.processes import NodeProcess
@@ -212,6 +214,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help="on the volume to measure")
     parser.add_argument("--only", choices=MEASURED, help="one of the two")
     chosen = parser.parse_args()
+    os.environ.update(AS_IN_THE_IMAGE)
     for measure in [MEASURED[chosen.only]] if chosen.only else MEASURED.values():
         with TemporaryDirectory(dir=chosen.folder) as name:
             asyncio.run(measure(Path(name), chosen.entries))

@@ -314,7 +314,8 @@ def shifted(packed: Packed, ms: int) -> Packed:
     """
     dies, version, created, flags = _unpack_header(packed)
     header: bytes = _pack_header(dies if dies == _NEVER else max(0, dies + ms), version, created + ms, flags)
-    return Packed(header + packed[_HEADER_SIZE:])
+    # This copies the value once; slicing and adding would do it twice.
+    return Packed(packed.replace(packed[:_HEADER_SIZE], header, 1))
 
 
 def dead_before(time: int) -> bytes:

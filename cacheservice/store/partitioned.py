@@ -42,6 +42,9 @@ class PartitionedStore:
     def set_many(self, entries: Sequence[tuple[str, bytes]]) -> list[ResourceExhausted | None]:
         return [refused for entry in entries for refused in self._part(entry[0]).set_many([entry])]
 
+    def reserve(self, count: int) -> None:
+        """Does nothing: it is not known to which parts the entries belong."""
+
     def delete(self, key: str) -> bool:
         return self._part(key).delete(key)
 

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
 
 from cacheservice.store.entry import FLAGS, tags_of
 from cacheservice.store.expiry import HORIZON_MS, NearExpiry
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.tags import TagIndex
 
+if TYPE_CHECKING:
+    from mypy_extensions import i64
+
 MAX_ENTRIES = 1_280
 """Maximum number of entries in a segment; a larger one is split."""
 
-HASH_BITS = 64
+HASH_BITS: Final = 64
 
 
 class Segment:
@@ -68,10 +72,15 @@ class Segment:
 
     def split(self, cost: Callable[[str, bytes], int]) -> Segment:
         """Moves the entries whose hash has a 1 as its next bit to a new segment."""
-        bit = 1 << HASH_BITS - 1 - self.depth
+        shift: i64 = HASH_BITS - 1 - self.depth
+
+        def goes(key: str) -> bool:
+            position: i64 = hash(key)
+            return position >> shift & 1 == 1
+
         self.depth += 1
         made = self.expiry.horizon - HORIZON_MS
-        other = Segment(self.policy.split(lambda key: hash(key) & bit != 0), made, self.depth)
+        other = Segment(self.policy.split(goes), made, self.depth)
         other.count = len(other.policy)
         other.bytes = sum([cost(key, packed) for key, packed in other.policy.items()])
         self.count -= other.count

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
 from struct import Struct, pack, unpack_from
 from typing import Final
 
@@ -28,13 +27,15 @@ def pack_rows(rows: Sequence[SnapshotRow]) -> bytes:
 
 def unpack_rows(block: bytes) -> list[SnapshotRow]:
     """Returns the rows that `pack_rows` was given."""
-    count, size = _SIZES.unpack_from(block)
-    lengths = unpack_from(f"<{2 * count}I", block, _SIZES.size)
+    sizes: tuple[int, ...] = _SIZES.unpack_from(block)
+    count, size = sizes
+    lengths: tuple[int, ...] = unpack_from(f"<{2 * count}I", block, _SIZES.size)
     start = _SIZES.size + 8 * count
     texts = block[start : start + size].decode()
-    text_ends = pairwise(accumulate(lengths[:count], initial=0))
-    data_ends = pairwise(accumulate(lengths[count:], initial=start + size))
-    return [
-        (texts[begin:end], block[first:last])
-        for (begin, end), (first, last) in zip(text_ends, data_ends, strict=True)
-    ]
+    rows: list[SnapshotRow] = []
+    begin, first = 0, start + size
+    for row in range(count):
+        end, last = begin + lengths[row], first + lengths[count + row]
+        rows.append((texts[begin:end], block[first:last]))
+        begin, first = end, last
+    return rows

@@ -6,7 +6,7 @@ the pattern of a fence with its kind and version.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice, starmap
 from struct import Struct
 from typing import Final, NamedTuple
@@ -30,6 +30,10 @@ KEPT: Final = 0
 """Warmth of entries that are restored first, and in any case."""
 ROWS_TOGETHER: Final = 500
 """Maximum number of rows in a block of a journal. While a thread packs them, the event loop has to wait."""
+BLOCK_BYTES: Final = 1 << 20
+"""Size from which a block of a snapshot is complete, in bytes."""
+ROW_BYTES: Final = 64
+"""Approximate size of a row without its text and data, in bytes."""
 
 _VERSION: Final = Struct(">Q")
 _FENCE: Final = Struct(">BQ")
@@ -51,6 +55,32 @@ class SnapshotBlock(NamedTuple):
         return KINDS.index(self.kind), self.warmth
 
 
+class Level:
+    """Entries that are about equally warm, until there are enough for a block."""
+
+    def __init__(self, warmth: int, expand: Callable[[bytes], Packed]) -> None:
+        self.warmth = warmth
+        self._expand = expand
+        self.rows: list[SnapshotRow] = []
+        self._size = 0
+
+    def add(self, found: list[SnapshotRow]) -> Iterator[SnapshotBlock]:
+        """Takes entries as the store holds them, and yields the blocks that they complete."""
+        for key, held in found:
+            packed = self._expand(held)
+            self.rows.append((key, packed))
+            self._size += ROW_BYTES + len(key) + len(packed)
+            if self._size >= BLOCK_BYTES:
+                yield SnapshotBlock(ENTRIES, self.warmth, self.rows)
+                self.rows, self._size = [], 0
+
+
+def alive_in(found: list[SnapshotRow], now: int) -> list[SnapshotRow]:
+    """Leaves out the rows of entries that are dead."""
+    dead = dead_before(now + 1)
+    return [row for row in found if row[1] >= dead]
+
+
 def blocks_of(notes: Notes) -> Iterator[SnapshotBlock]:
     """Yields what has to be written down of a journal's notes."""
     of_kinds: tuple[tuple[str, Iterator[SnapshotRow]], ...] = (
@@ -68,14 +98,13 @@ def changes_from(kind: str, rows: Sequence[SnapshotRow], shift: int) -> list[Cha
     """Returns the entries or deletions that the rows stand for, with all times moved by `shift`."""
     if kind in (LET_GO, TOMBSTONES):
         return list(map(removal_from, rows))
-    moved = [(key, shifted(Packed(packed), shift)) for key, packed in rows]
-    return [Change(key, version_of(packed), packed) for key, packed in moved]
+    return [Change(key, version_of(packed), shifted(Packed(packed), shift)) for key, packed in rows]
 
 
 def without_dead(changes: Sequence[Change], now: int) -> list[Change]:
     """Leaves out entries that are dead."""
     dead = dead_before(now + 1)
-    return [change for change in changes if change.packed is None or change.packed >= dead]
+    return [change for change in changes if (packed := change.packed) is None or packed >= dead]
 
 
 def tombstone_row(key: str, version: int) -> SnapshotRow:

@@ -3,32 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator
 from itertools import compress
 from operator import not_
 
 from cacheservice.clock import Clock
-from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.snapshots.blocks import (
     ENTRIES,
     FENCES,
     KEPT,
     TOMBSTONES,
+    Level,
     SnapshotBlock,
+    alive_in,
     fence_row,
     tombstone_row,
 )
-from cacheservice.store import Packed, dead_before
 
 LEVELS = 8
 """Number of parts into which the entries are sorted by how warm they are, beside those with a journal."""
-BLOCK_BYTES = 1 << 20
-"""Size from which a block is complete, in bytes."""
 ROWS_AT_A_TIME = 1_000
 """Number of tombstones or fences in a block."""
-ROW_BYTES = 64
-"""Approximate size of a row without its text and data, in bytes."""
 
 
 async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
@@ -40,12 +36,11 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
     referred to besides.
     """
     expand = shard.compression.expand
-    kept, *levels = (_Level(KEPT + part, expand) for part in range(1 + LEVELS))
+    kept, *levels = (Level(KEPT + part, expand) for part in range(1 + LEVELS))
     namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
     for _, found in shard.store.walk():
-        dead = dead_before(clock.now_ms() + 1)
-        alive = [row for row in found if row[1] >= dead]
+        alive = alive_in(found, clock.now_ms())
         if has_journal:
             with_one = [bool(namespaces.of(key).journal) for key, _ in alive]
             for block in kept.add(list(compress(alive, with_one))):
@@ -69,22 +64,3 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
     for start in range(0, len(fences), ROWS_AT_A_TIME):
         yield SnapshotBlock(FENCES, 0, list(map(fence_row, fences[start : start + ROWS_AT_A_TIME])))
         await asyncio.sleep(0)
-
-
-class _Level:
-    """Entries that are about equally warm, until there are enough for a block."""
-
-    def __init__(self, warmth: int, expand: Callable[[bytes], Packed]) -> None:
-        self.warmth = warmth
-        self._expand = expand
-        self.rows: list[SnapshotRow] = []
-        self._size = 0
-
-    def add(self, found: list[tuple[str, bytes]]) -> Iterator[SnapshotBlock]:
-        for key, held in found:
-            packed = self._expand(held)
-            self.rows.append((key, packed))
-            self._size += ROW_BYTES + len(key) + len(packed)
-            if self._size >= BLOCK_BYTES:
-                yield SnapshotBlock(ENTRIES, self.warmth, self.rows)
-                self.rows, self._size = [], 0

@@ -6,19 +6,20 @@ docs/snapshots.md has the details. Everything here blocks, and belongs in a work
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from io import FileIO
 from operator import attrgetter
 from pathlib import Path
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
 from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
 from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor, ZstdDecompressor
 
 from cacheservice.node.shard.hourly_reads import HourOfReads
-from cacheservice.node.shard.rows import pack_rows, unpack_rows
+from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.snapshots.blocks import ENTRIES, KINDS, SnapshotBlock
 from cacheservice.node.snapshots.restoring import SnapshotTime
 
@@ -160,6 +161,32 @@ def write_all(file: FileIO, data: bytes) -> None:
         left = left[file.write(left) :]
 
 
+class _PackedRows(Sequence[SnapshotRow]):
+    """Rows that are unpacked by whoever uses them first.
+
+    That needs the interpreter's lock. Reading and decompressing do not, so a thread that does nothing else
+    works side by side with the event loop.
+    """
+
+    def __init__(self, block: bytes) -> None:
+        self._block = block
+
+    @cached_property
+    def _rows(self) -> list[SnapshotRow]:
+        return unpack_rows(self._block)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._rows[index]
+
+    def __eq__(self, other: object) -> bool:
+        return self._rows == other
+
+    __hash__ = None  # type: ignore[assignment]
+
+
 class SnapshotReader:
     """Reads a file that is complete. Methods raise UnusableSnapshot if it is not sound, and OSError."""
 
@@ -184,7 +211,7 @@ class SnapshotReader:
         """Yields the blocks in the order in which they are restored."""
         decompressor = ZstdDecompressor()
         for block in self.record.blocks:
-            rows = unpack_rows(decompressor.decompress(self._bytes_of(block)))
+            rows = _PackedRows(decompressor.decompress(self._bytes_of(block)))
             yield SnapshotBlock(block.kind, block.warmth, rows)
 
     def hours(self) -> list[HourOfReads]:

@@ -301,6 +301,7 @@ class Snapshots:
             if found.snapshot is not None:
                 taken = found.snapshot.record.taken
                 await in_thread(found.snapshot.verify)
+                node.shard.store.reserve(found.snapshot.record.entries)
             async with (
                 aclosing(prefetched(_read(found.blocks(outlived)))) as blocks,
                 aclosing(prefetched(_read(found.changes()))) as changes,
