@@ -9,7 +9,7 @@ COMPILED_TESTS := tests/cli/test_simulate.py tests/client tests/contracts tests/
 # Where it is set, each of the hundreds of processes that tests start would compile all source once more.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test slow longer simulate fuzz compiled lint types arch unit breaking proto compiled wheels settings scan bench-store bench-peers bench-telemetry bench-stubs bench-unary bench-membership bench-failover bench-near bench-adapters bench-hot-key bench-pods demo-feed demo-stampede demo-savings tools lock clean demo-restart
+.PHONY: help run test slow longer simulate fuzz compiled lint types arch unit breaking proto compiled wheels settings scan bench-store bench-peers bench-telemetry bench-stubs bench-unary bench-abuse bench-proxies bench-membership bench-failover bench-near bench-adapters bench-hot-key bench-pods demo-feed demo-stampede demo-savings tools lock clean demo-restart
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -90,6 +90,12 @@ bench-unary: .venv/dev ## Measure a unary Get beside an empty method (a minute; 
 	GOBIN="$(CURDIR)/.tools" go install github.com/bojand/ghz/cmd/ghz@v0.121.0
 	PATH="$(CURDIR)/.tools:$$PATH" $(BIN)/python -m benchmarks.unary
 
+bench-abuse: build/compiled/made ## Measure what callers that ask too much cost a node and its other clients (15 min)
+	$(IN_COMPILED) -m benchmarks.abuse
+
+bench-proxies: .venv/dev .tools/done ## Count the calls that fail behind proxies while nodes stop (10 min; needs the proxies)
+	$(BIN)/python -m benchmarks.proxies
+
 bench-membership: .venv/dev ## Measure membership in simulation (half an hour)
 	$(BIN)/python -m benchmarks.membership
 
@@ -102,9 +108,9 @@ bench-near: .venv/dev ## Measure the near cache beside others, and how old what 
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
 	$(BIN)/python -m benchmarks.near_cache
 
-bench-adapters: .venv/dev ## Measure Django's cache on our nodes beside its own Redis backend (2 min; needs redis-server)
+bench-adapters: build/compiled/made ## Measure Django's cache on our nodes beside its own Redis backend (2 min; needs redis-server)
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
-	$(BIN)/python -m benchmarks.adapters
+	$(IN_COMPILED) -m benchmarks.adapters
 
 bench-hot-key: .venv/dev ## Measure one key that nearly everybody reads (2 min)
 	$(BIN)/python -m benchmarks.hot_key
@@ -115,6 +121,7 @@ bench-pods: build/compiled/made .tools/done ## Measure what a rolling update of 
 demo-feed: build/compiled/made ## Show a social network's feeds beside Redis, and on three nodes (some minutes; needs redis-server)
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
 	$(IN_COMPILED) -m benchmarks.feed
+	$(IN_COMPILED) -m benchmarks.collections
 	$(IN_COMPILED) -m benchmarks.feed_cluster
 
 demo-stampede: .venv/dev ## Show what an origin notices when a hot key expires, without and with protection (two minutes)

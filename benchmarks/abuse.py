@@ -1,13 +1,14 @@
 """What callers that ask too much of a node cost it, and a well-behaved client beside them.
 
-    python -m benchmarks.abuse [--seconds 10] [--max-memory 256MiB] [--limit 4GiB] [--nodes 1]
+    python -m benchmarks.abuse [--seconds 20] [--max-memory 256MiB] [--limit 4GiB] [--nodes 1]
         [--entries 100000] [--value-bytes 1000] [--only WORDS] [--source FOLDER]
 
 Each row has nodes of its own that hold some entries, and one kind of caller of `abusive_callers`, which
-calls the first of them. Printed are the largest size of a node's process, how much of that is beyond
-max_memory x 1.15 + 64 MiB, how many of the entries are gone, and the latency of a client that goes on at an
+calls the first of them. Printed are the largest size of a node's process beside what it may take (max_memory
+x 1.15 + 64 MiB + the buffers), how many of the entries are gone, and the latency of a client that goes on at an
 even rate: alone, while the others call another node of this machine, and beside them. The second shows what
-they cost by the machine's time alone. A node that grows beyond `--limit` is killed, as a container would be.
+they cost by the machine's time alone. The flood of the last rows lasts three quarters of `--seconds`, and
+only with `--nodes 2` or more can a node be suspected. A node that grows beyond `--limit` is killed, as a container would be.
 The callers have the lowest priority, since they would have machines of their own.
 With `--source` the nodes are another checkout's, for instance an earlier one.
 """
@@ -29,7 +30,9 @@ from pydantic import ByteSize, TypeAdapter
 from benchmarks.abusive_callers import CALLERS
 from benchmarks.failover_load import print_table, until
 from benchmarks.impossible import BenchmarkImpossible
+from benchmarks.peer_servers import AS_IN_THE_IMAGE
 from cacheservice import Client
+from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError
 
 BYTES_AT_A_TIME = 500_000
@@ -37,6 +40,8 @@ LOOK_SECONDS = 0.02
 RATE = 200
 """Operations a second of the well-behaved client; every tenth writes WRITTEN to one of ten keys."""
 WRITTEN = b"w" * 100_000
+GOAL = 5
+"""How many times as long its 99th percentile may be beside the others."""
 TIMEOUT_SECONDS = 60.0
 MiB = 1 << 20
 WHEN_IDLE = ("chrt", "--idle", "0")
@@ -54,9 +59,7 @@ class Served:
             *("--listen", "127.0.0.1:0", "--max-memory", max_memory),
             *(["--seeds", *seeds] if seeds else []),
         ]
-        # The tunables are those of the container image.
-        tunables = "glibc.malloc.hugetlb=1"
-        environment = {**os.environ, "PYTHONPATH": source, "GLIBC_TUNABLES": tunables}
+        environment = {**os.environ, "PYTHONPATH": source, **AS_IN_THE_IMAGE}
         self.process = subprocess.Popen(
             command, cwd=source, env=environment, stderr=subprocess.PIPE, text=True
         )
@@ -175,13 +178,14 @@ async def beside(
 
 
 async def measure(name: str, options: argparse.Namespace) -> dict[str, str]:
-    bound = int(to_bytes(options.max_memory) * 1.15) + 64 * MiB
+    settings = Settings(max_memory=options.max_memory)
+    bound = int(settings.max_memory * 1.15) + 64 * MiB + settings.buffer_bytes
     with serving(options, options.nodes) as nodes:
         async with Client([node.address for node in nodes], timeout=TIMEOUT_SECONDS) as cache:
             entries = Entries(options.entries, options.value_bytes)
             await entries.write(cache)
             held = await entries.count(cache)
-            alone, _ = await well_behaved(cache, 2)
+            alone, _ = await well_behaved(cache, options.seconds / 2)
             with serving(options, 1) as others:
                 elsewhere, _, _ = await beside(name, others, cache, options)
             there, failed, heard = await beside(name, nodes, cache, options)
@@ -192,18 +196,21 @@ async def measure(name: str, options: argparse.Namespace) -> dict[str, str]:
                 left = await entries.count(cache)
             else:
                 left = 0
+    suspected = sum(node.log.count("-> suspect") for node in nodes)
+    is_unhurt = largest <= bound and not (killed or suspected or failed or left < held)
     return {
         "nodes killed": str(killed),
-        "nodes suspected": str(sum(node.log.count("-> suspect") for node in nodes)),
+        "nodes suspected": str(suspected),
         "largest size, MiB": f"{largest / MiB:,.0f}",
-        "beyond 1.15 x + 64 MiB": f"{max(0, largest - bound) / MiB:,.0f}",
+        "allowed, MiB": f"{bound / MiB:,.0f}",
         "entries lost": f"{held - left:,}",
         "p99 alone, ms": f"{alone:.1f}",
         "p99 while it calls another node": f"{elsewhere:.1f}",
         "p99 beside it, ms": f"{there:.1f}",
-        "times that alone (goal: 5)": f"{there / alone:.1f}",
+        f"times that alone (goal: {GOAL})": f"{there / alone:.1f}",
         "failed beside it": str(failed),
         "what the caller saw": heard or "-",
+        "verdict": "PASS" if is_unhurt and there <= GOAL * alone else "FAIL",
     }
 
 
@@ -211,7 +218,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seconds", type=float, default=10.0)
+    parser.add_argument("--seconds", type=float, default=20.0)
     parser.add_argument("--max-memory", default="256MiB")
     parser.add_argument("--limit", default="4GiB", help="a node that grows larger is killed")
     parser.add_argument("--nodes", type=int, default=1)

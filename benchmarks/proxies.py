@@ -216,6 +216,7 @@ def main() -> None:
                 "failed": str(failed),
                 "calls of grpc-go's server": f"{calls_there:,}",
                 "failed there": str(failed_there),
+                "verdict": "PASS" if failed <= failed_there else "FAIL",
             }
             print_table({name: row})
 
