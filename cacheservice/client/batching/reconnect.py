@@ -45,7 +45,7 @@ async def _use(node: NodeStream, stream: ClientCall, backoff: Backoff) -> tuple[
         error = from_call(*failure.status)
         if type(error) is Unavailable and not failure.maybe_done:
             error = NotReady(error.message)
-        return error, failure.maybe_done
+        return error, failure.maybe_done and type(error) is not NotReady
     else:
         return NotReady(f"{node.address} is about to stop"), False
     finally:

@@ -14,6 +14,7 @@ from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
+    NotReady,
     OutcomeUnknown,
     TooFewReplicas,
     Unavailable,
@@ -105,7 +106,8 @@ class Nodes:
         certainly not executed; otherwise OutcomeUnknown says that it may have been.
 
         If there is no other address, it may be that of a proxy: a call that its node refused because it is
-        about to stop is repeated there, and reaches another one. So is, once, a call that got no connection.
+        not ready or about to stop is repeated there, and reaches another one. So is, once, a call that got no
+        connection.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (self._timeout if timeout is None else timeout)
@@ -126,7 +128,7 @@ class Nodes:
                     # The other connections may have failed too, and each would cost a timeout.
                     for other in self._stubs.values():
                         other.probe()
-                maybe_done = failure.maybe_done
+                maybe_done = failure.maybe_done and type(error) is not NotReady
                 most = 1 if isinstance(failure, ConnectFailed) else MAX_REFUSALS
                 if not (untried or maybe_done) and repeats < most:
                     repeats += 1
