@@ -145,6 +145,13 @@ def test_every_policy_of_the_store_can_be_set() -> None:
     assert get_args(Settings.model_fields["policy"].annotation) == tuple(POLICIES)
 
 
+@pytest.mark.parametrize(("files", "most"), [(1, 1), (128, 32), (1_024, 806), (1_048_576, 10_000)])
+def test_connections_leave_files_for_the_node(monkeypatch: pytest.MonkeyPatch, files: int, most: int) -> None:
+    monkeypatch.setattr("resource.getrlimit", lambda _: (files, files))
+    assert Settings().connection_limit == most
+    assert Settings(max_connections=20_000).connection_limit == 20_000
+
+
 def test_settings_are_frozen() -> None:
     with pytest.raises(ValidationError, match="frozen"):
         setattr(Settings(), "node_id", "other")  # noqa: B010

@@ -10,7 +10,7 @@ import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, TypeVar
 
 from cacheservice.http2.dispatch import CallCheck, CallDispatcher, ConnectionLimit, Handler, reserve_of
 from cacheservice.http2.memory_budget import MemoryBudget
@@ -22,6 +22,8 @@ _log = logging.getLogger(__name__)
 HANDSHAKE_SECONDS = 10.0
 TELL_SECONDS = 1.0
 """Time for clients to learn that they must open no more streams."""
+MAX_TURNED_AWAY = 16
+"""Number of connections without a place that get time to read why. The oldest of more is closed at once."""
 BACKLOG = 1_024
 ACCEPT_PAUSE_SECONDS = 1.0
 NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
@@ -29,6 +31,8 @@ NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 LOG_SECONDS = 10.0
 """Minimum time between two warnings that a connection was not accepted."""
+
+Item = TypeVar("Item")
 
 
 def _next_turn(call: Callable[[], None]) -> None:
@@ -60,8 +64,12 @@ class Server:
         self._open: set[Http2Protocol] = set()
         self._further: dict[Http2Protocol, None] = {}
         """Connections beyond the limit, the oldest first."""
+        self._turned_away: dict[Http2Protocol, None] = {}
+        """Connections that are being closed because they have no place, the oldest first."""
+        self._placed: set[Http2Protocol] = set()
+        """Connections within the limit."""
         self._logs_at = 0.0
-        self._handshakes: set[asyncio.Task[None]] = set()
+        self._handshakes: dict[asyncio.Task[None], None] = {}
         self._listening: list[socket.socket] = []
         self._pauses: dict[socket.socket, asyncio.TimerHandle] = {}
         self._is_going_away = False
@@ -147,25 +155,35 @@ class Server:
 
     def _opened(self, protocol: Http2Protocol) -> None:
         limit = self._limit
-        if limit is not None and len(self._open) - len(self._further) >= limit.most:
-            self._warn("%d clients are connected, which are the most: others are refused", limit.most)
-            protocol.connection.is_further = True
-            self._further[protocol] = None
-            if len(self._further) > reserve_of(limit):
-                # Nodes keep calls open, so theirs is hardly the oldest without one.
-                idle = (other for other in self._further if not other.connection.streams)
-                next(idle, protocol).turn_away("the node has too many connections")
         self._open.add(protocol)
+        if limit is None or len(self._placed) < limit.most:
+            self._placed.add(protocol)
+            return
+        self._warn("%d clients are connected, which are the most: others are refused", limit.most)
+        protocol.connection.is_further = True
+        self._further[protocol] = None
+        if len(self._further) > reserve_of(limit):
+            # Nodes keep calls open, so theirs is hardly the oldest without one.
+            idle = (other for other in self._further if not other.connection.streams)
+            self._turn_away(next(idle, protocol))
+
+    def _turn_away(self, protocol: Http2Protocol) -> None:
+        del self._further[protocol]
+        self._turned_away[protocol] = None
+        protocol.turn_away("the node has too many connections")
+        if len(self._turned_away) > MAX_TURNED_AWAY:
+            _pop_oldest(self._turned_away).abort()
 
     def _closed(self, protocol: Http2Protocol) -> None:
         self._open.discard(protocol)
-        if protocol in self._further:
-            del self._further[protocol]
-        elif self._further:
-            # The oldest one gets the place.
-            other = next(iter(self._further))
-            del self._further[other]
-            other.connection.is_further = False
+        self._further.pop(protocol, None)
+        self._turned_away.pop(protocol, None)
+        if protocol in self._placed:
+            self._placed.remove(protocol)
+            if self._further:
+                other = _pop_oldest(self._further)
+                other.connection.is_further = False
+                self._placed.add(other)
 
     def _warn(self, message: str, detail: object) -> None:
         """Logs a warning, unless there was one lately."""
@@ -181,6 +199,7 @@ class Server:
         loop = asyncio.get_running_loop()
         try:
             self._accept_connection(listening)
+            self._limit_handshakes()
         except OSError as error:
             # For example, too many files are open.
             self._warn("cannot accept a connection: %s", error)
@@ -196,9 +215,16 @@ class Server:
         accepted.setblocking(False)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         task = asyncio.create_task(self._shake_hands(accepted, str(caller[0])))
-        self._handshakes.add(task)
-        task.add_done_callback(self._handshakes.discard)
+        self._handshakes[task] = None
+        task.add_done_callback(lambda _: self._handshakes.pop(task, None))
         return True
+
+    def _limit_handshakes(self) -> None:
+        """Gives up the oldest handshake if there are more than the free places and a reserve."""
+        if (limit := self._limit) is not None:
+            free = limit.most - len(self._placed)
+            if len(self._handshakes) > free + reserve_of(limit):
+                _pop_oldest(self._handshakes).cancel()
 
     async def _shake_hands(self, accepted: socket.socket, caller: str) -> None:
         """Sets up a connection, over TLS with the current certificates."""
@@ -214,6 +240,12 @@ class Server:
             await loop.connect_accepted_socket(self._protocol, accepted, **options)
         except OSError as error:
             self._refused.add(caller, error)
+
+
+def _pop_oldest(items: dict[Item, None]) -> Item:
+    oldest = next(iter(items))
+    del items[oldest]
+    return oldest
 
 
 def _addresses(host: str, port: int) -> list[tuple[socket.AddressFamily, str]]:

@@ -15,6 +15,7 @@ import uvloop
 
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.http2 import server
+from cacheservice.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.http2.protocol import names_in
 from tests.certificates import Authority
 from tests.http2.echo import Echoes
@@ -53,6 +54,23 @@ async def test_it_goes_away_amid_handshakes(encrypted: Any, stack: AsyncExitStac
     assert not made._handshakes
     for client in (slow, new):
         assert await client.is_closed()
+
+
+async def test_handshakes_count_as_connections(
+    tls: Tls, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "HANDSHAKE_SECONDS", 600.0)
+    limit = ConnectionLimit(1, (), b"")
+    made = Echoes(lambda: Certificates(tls).server_context(ssl.CERT_REQUIRED), limit)
+    stack.push_async_callback(made.close)
+    port = made.listen()
+    most = limit.most + reserve_of(limit)
+    clients = [await connected(stack, port, b"") for _ in range(most + 2)]
+    for client in clients[:2]:
+        assert await client.is_closed()
+    assert len(made._handshakes) == most
+    for client in clients:
+        client.writer.close()
 
 
 async def test_handshakes_have_a_time_limit(

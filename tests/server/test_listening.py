@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import logging
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
@@ -11,13 +13,24 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.address import is_wildcard, split_address
 from cacheservice.client import Client
 from cacheservice.config import Settings
+from cacheservice.errors import Overloaded
 from cacheservice.server.app import NodeServer
+from cacheservice.server.rpc.methods import START_SECONDS
+from cacheservice.v1.cache_pb2 import GetRequest
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import Authority, settings_of
-from tests.server.serving import address_of, started
+from tests.grpcio import from_rpc_error
+from tests.http2.raw_client import connected
+from tests.loop_time import let_pass
+from tests.server.methods import failure
+from tests.server.serving import address_of, channel_to, started
+from tests.waiting import until
 
 Start = Callable[..., Awaitable[NodeServer]]
 
@@ -56,8 +69,38 @@ async def test_alone_at_all_addresses_it_needs_no_other(start: Start) -> None:
     assert not is_wildcard(split_address(member.address)[0])
 
 
-async def test_a_node_stops_without_an_error_to_who_is_there(start: Start) -> None:
-    """Its clients go on at the other one."""
+async def test_beyond_max_connections_only_health_is_answered(start: Start, stack: AsyncExitStack) -> None:
+    server = await start(max_connections=1)
+    first = await connected(stack, server.port)
+    assert await first.is_read()
+    channel = await channel_to(stack, server)
+    error = await failure(CacheServiceStub(channel).Get(GetRequest(key="k")))
+    assert isinstance(from_rpc_error(error), Overloaded)
+    assert "max_connections" in str(error.details())
+    health: Any = HealthStub(channel)
+    assert (await health.Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
+
+
+async def test_health_is_answered_while_other_calls_wait(start: Start, stack: AsyncExitStack) -> None:
+    server = await start()
+    channel = await channel_to(stack, server)
+    queue = server._methods._queue
+    await let_pass(START_SECONDS)  # The timer of the start would release the queue.
+    await until(lambda: not queue._is_scheduled)
+    queue.hold()
+    waiting = asyncio.ensure_future(CacheServiceStub(channel).Get(GetRequest(key="k")))
+    await until(lambda: queue._queues)
+    health: Any = HealthStub(channel)
+    assert (await health.Check(HealthCheckRequest(), timeout=20)).status == HealthCheckResponse.SERVING
+    assert queue._queues
+    queue.release()
+    await waiting
+
+
+async def test_a_node_stops_without_an_error_to_who_is_there(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its clients go on at the other one. Neither node logs an error."""
     servers = [await start(node_id="n1")]
     servers.append(await start(node_id="n2", seeds=(address_of(servers[0]),)))
     async with Client([address_of(server) for server in servers], timeout=10) as cache:
@@ -83,6 +126,9 @@ async def test_a_node_stops_without_an_error_to_who_is_there(start: Start) -> No
         await asyncio.sleep(0.2)
         is_over = True
         assert all(await asyncio.gather(*callers))
+        await servers[0].stop()
+    gc.collect()  # Tasks that failed unnoticed are logged when they are freed.
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
 async def test_it_stops_while_somebody_shakes_hands(tmp_path: Path, stack: AsyncExitStack) -> None:
