@@ -7,6 +7,7 @@ from math import inf
 from typing import Final
 
 from cacheservice.http2 import frames
+from cacheservice.http2.deadlines import Deadlines
 from cacheservice.http2.frames import (
     LATE_BYTES,
     ErrorCode,
@@ -109,6 +110,7 @@ class Connection(FrameReader):
         """Maximum number of streams that the peer accepts at a time."""
         self._received = 0
         self.floods = FloodGuard()
+        self._deadlines = Deadlines()
         self._is_last = False
         """Whether the headers that are being read end their stream."""
 
@@ -162,15 +164,14 @@ class Connection(FrameReader):
         """Sends a PING to check whether the peer is alive; `payload` must be eight bytes."""
         self.write(frames.frame(FrameKind.PING, 0, 0, payload))
 
-    def tick(self) -> None:
-        """Resets the limits for frames without content, and frees memory that others need from stuck streams.
-        Must be called periodically."""
+    def tick(self) -> str:
+        """Must be called periodically. Resets the limits for frames without content, and ends the streams of
+        a client that is late (see Deadlines). Returns why the connection must be closed, or ""."""
         self.floods.tick()
-        is_scarce = self._accept is not None and self.share.buffers.is_scarce
-        for stream in self.streams:
-            if is_scarce and stream.is_stuck:
-                self.refuse(stream, NoRoom())
-            stream.has_moved = False
+        if self._accept is None:
+            return ""
+        self._deadlines.end_late(self, is_scarce=self.share.buffers.is_scarce)
+        return self._deadlines.why_closed(self._count_unfinished(), is_paused=self.is_paused)
 
     def go_away(self) -> None:
         """Asks a client to open no more streams here; those that are open continue (RFC 9113, section 6.8).
@@ -225,6 +226,7 @@ class Connection(FrameReader):
         self.is_paused = is_paused
         if not is_paused:
             self.floods.socket_takes()
+            self._deadlines.paused_ticks = 0
             self.pump()
             self._tell_writable(self.streams)
 
@@ -301,7 +303,7 @@ class Connection(FrameReader):
         elif length < LATE_BYTES:
             self.floods.count(is_paused=self.is_paused)
         if stream.has_all:
-            self._break(stream, ErrorCode.STREAM_CLOSED, "DATA after the last")
+            self.abort(stream, ErrorCode.STREAM_CLOSED, "DATA after the last")
             return
         if not stream.has_ended:
             try:
@@ -373,7 +375,7 @@ class Connection(FrameReader):
         elif self._accept is None:
             stream.receiver.headers_received(block.common.by_name)
         else:
-            self._break(stream, ErrorCode.PROTOCOL_ERROR, "headers amid a request, or after it")
+            self.abort(stream, ErrorCode.PROTOCOL_ERROR, "headers amid a request, or after it")
 
     def _skip_refused(self, data: bytes, position: int) -> int:
         if not (self.is_going_away or self._open_block):
@@ -420,8 +422,8 @@ class Connection(FrameReader):
         self.forget(stream)
         stream._end(End(headers))
 
-    def _break(self, stream: Stream, code: ErrorCode, why: str) -> None:
-        """Ends a stream on which the peer violated the protocol."""
+    def abort(self, stream: Stream, code: ErrorCode, why: str) -> None:
+        """Resets a stream, and tells its receiver why."""
         self.forget(stream, code)
         stream._end(End({}, why))
 

@@ -284,6 +284,8 @@ class FrameReader:
         self._open_block = 0
         """The stream whose headers are still incomplete; 0 if there is none."""
         self._buffer = b""
+        self._unfinished_ticks = 0
+        """For how long the same headers, or the same frame in the buffer, have been incomplete."""
         self._left = 0
         """Missing bytes of a DATA frame whose beginning was already passed to its stream."""
         self._left_of = (0, 0)
@@ -340,6 +342,14 @@ class FrameReader:
             else:
                 self._control(kind, flags, stream, data[start:end])
         self._buffer = data[position:]
+        if self._unfinished_ticks and position and not self._open_block:
+            self._unfinished_ticks = 0
+
+    def _count_unfinished(self) -> int:
+        """Returns at how many ticks in a row the same headers or frame were incomplete, with this one."""
+        if self._open_block or self._buffer:
+            self._unfinished_ticks += 1
+        return self._unfinished_ticks
 
     def _more_data(self, payload: bytes | memoryview) -> None:
         """Passes the received part of a DATA frame to its stream. The rest of the frame follows directly."""

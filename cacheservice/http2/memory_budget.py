@@ -21,6 +21,8 @@ MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
 COPIES: Final = 2
 """Number of copies of a request that are in memory at a time: the received bytes and the parsed request, or
 the parsed request and the entry to store."""
+KEPT_BYTES: Final = 1_024
+"""Minimum size of a request whose memory is counted while it is in progress. A call itself takes as much."""
 MOST_WANTED: Final = 4
 """Maximum that waiting calls may request in total, as a multiple of the limit; further calls are refused."""
 SMALL_BYTES: Final = 1024 * 1024

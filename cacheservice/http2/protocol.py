@@ -259,7 +259,7 @@ class Http2Protocol(asyncio.Protocol):
         connection, and the client would lose what it has not read yet.
         """
         self._why = why
-        if self._transport is not None and self._timer is not None:
+        if self._transport is not None and self._timer is not None and not self._is_closing:
             self._is_closing = True
             self._writer.uncork()
             if self._accept is None or not self._end_sending():
@@ -335,7 +335,9 @@ class Http2Protocol(asyncio.Protocol):
         Also closes a connection without streams, unless it is a server's: its client may be about to make a
         call.
         """
-        self.connection.tick()
+        if why := self.connection.tick():
+            self.end(why)
+            return
         is_of_a_client = self._accept is not None and self.connection.is_ready
         if self.connection.is_going_away:
             # The client has had time to close the connection itself, as it does after it has read GOAWAY.

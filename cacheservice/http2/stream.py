@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from cacheservice.http2.frames import (
     FIRST_WINDOW,
+    MAX_WINDOW,
     ErrorCode,
     Flag,
     FrameKind,
@@ -18,9 +19,10 @@ from cacheservice.http2.frames import (
     reset,
     window_update,
 )
-from cacheservice.http2.gzip import decompressed
-from cacheservice.http2.memory_budget import COPIES, SMALL_BYTES, ConnectionBudget
+from cacheservice.http2.gzip import decompressed, needs_turn
+from cacheservice.http2.memory_budget import COPIES, KEPT_BYTES, SMALL_BYTES
 from cacheservice.http2.receiver import ENDED_HERE, NOBODY, End, Receiver
+from cacheservice.http2.turns import LARGE_BYTES
 
 if TYPE_CHECKING:
     from cacheservice.http2.connection import Connection
@@ -29,10 +31,6 @@ MAX_PARTS: Final = 1_024
 """Maximum number of parts of an incomplete message, unless they exceed this many bytes on average."""
 MESSAGE_HEADER_BYTES: Final = 5
 """Size of the prefix of a gRPC message: a flag for compression, and the length."""
-KEPT_BYTES: Final = 16_384
-"""Minimum size of a request whose memory is counted while it is in progress."""
-LARGE_BYTES: Final = 1024 * 1024
-"""Minimum size of messages that are handed on one at a time; see Turns."""
 
 _BY_RECEIVER: Final = 1
 _FOR_TURN: Final = 2
@@ -62,15 +60,18 @@ class Stream:
         """Whether compressed messages use gzip."""
         self.is_patient = False
         """Whether messages wait for memory for as long as it takes, instead of being refused."""
-        self.has_moved = True
-        """Whether anything was received or sent since the connection last checked."""
+        self.has_one_request = False
+        """Whether a server waits for a single message and the end of the client's data."""
+        self.moved = 0
+        """Bytes of what was `owed` that were received or sent since the connection last checked."""
+        self.share = connection.share
         self._connection = connection
         self._parts: list[bytes | memoryview] = []
         self._have = 0
         self._need = MESSAGE_HEADER_BYTES
         self._held = 0
         """Bytes counted for incomplete messages and for requests in progress; see MemoryBudget."""
-        self._kept = 0
+        self.kept = 0
         """The part of these bytes that is for requests in progress."""
         self._is_waiting = False
         """Whether the rest of a message has to wait for memory."""
@@ -92,10 +93,6 @@ class Stream:
         self._trailers = b""
 
     @property
-    def share(self) -> ConnectionBudget:
-        return self._connection.share
-
-    @property
     def is_further(self) -> bool:
         """See Connection.is_further."""
         return self._connection.is_further
@@ -107,28 +104,30 @@ class Stream:
 
     def is_behind(self, most: int) -> bool:
         """Whether more than `most` bytes are queued, or the socket or the peer accepts no more."""
-        connection = self._connection
-        return (
-            connection.is_paused
-            or self._unsent_bytes > most
-            or (connection.share.unsent > SMALL_BYTES and not self.may_answer())
-        )
+        is_full = self._connection.is_paused or self._unsent_bytes > most
+        return is_full or (self.share.unsent > SMALL_BYTES and not self.may_answer())
 
     def may_answer(self) -> bool:
         """Whether the peer has accepted enough of the earlier answers, on all streams, for another one. If
         not, the receiver's `writable` is called once it has."""
-        share = self._connection.share
+        share = self.share
         if share.unsent <= SMALL_BYTES or share.may_answer():
             return True
         share.wait_to_answer(self)
         return False
 
     @property
-    def is_stuck(self) -> bool:
-        """Whether nothing has moved lately, although the peer could send the rest of a message, or accept
-        what was sent."""
-        may_send = not (self._is_waiting or self.paused)
-        return not self.has_moved and (self._unsent_bytes > 0 or (may_send and self._held > self._kept))
+    def owed(self) -> int:
+        """Bytes that only the peer holds up: what it has not accepted, and the rest of its request."""
+        if self.has_all or self.has_ended or self._is_waiting or self.paused:
+            return self._unsent_bytes
+        missing = self._need - self._have if self._have else 0
+        return self._unsent_bytes + (MAX_WINDOW if self.has_one_request else missing)
+
+    @property
+    def is_feed(self) -> bool:
+        """Whether a server sends one message after another for a single request, at the peer's pace."""
+        return self.has_one_request and self.has_all and not (self.response or self._trailers)
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -147,19 +146,24 @@ class Stream:
 
     def has_room_for(self, size: int) -> bool:
         """Whether a message of `size` bytes may be sent even if the peer does not accept it at once."""
-        return size <= SMALL_BYTES or not self._connection.share.is_overdrawn_by(size)
+        return size <= SMALL_BYTES or not self.share.is_overdrawn_by(size)
 
     def keep(self, size: int) -> None:
-        """Counts the memory of a request of `size` bytes until the stream ends. Raises NoRoom if there is not
-        enough."""
+        """Counts a request of `size` bytes until `release`, or until the stream ends. Raises NoRoom."""
         if size >= KEPT_BYTES:
-            self._kept += COPIES * size
-            more = self._kept - self._held
+            self.kept += COPIES * size
+            more = self.kept - self._held
             if more > 0:
-                if self._connection.share.is_overdrawn_by(more):
+                if self.share.is_overdrawn_by(more):
                     raise NoRoom
                 self._held += more
-                self._connection.share.hold(more)
+                self.share.hold(more)
+
+    def release(self, size: int) -> None:
+        if size >= KEPT_BYTES and not self.has_ended:
+            self.kept -= COPIES * size
+            self._held -= COPIES * size
+            self.share.free(COPIES * size)
 
     def has_room(self) -> None:
         """Resumes the stream, because there is memory for the rest of its message."""
@@ -181,24 +185,25 @@ class Stream:
             self._acknowledge()
 
     def _wait_for_turn(self) -> None:
-        self.paused |= _FOR_TURN
-        self._connection.share.wait_for_turn(self)
+        if not self.paused & _FOR_TURN:
+            self.paused |= _FOR_TURN
+            self.share.wait_for_turn(self)
 
     def take_turn(self) -> None:
         """Hands on the large message that has waited for its turn, or tells that it was the last one, unless
         the receiver has paused."""
         self.paused -= _FOR_TURN
         if not self.has_ended:
-            self._connection.share.buffers.turns.pause()
-            self._go_on()
+            self.share.buffers.turns.pause()
+            self._go_on(has_turn=True)
 
-    def _go_on(self) -> None:
+    def _go_on(self, has_turn: bool = False) -> None:
         if self.paused or self.has_ended:
             return
         try:
             if self._have >= self._need:
                 is_large = self._need >= LARGE_BYTES
-                self._hand_on()
+                self._hand_on(has_turn)
                 if self._parts or self._held:
                     self._hold()
                 if is_large and self.has_all:
@@ -228,13 +233,14 @@ class Stream:
         self._have += len(content)
         if self._have >= self._need and not self.paused:
             if self._need < LARGE_BYTES:
-                self._hand_on()
+                self._hand_on(False)
             else:
                 self._wait_for_turn()
         elif len(self._parts) > MAX_PARTS and self._have < len(self._parts) * MAX_PARTS:
             # Small parts take more memory than their contents.
             self._parts = [b"".join(self._parts)]
         if self._parts or self._held:
+            self.moved += len(content)
             self._hold()
         if self.window <= self._connection.low_window and not self.paused:
             self._acknowledge()
@@ -243,9 +249,8 @@ class Stream:
         """Counts received bytes, and reserves memory for the rest of their message."""
         if self.has_ended:
             return
-        self.has_moved = True
-        share = self._connection.share
-        size = self._kept + COPIES * max(self._have, self._need) if self._have else self._kept
+        share = self.share
+        size = self.kept + COPIES * max(self._have, self._need) if self._have else self.kept
         more = size - self._held
         was_waiting = self._is_waiting
         # A message that fits into the open window arrives in any case.
@@ -267,21 +272,22 @@ class Stream:
         if self._need - self._have > self.window and not self.paused:
             self._acknowledge()
 
-    def _hand_on(self) -> None:
-        """Passes all complete messages to the receiver."""
+    def _hand_on(self, has_turn: bool) -> None:
+        """Passes complete messages to the receiver, up to a compressed one that has to wait for a turn."""
         parts = self._parts
         if self._need == MESSAGE_HEADER_BYTES <= len(parts[0]) and not isinstance(parts[0], bytes):
             self._begin(bytes(parts[0][:MESSAGE_HEADER_BYTES]))
             if self._have < self._need:
                 return
-        if self._have == self._need > MESSAGE_HEADER_BYTES <= len(parts[0]):
+        if self._have == self._need > MESSAGE_HEADER_BYTES <= len(parts[0]) and not self._is_compressed:
             # The usual end of a large message; this avoids copying it once more.
             parts[0] = memoryview(parts[0])[MESSAGE_HEADER_BYTES:]
             self._start_anew()
-            self._deliver(b"".join(parts))
+            self.receiver.message_received(b"".join(parts))
             return
         data = b"".join(parts)
         position = 0
+        waits = False
         while True:
             left = len(data) - position
             if left < MESSAGE_HEADER_BYTES:
@@ -291,8 +297,14 @@ class Stream:
             self._begin(data[position:start])
             if left < self._need:
                 break
+            message = data[start : position + self._need]
+            if self._is_compressed:
+                if waits := not has_turn and needs_turn(message):
+                    break
+                has_turn = False
+                message = decompressed(message, self.max_message_bytes, self.share)
             position += self._need
-            self._deliver(data[start:position])
+            self.receiver.message_received(message)
             if self.has_ended:
                 return
             if self.paused:
@@ -302,6 +314,8 @@ class Stream:
             data = data[position:]
         self._parts = [data] if data else []
         self._have = len(data)
+        if waits:
+            self._wait_for_turn()
 
     def _begin(self, prefix: bytes) -> None:
         """Reads a message's prefix: its flag, and how many bytes are needed for all of it."""
@@ -309,22 +323,13 @@ class Stream:
         if prefix[0] > 1:
             raise Unreadable("not a gRPC message")
         self._is_compressed = prefix[0] == 1
+        if self._is_compressed and not self.is_gzip:
+            raise Unreadable("a compressed message without a grpc-encoding header")
         if size > self.max_message_bytes:
             raise TooLarge(
                 f"a message of {size:,} bytes; max_message_bytes allows {self.max_message_bytes:,}"
             )
         self._need = MESSAGE_HEADER_BYTES + size
-
-    def _deliver(self, message: bytes) -> None:
-        self.receiver.message_received(self._decompressed(message) if self._is_compressed else message)
-
-    def _decompressed(self, message: bytes) -> bytes:
-        if not self.is_gzip:
-            raise Unreadable("a compressed message without a grpc-encoding header")
-        whole = decompressed(message, self.max_message_bytes)
-        if self._connection.share.is_overdrawn_by(len(whole)):
-            raise NoRoom
-        return whole
 
     def _start_anew(self) -> None:
         """Resets the state for a message that starts with the next frame."""
@@ -376,10 +381,8 @@ class Stream:
     def respond(self) -> None:
         """Sends the first headers of a server's answer, unless they were sent already."""
         if self.response and not self.has_ended:
-            flags = Flag.END_HEADERS
-            self._connection.write(
-                header(FrameKind.HEADERS, flags, self.id, len(self.response)) + self.response
-            )
+            first = header(FrameKind.HEADERS, Flag.END_HEADERS, self.id, len(self.response))
+            self._connection.write(first + self.response)
             self.response = b""
 
     def answer(self, message: bytes, trailers: bytes) -> None:
@@ -412,7 +415,7 @@ class Stream:
         self._unsent.extend([memoryview(part) for part in parts if part])
         size = sum(map(len, parts))
         self._unsent_bytes += size
-        self._connection.share.queue(size)
+        self.share.queue(size)
 
     def finish(self, trailers: bytes) -> None:
         """Ends a server's stream with its trailers, after everything queued was sent."""
@@ -447,8 +450,8 @@ class Stream:
         size = len(first)
         self.send_window -= size
         self._unsent_bytes -= size
-        self._connection.share.taken(size)
-        self.has_moved = True
+        self.share.taken(size)
+        self.moved += size
         self._connection.floods.data_sent()
         return [header(FrameKind.DATA, 0 if self._unsent else self._last_flag, self.id, size), first]
 
@@ -483,10 +486,10 @@ class Stream:
 
     def _drop(self) -> None:
         """Discards what was to be sent or delivered, and releases its memory."""
-        share = self._connection.share
+        share = self.share
         share.taken(self._unsent_bytes)
         share.free(self._held)
         share.forget(self)
-        self._unsent_bytes = self._held = self._kept = 0
+        self._unsent_bytes = self._held = self.kept = 0
         self._unsent = _NOTHING
         self._start_anew()

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Final
+
+LARGE_BYTES: Final = 1024 * 1024
+"""Minimum size of messages that are handed on one at a time."""
 
 Soon = Callable[[Callable[[], None]], object]
 """Schedules a function to run after the current callback, like `call_soon` of an event loop."""

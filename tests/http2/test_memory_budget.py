@@ -12,7 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from cacheservice.http2.frames import FrameKind, frame
+from cacheservice.http2.frames import Flag, FrameKind, frame
 from cacheservice.http2.headers import RESOURCE_EXHAUSTED, CallStatus, status_of, trailers
 from cacheservice.http2.memory_budget import COPIES, MOST_WANTED, SMALL_BYTES, MemoryBudget
 from cacheservice.http2.stream import MESSAGE_HEADER_BYTES, Stream
@@ -287,3 +287,45 @@ def test_large_messages_are_handed_on_in_turns_and_small_ones_at_once(share: Cal
         shared.soon.step()
         seen.append(arrived())
     assert seen == [0, 1, 1, 2, 2, 3]
+
+
+def gzipped(message: bytes) -> bytes:
+    return b"\1" + len(message).to_bytes(MESSAGE_HEADER_BYTES - 1) + message
+
+
+def test_messages_that_grow_much_are_decompressed_in_turns(share: Callable[..., Shared]) -> None:
+    shared = share(1, limit=16 * MAX_MESSAGE_BYTES)
+    (ours, _), (stream, theirs) = shared.ends[0].opened()
+    stream.is_gzip = True
+    contents = [b"small", bytes(100_000), bytes(MAX_MESSAGE_BYTES), bytes(100_000), b"small"]
+    data = b"".join(gzipped(gzip.compress(content)) for content in contents)
+    shared.ends[0].server.receive(frame(FrameKind.DATA, Flag.END_STREAM, ours.id, data))
+    seen = [len(theirs.messages)]
+    while not theirs.is_last:
+        shared.soon.step()
+        seen.append(len(theirs.messages))
+    assert seen == [1, 2, 2, 3, 3, 5]
+    assert (theirs.messages, shared.buffers.total) == (contents, 0)
+
+
+def test_without_room_nothing_is_decompressed(share: Callable[..., Shared]) -> None:
+    """Or it would be found to be no gzip."""
+    shared = share(1)
+    (ours, heard), (stream, _) = shared.ends[0].opened()
+    stream.is_gzip = True
+    shared.buffers.used += LIMIT + LIMIT // 4
+    message = b"no gzip" + (200_000).to_bytes(4, "little")
+    shared.ends[0].server.receive(frame(FrameKind.DATA, 0, ours.id, gzipped(message)))
+    shared.deliver_all()
+    assert status_of(heard.ends[0]) == FULL
+
+
+def test_a_message_cannot_grow_beyond_what_it_announces(share: Callable[..., Shared]) -> None:
+    shared = share(1)
+    (ours, heard), (stream, theirs) = shared.ends[0].opened()
+    stream.is_gzip = True
+    message = gzip.compress(bytes(200_000)) + (10).to_bytes(4, "little")
+    shared.ends[0].server.receive(frame(FrameKind.DATA, 0, ours.id, gzipped(message)))
+    shared.deliver_all()
+    assert not theirs.messages
+    assert "more than the 10 bytes" in status_of(heard.ends[0]).message

@@ -16,6 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cacheservice.http2 import frames, protocol, server
+from cacheservice.http2.deadlines import MAX_TICKS
 from cacheservice.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.http2.frames import PREFACE, ErrorCode, Flag, FrameKind, frame
 from cacheservice.http2.headers import CallStatus, trailers
@@ -274,10 +275,16 @@ async def test_it_closes_soon_whoever_is_connected(
 async def test_whoever_is_being_accepted_when_it_closes_is_closed() -> None:
     async def close_after(turns: int) -> None:
         made = Echoes()
-        with socket.create_connection(("127.0.0.1", made.listen())):
+        with socket.create_connection(("127.0.0.1", made.listen())) as caller:
             for _ in range(turns):
                 await asyncio.sleep(0)
             await made.close()
+            assert not made._open
+            assert not made._handshakes
+            caller.settimeout(20)
+            with caller.makefile("rb") as reader:
+                heard = reader.read()  # Raises if the connection is reset, or stays open.
+            assert frames.goaway(0, ErrorCode.NO_ERROR) in heard
 
     await asyncio.gather(*map(close_after, range(6)))
     gc.collect()
@@ -349,6 +356,55 @@ async def test_who_has_no_place_at_all_is_told(stack: AsyncExitStack) -> None:
     clients[-1].call()
     assert await clients[-1].echoes()
     assert await clients[1].echoes()
+
+
+async def test_who_is_turned_away_makes_room_once(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """None of these clients closes its connection, and none gets the place of another."""
+    monkeypatch.setattr(protocol, "CLOSE_SECONDS", 60.0)
+    limit = ConnectionLimit(1, (), b"")
+    made = Echoes(limit=limit)
+    stack.push_async_callback(made.close)
+    port = made.listen()
+    most = limit.most + reserve_of(limit) + server.MAX_TURNED_AWAY
+    clients = []
+    for _ in range(2 * most):
+        clients.append(await connected(stack, port))
+        await clients[-1].heard(FrameKind.SETTINGS)
+    await until(lambda: len(made._open) <= most)
+    clients[0].writer.close()
+    await until(lambda: len(made._further) < reserve_of(limit))
+    oldest = clients[-reserve_of(limit)]
+    oldest.call()
+    assert await oldest.echoes()
+
+
+async def test_closing_again_does_not_put_off_the_end(
+    echoes: Echoes, port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(protocol, "CLOSE_SECONDS", 600.0)
+    assert await (await connected(stack, port)).is_read()
+    [closing] = echoes._open
+    for _ in range(2):
+        closing.close()
+        await let_pass(protocol.CLOSE_SECONDS / 2)
+    await until(lambda: not echoes._open)
+
+
+async def test_who_never_finishes_its_headers_is_closed(
+    echoes: Echoes, port: int, stack: AsyncExitStack
+) -> None:
+    client = await connected(stack, port)
+    client.call()
+    assert await client.echoes()
+    [slow] = echoes._open
+    slow.data_received(frame(FrameKind.HEADERS, 0, 3))
+    for _ in range(MAX_TICKS + 1):
+        slow.data_received(frame(FrameKind.CONTINUATION, 0, 3))
+        await let_pass(protocol.KEEPALIVE_SECONDS)
+    assert await client.is_closed()
+    assert echoes.calls[0].ends[0].why == "the other side does not finish its headers"
 
 
 async def test_who_is_still_sending_reads_the_last_word(

@@ -10,15 +10,16 @@ import grpc
 import pytest
 
 from cacheservice.http2 import frames
-from cacheservice.http2.headers import request_head
+from cacheservice.http2.headers import RESOURCE_EXHAUSTED, request_head, status_of
 from cacheservice.http2.memory_budget import COPIES, SMALL_BYTES, MemoryBudget
-from cacheservice.http2.protocol import Http2Protocol
+from cacheservice.http2.protocol import KEEPALIVE_SECONDS, Http2Protocol
 from cacheservice.http2.server import Server
 from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.server.rpc.methods import Methods
 from cacheservice.server.rpc.streams import Streams
 from cacheservice.v1 import cache_pb2 as pb
 from tests.http2.both_ends import Heard
+from tests.loop_time import let_pass
 from tests.server.methods import SERVICE, Servicer
 from tests.server.test_direct_stream import Work
 from tests.waiting import until
@@ -47,10 +48,12 @@ async def buffers() -> MemoryBudget:
 
 @pytest.fixture
 async def client(work: Work, servicer: Servicer, buffers: MemoryBudget) -> AsyncIterator[Http2Protocol]:
-    """A connection to a server with a stream of Work, and a method of the Servicer."""
+    """A connection to a server with a stream of Work, and methods of the Servicer."""
     methods = Methods()
     handler: Any = grpc.unary_unary_rpc_method_handler(servicer.one, bytes, bytes)
-    methods.add_registered_method_handlers(SERVICE, {"One": handler})
+    both: Any = grpc.stream_stream_rpc_method_handler(servicer.both, bytes, bytes)
+    many: Any = grpc.unary_stream_rpc_method_handler(servicer.many, bytes, bytes)
+    methods.add_registered_method_handlers(SERVICE, {"One": handler, "Both": both, "Many": many})
     stream = Streams().handler(pb.GetRequest.FromString, work.begin)
     server = Server({**methods.handlers, STREAM: stream}, MAX_MESSAGE_BYTES, buffers=buffers)
     port = server.bind("127.0.0.1", 0)
@@ -108,6 +111,51 @@ async def test_who_reads_no_answers_has_no_more_made(
     transport.resume_reading()
     await until(lambda: all(heard.ends for heard in calls))
     assert [len(message) for heard in calls for message in heard.messages] == [3 * MiB] * CALLS
+
+
+async def test_requests_of_a_streaming_method_count_and_wait_for_room(
+    client: Http2Protocol, servicer: Servicer, buffers: MemoryBudget
+) -> None:
+    heard = Heard()
+    stream = client.connection.open(request_head(f"/{SERVICE}/Both", "localhost", is_tls=False), heard)
+    for request in [b"wait"] + [bytes(MiB)] * 8:
+        stream.send(request)
+    await until(lambda: buffers.wanted)
+    assert COPIES * MiB <= buffers.used <= buffers.of_one
+    servicer.let_go.set()
+    await until(lambda: len(heard.messages) == 9 and buffers.total == 0)
+
+
+@pytest.mark.parametrize("size", [2_000, 100_000])
+async def test_a_request_without_its_end_counts_until_it_is_given_up(
+    client: Http2Protocol, buffers: MemoryBudget, size: int
+) -> None:
+    heard = Heard()
+    client.connection.open(request_head(CALL, "localhost", is_tls=False), heard).send(bytes(size))
+    await until(lambda: buffers.total == COPIES * size)
+    buffers.used += buffers.limit
+    for _ in range(2):
+        await let_pass(KEEPALIVE_SECONDS)
+    await until(lambda: heard.ends)
+    buffers.free(buffers.limit)
+    assert (status_of(heard.ends[0]).code, buffers.total) == (RESOURCE_EXHAUSTED, 0)
+
+
+async def test_an_idle_stream_keeps_no_scarce_memory_for_a_large_request(
+    client: Http2Protocol, buffers: MemoryBudget
+) -> None:
+    """Others stay, and so does a unary call that is being worked on."""
+    usual, large, unary = Heard(), Heard(), Heard()
+    head = request_head(f"/{SERVICE}/Many", "localhost", is_tls=False)
+    client.connection.open(head, usual, b"1 0".ljust(10_000))
+    client.connection.open(head, large, b"1 0".ljust(MiB))
+    client.connection.open(request_head(CALL, "localhost", is_tls=False), unary, b"slow".ljust(MiB))
+    await until(lambda: usual.headers and large.headers and buffers.total == 2 * COPIES * MiB)
+    buffers.used += buffers.limit
+    await let_pass(KEEPALIVE_SECONDS)
+    await until(lambda: large.ends)
+    buffers.free(buffers.limit)
+    assert (usual.ends, unary.ends, buffers.total) == ([], [], COPIES * MiB)
 
 
 async def test_clients_cannot_use_up_what_is_for_other_nodes() -> None:

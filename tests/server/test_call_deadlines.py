@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 import grpc
 import pytest
 
 from cacheservice.server.rpc.methods import CHECK_SECONDS, Methods
+from cacheservice.server.rpc.requests import Arrivals
 from tests.server.methods import (
     SERVICE,
     Servicer,
@@ -39,6 +41,16 @@ async def test_the_deadline_is_told_and_kept(
     assert servicer.remaining is not None
     assert 540 < servicer.remaining < 660
     await until(lambda: servicer.cancelled == 1 and not methods._open)
+
+
+async def test_the_deadline_counts_from_the_arrival(
+    channel: grpc.aio.Channel, servicer: Servicer, methods: Methods
+) -> None:
+    """Here the event loop seems to have been busy for 300 seconds."""
+    methods._arrivals = Arrivals(lambda: time.monotonic() - 300)
+    assert await one(channel, b"a", timeout=600) == b"A"
+    assert servicer.remaining is not None
+    assert servicer.remaining < 360
 
 
 async def test_a_deadline_is_kept_without_a_word_of_the_caller(

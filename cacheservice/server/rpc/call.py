@@ -86,7 +86,7 @@ class ServedCall:
         self._arrived = 0.0
         """When the only request was complete."""
         self._queue = queue
-        self.deadline = None if call.timeout is None else monotonic() + call.timeout
+        self.deadline = None if call.timeout is None else arrivals.at() + call.timeout
         """Time of the monotonic clock at which the call is cancelled; None without a deadline."""
         self.requests: list[bytes] = []
         """Those that the method has not got yet."""
@@ -108,6 +108,8 @@ class ServedCall:
         """Number of responses sent so far."""
         if method.has_many_requests:
             self._start(call_tasks.stream(self, call_tasks.each_request(self)))
+        else:
+            call.has_one_request = True
 
     @property
     def stream(self) -> Stream:
@@ -205,8 +207,7 @@ class ServedCall:
     def message_received(self, message: bytes) -> None:
         if not self._is_open:
             return
-        if not self.method.has_many_requests:
-            self._call.keep(len(message))
+        self._call.keep(len(message))
         self.requests.append(message)
         if not self.method.has_many_requests and len(self.requests) > 1:
             self.end(CallStatus(UNIMPLEMENTED, "more than one request in a call of one"))

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from opentelemetry.context import attach
 
 from cacheservice.http2.headers import DONE, UNAVAILABLE, CallStatus
-from cacheservice.server.rpc.requests import parsed
 from cacheservice.server.rpc.traces import HEADER, caller_context
 
 if TYPE_CHECKING:
@@ -20,6 +19,8 @@ CANCEL_SECONDS = 1.0
 """Time that cancelled methods get to finish."""
 WRITES_AT_A_TIME = 16
 """Number of responses that are sent before other tasks get a turn, if the caller accepts them all."""
+LASTING_BYTES = 16_384
+"""Size from which the request of a stream of responses counts for as long as that lasts, maybe for days."""
 
 
 async def execute_later(call: ServedCall) -> None:
@@ -48,7 +49,7 @@ async def stream(call: ServedCall, requests: AsyncIterator[Any] | None) -> None:
         attach(caller_context(traceparent))
     try:
         await _may_answer(call)
-        work = call.method.work(call.next_request() if requests is None else requests, call)
+        work = call.method.work(_only_request(call) if requests is None else requests, call)
         if not call.method.has_many_responses:
             call.respond(await work)
             return
@@ -63,14 +64,26 @@ async def stream(call: ServedCall, requests: AsyncIterator[Any] | None) -> None:
 
 
 async def each_request(call: ServedCall) -> AsyncIterator[Any]:
-    """Yields the requests as they arrive."""
+    """Yields the requests as they arrive. The memory of each counts until the next is asked for."""
     while call.requests or not call.has_all:
         if call.requests:
-            request = call.requests.pop(0)
-            call.stream.resume()
-            yield parsed(call.method.parse, request)
+            size = len(call.requests[0])
+            yield _next_request(call)
+            call.stream.release(size)
         else:
             await call.progress()
+
+
+def _only_request(call: ServedCall) -> Any:
+    if (size := len(call.requests[0])) < LASTING_BYTES:
+        call.stream.release(size)
+    return call.next_request()
+
+
+def _next_request(call: ServedCall) -> Any:
+    request = call.next_request()
+    call.stream.resume()
+    return request
 
 
 async def write(call: ServedCall, response: Any) -> None:

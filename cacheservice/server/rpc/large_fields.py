@@ -10,7 +10,7 @@ from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from cacheservice.http2.stream import LARGE_BYTES
+from cacheservice.http2.turns import LARGE_BYTES
 from cacheservice.server.rpc.elements import DELIMITED, GROUP, after_number, read_varint
 
 
