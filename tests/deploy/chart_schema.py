@@ -18,6 +18,7 @@ CHOSEN_BY_CHART = frozenset(
             "advertise",
             "seeds",
             "health_listen",
+            "http_listen",
             "host",
             "zone",
             "ordinal",

@@ -61,7 +61,7 @@ def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
         ("overlays/production", ["--set", "replicas=null"]),
         ("overlays/dev", ["--values", str(CHART / "values-dev.yaml"), "--set", "replicas=null"]),
         ("overlays/snapshots", ["--set", "persistence.enabled=true,replicas=null"]),
-        ("tls", ["--set", "tls.enabled=true,networkPolicy.enabled=false,replicas=null"]),
+        ("tls", ["--set", "tls.enabled=true,networkPolicy.enabled=false,metrics.enabled=false,replicas=null"]),
     ],
 )
 def test_the_chart_and_the_manifests_make_the_same(tool: Tool, overlay: str, arguments: list[str]) -> None:
@@ -112,6 +112,8 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
         ("settings.replication_factor=9", "replication_factor"),
         ("settings.namespaces.a.shar=1", "shar"),
         ("networkPolicy.client=x", "client"),
+        ("metrics.scraper=x", "scraper"),
+        ("extraEnv[0].nam=x", "nam"),
         ("tls.enabled=yes", "enabled"),
         ("replicas=many", "replicas"),
         ("persistence.size=4GiB", "size"),
@@ -270,3 +272,4 @@ def test_the_notes_name_what_was_made(tool: Tool, tmp_path: Path) -> None:
     assert "The secret blue-cacheservice-client has a certificate" in notes
     assert "  - podSelector: {}" in notes
     assert "exec blue-cacheservice-0 -- cacheservice members" in notes
+    assert "port-forward blue-cacheservice-0 7710" in notes

@@ -55,6 +55,30 @@ networkPolicy:
   #     - namespaceSelector: {}
   clients:
     - podSelector: {}
+  # Where else pods may connect to than each other and DNS, as rules of a NetworkPolicy. For a collector:
+  #   extraEgress:
+  #     - to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+  #       ports: [{port: 4318, protocol: TCP}]
+  extraEgress: []
+
+# Port 7710, with /metrics for Prometheus and a page about the cluster (docs/monitoring.md). It has no TLS and asks for no
+# password. It shows the names of namespaces and callers, and keys only with settings.http_keys=shown.
+metrics:
+  enabled: true
+  # Who may connect, as in a NetworkPolicy; without networkPolicy.enabled everybody may. By default Prometheus, in the
+  # same namespace or in "monitoring". With [] only `kubectl port-forward` reaches the port.
+  scrapers:
+    - podSelector: &prometheus
+        matchExpressions:
+          - {key: app.kubernetes.io/name, operator: In, values: [prometheus]}
+    - podSelector: *prometheus
+      namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+
+# Further variables, as in a container. To push metrics and traces (the collector needs networkPolicy.extraEgress, too):
+#   extraEnv:
+#     - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector.monitoring:4318"}
+extraEnv: []
 
 # Only for clusters that already run with another id: pods with a new one would not join them. By default
 # NAMESPACE.HEADLESS-SERVICE, which is unique.

@@ -31,6 +31,9 @@ spec:
         - {port: 53, protocol: TCP}
         - {port: 5353, protocol: UDP}
         - {port: 5353, protocol: TCP}
+    {{- with .Values.networkPolicy.extraEgress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 ---
 # Who else may call. Policies add up, so this one can be replaced without regard to the nodes.
 apiVersion: networking.k8s.io/v1
@@ -53,4 +56,24 @@ spec:
         - {port: 7700, protocol: TCP}
     {{- else }} []
     {{- end }}
+{{- if and .Values.metrics.enabled .Values.metrics.scrapers }}
+---
+# Who may read the metrics and the page.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "cacheservice.fullname" . }}-metrics
+  labels:
+    {{- include "cacheservice.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "cacheservice.selector" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        {{- toYaml .Values.metrics.scrapers | nindent 8 }}
+      ports:
+        - {port: 7710, protocol: TCP}
+{{- end }}
 {{- end }}

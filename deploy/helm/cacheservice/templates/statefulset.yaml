@@ -146,6 +146,13 @@ spec:
             - name: CACHESERVICE_HEALTH_LISTEN
               value: "[::]:7701"
             {{- end }}
+            {{- if .Values.metrics.enabled }}
+            - name: CACHESERVICE_HTTP_LISTEN
+              value: "[::]:7710"
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           # Services take a moment to send no more calls here; the node serves
           # until they have.
           lifecycle:
@@ -158,6 +165,10 @@ spec:
             {{- if .Values.tls.enabled }}
             - name: health
               containerPort: 7701
+            {{- end }}
+            {{- if .Values.metrics.enabled }}
+            - name: http
+              containerPort: 7710
             {{- end }}
           {{- $port := .Values.tls.enabled | ternary 7701 7700 }}
           # Up to 60 s to start; liveness and readiness wait for it.

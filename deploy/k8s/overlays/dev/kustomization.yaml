@@ -6,5 +6,6 @@ resources:
   - ../../base
 components:
   - size
+  - ../../components/metrics
 patches:
   - path: statefulset.yaml

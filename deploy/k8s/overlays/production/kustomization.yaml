@@ -5,6 +5,8 @@ kind: Kustomization
 resources:
   - ../../base
   - networkpolicies.yaml
+components:
+  - ../../components/metrics
 
 # As in the base, for what is added here. "version" belongs to the pods.
 labels:

@@ -46,3 +46,27 @@ spec:
         - podSelector: {}
       ports:
         - {port: 7700, protocol: TCP}
+---
+# Who may read the metrics and the page: Prometheus, in this namespace or in
+# "monitoring". Not by matchLabels, to which `includeSelectors` would add the
+# labels of the cache.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: cacheservice-metrics
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: cacheservice
+      app.kubernetes.io/instance: cacheservice
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: &prometheus
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [prometheus]}
+        - podSelector: *prometheus
+          namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports:
+        - {port: 7710, protocol: TCP}
