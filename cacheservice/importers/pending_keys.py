@@ -36,6 +36,9 @@ class PendingKeys:
         taken = dict(islice(self._keys.items(), most))
         for key in taken:
             del self._keys[key]
+        if not self._keys:
+            # Or each later call would skip the places of a backlog that is long gone.
+            self._keys.clear()
         self._taken_at = min((key.offset for key in taken.values()), default=None)
         return {key: pending.has_value for key, pending in taken.items()}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
 from random import Random
@@ -19,7 +20,7 @@ from hypothesis.stateful import (
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard import leases as leases_module
 from cacheservice.node.shard.columns import Reads
-from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Failure, Lease, Leases
+from cacheservice.node.shard.leases import DROPPED_AT_A_TIME, FIRST_PAUSE_MS, LATE_MS, Failure, Lease, Leases
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.operations import (
     Change,
@@ -44,7 +45,9 @@ from cacheservice.node.shard.operations import (
 )
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
+from cacheservice.server.process.upkeep import keep_store
 from cacheservice.store import Entry, Store
+from tests.waiting import until
 
 LEASE_MS, RETRY_MS = 3_000, 7_000
 POLICY = NamespacePolicy(lease_ms=LEASE_MS, retry_ms=RETRY_MS, absent_ttl_ms=400)
@@ -420,6 +423,36 @@ def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert isinstance(lease, Lease)
         leases.release(f"k{number}", lease.token, "down", RETRY_MS)
     assert len(leases._failed) == leases_module.MAX_FAILURES
+
+
+def test_a_late_token_counts_for_a_while_and_is_then_forgotten() -> None:
+    """Also behind an older lease that is still being renewed."""
+    clock = ManualClock()
+    leases = Leases(clock, Random(1))
+    renewed, late = (leases.take(key, lambda: 1, LEASE_MS) for key in ("renewed", "late"))
+    assert isinstance(renewed, Lease)
+    assert isinstance(late, Lease)
+    clock.advance(LEASE_MS + LATE_MS - 1)
+    assert not leases.upkeep()
+    assert leases.is_held_with("late", late.token)
+    assert leases.renew("renewed", renewed.token, LEASE_MS)
+    clock.advance(1)
+    assert not leases.upkeep()
+    assert not leases.is_held("late")
+    assert leases.is_held_with("renewed", renewed.token)
+
+
+async def test_upkeep_drops_long_expired_leases_in_short_steps() -> None:
+    at = Fixture()
+    leases = at.shard.leases
+    for number in range(3 * DROPPED_AT_A_TIME):
+        leases.take(f"k{number}", lambda: 1, LEASE_MS)
+    at.clock.advance(LEASE_MS + LATE_MS)
+    assert leases.upkeep()
+    assert leases.held == 2 * DROPPED_AT_A_TIME
+    keeping = asyncio.create_task(keep_store(at.shard, at.clock))
+    await until(lambda: not leases.held)
+    keeping.cancel()
 
 
 class LoadersBesideModel(RuleBasedStateMachine):

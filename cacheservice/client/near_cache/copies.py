@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -91,7 +92,7 @@ class Copies:
         self._copies: LRUCache[str, _Copy] = LRUCache(max_bytes, _size_of)
         self._era = 0
         self._changes = 0
-        self._remembered: dict[str, tuple[int, int]] = {}
+        self._remembered: OrderedDict[str, tuple[int, int]] = OrderedDict()
         """Recent changes by key, the latest last.
 
         The first number is the minimum version of a copy. A read must have begun when there had been at least
@@ -220,7 +221,7 @@ class Copies:
         self._remembered.pop(key, None)
         self._remembered[key] = version, changes
         if len(self._remembered) > MAX_REMEMBERED:
-            del self._remembered[next(iter(self._remembered))]
+            self._remembered.popitem(last=False)
 
 
 def _until(found: Versioned, ticket: Ticket) -> float:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -36,6 +37,10 @@ random() is at most 1 - 2**-53, so the logarithm of the remainder is at least -3
 
 MAX_EARLIER_TOKENS = 4
 """Maximum number of expired tokens per key that may still store a value; the latest ones count."""
+LATE_MS = 600_000
+"""Time after the end of a lease that nobody has requested since, during which its token may store a value."""
+DROPPED_AT_A_TIME = 500
+"""Maximum number of leases that one call of `upkeep` drops."""
 
 _TOKEN_VERSION_BYTES = 8
 _TOKEN_RANDOM_BITS = 64
@@ -111,14 +116,18 @@ class Leases:
         """Whether callers ask this node first for the lease of a key. The node sets it."""
         self._clock = clock
         self._random = random
-        self._held: dict[str, _Held] = {}
+        self._held: OrderedDict[str, _Held] = OrderedDict()
+        """In the order in which they were last granted or renewed.
+
+        To find its first item, a dict would have to skip the places of all that were removed before it.
+        """
         self._failed: LRUCache[str, _Failed] = LRUCache(MAX_FAILURES)
         self._delayed: LRUCache[str, None] = LRUCache(MAX_FAILURES)
         """Keys that wait for their turn, so that each counts once."""
 
     @property
     def held(self) -> int:
-        """Number of leases, including expired ones that nobody has requested since."""
+        """Number of leases, including expired ones whose tokens may still store a value."""
         return len(self._held)
 
     def take(
@@ -170,6 +179,24 @@ class Leases:
         if held is None or held.token != token:
             return False
         held.until = self._clock.now_ms() + lease_ms
+        self._held.move_to_end(key)
+        return True
+
+    def upkeep(self) -> bool:
+        """Drops some leases that expired LATE_MS ago or earlier; returns whether there may be more.
+
+        One can stay longer behind a lease that was granted before it for a longer time.
+        """
+        long_ago = self._clock.now_ms() - LATE_MS
+        for _ in range(DROPPED_AT_A_TIME):
+            if not self._held:
+                # Only this frees the table.
+                self._held.clear()
+                return False
+            key = next(iter(self._held))
+            if self._held[key].until > long_ago:
+                return False
+            self._end(key)
         return True
 
     def settle(self, key: str) -> None:

@@ -5,6 +5,7 @@ A tombstone stands for a single key, a fence for all entries with a tag or prefi
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import NamedTuple
@@ -97,8 +98,11 @@ class Fences:
         self.keeps_all = False
         """Whether none may be dropped, because a node restores entries that it had removed before."""
         self._clock = clock
-        self._found: dict[tuple[FenceKind, str], tuple[int, int]] = {}
-        """Version and time of each fence, by kind and pattern; the oldest first."""
+        self._found: OrderedDict[tuple[FenceKind, str], tuple[int, int]] = OrderedDict()
+        """Version and time of each fence, by kind and pattern; the oldest first.
+
+        Each lookup checks the first one, for which a dict would skip the places of all that have expired.
+        """
         self._prefixes: dict[int, dict[str, int]] = {}
         """Versions of the fences for prefixes, by their length, the shortest first.
 

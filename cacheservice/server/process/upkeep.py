@@ -14,9 +14,10 @@ _PAUSE_SECONDS: Final = 0.05
 
 
 async def keep_store(shard: Shard, clock: Clock) -> None:
-    """Removes what has expired, and dictionaries that no entry needs any more."""
+    """Removes entries and leases that have expired, and dictionaries that no entry needs any more."""
     while True:
         more = shard.store.upkeep(clock.now_ms())
+        more |= shard.leases.upkeep()
         shard.compression.upkeep()
         await asyncio.sleep(0 if more else _PAUSE_SECONDS)
 
