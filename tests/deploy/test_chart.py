@@ -61,7 +61,10 @@ def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
         ("overlays/production", ["--set", "replicas=null"]),
         ("overlays/dev", ["--values", str(CHART / "values-dev.yaml"), "--set", "replicas=null"]),
         ("overlays/snapshots", ["--set", "persistence.enabled=true,replicas=null"]),
-        ("tls", ["--set", "tls.enabled=true,networkPolicy.enabled=false,metrics.enabled=false,replicas=null"]),
+        (
+            "tls",
+            ["--set", "tls.enabled=true,networkPolicy.enabled=false,metrics.enabled=false,replicas=null"],
+        ),
     ],
 )
 def test_the_chart_and_the_manifests_make_the_same(tool: Tool, overlay: str, arguments: list[str]) -> None:

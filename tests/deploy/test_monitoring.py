@@ -29,7 +29,9 @@ ENDPOINT = {"name": "OTEL_EXPORTER_OTLP_ENDPOINT", "value": "http://collector.mo
 
 
 def rules(objects: list[Object], direction: str) -> list[Object]:
-    return [rule for policy in of_kind(objects, "NetworkPolicy") for rule in policy["spec"].get(direction, [])]
+    return [
+        rule for policy in of_kind(objects, "NetworkPolicy") for rule in policy["spec"].get(direction, [])
+    ]
 
 
 def scrapers(objects: list[Object]) -> list[Object]:
