@@ -1,11 +1,12 @@
-"""Sends requests to all nodes of a cluster."""
+"""Sends requests to all nodes of a cluster, even if only one of them can be reached from here."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, TypeVar
 
 import typer
 
@@ -14,8 +15,10 @@ from cacheservice.cli.output import fail, split_targets
 from cacheservice.client import Client
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import is_in_ring
-from cacheservice.http2.calls import CallFailed
-from cacheservice.v1.cluster_pb2 import MEMBER_STATE_DEAD, Topology
+from cacheservice.errors import Unimplemented
+from cacheservice.http2.calls import CallFailed, ConnectFailed
+from cacheservice.v1 import admin_pb2 as pb
+from cacheservice.v1.cluster_pb2 import MEMBER_STATE_DEAD, Member, Topology
 from cacheservice.wire import from_call
 
 TIMEOUT_SECONDS = 2.0
@@ -24,57 +27,100 @@ TIMEOUT_SECONDS = 2.0
 Answer = TypeVar("Answer")
 
 
+class Admin:
+    """The rpcs that commands ask of each node. `node` passes them on to the member `relay_to`, if given."""
+
+    Stats: Callable[..., Awaitable[pb.StatsResponse]]
+    HotKeys: Callable[..., Awaitable[pb.HotKeysResponse]]
+    BigKeys: Callable[..., Awaitable[pb.BigKeysResponse]]
+    Snapshot: Callable[..., Awaitable[pb.SnapshotResponse]]
+
+    def __init__(self, node: NodeStubs, relay_to: str = "") -> None:
+        async def relayed(field: str, request: Any, *, timeout: float) -> Any:
+            wrapped = pb.RelayRequest(node_id=relay_to, **{field: request})
+            return getattr(await node.admin.Relay(wrapped, timeout=timeout), field)
+
+        self.Stats = partial(relayed, "stats") if relay_to else node.admin.Stats
+        self.HotKeys = partial(relayed, "hot_keys") if relay_to else node.admin.HotKeys
+        self.BigKeys = partial(relayed, "big_keys") if relay_to else node.admin.BigKeys
+        self.Snapshot = partial(relayed, "snapshot") if relay_to else node.admin.Snapshot
+
+
 async def ask_all(
-    target: str, ask: Callable[[NodeStubs], Awaitable[Answer]]
+    target: str, ask: Callable[[Admin], Awaitable[Answer]]
 ) -> tuple[dict[str, Answer], dict[str, str]]:
     """Returns the answers by node, and the reasons why others did not answer. Exits if no node answers."""
-    targets = split_targets(target)
-    async with open_client(targets) as client:
+    async with open_client(split_targets(target)) as client:
         topology = await client.nodes.topology()
-        found, silent = await ask_members(client, topology, reached_at(targets, topology), ask)
+        found, silent = await AllNodes(client, topology).ask(topology, ask)
     if not found:
         fail("no node gave a result: " + "; ".join(dict.fromkeys(silent.values())))
     return found, silent
 
 
-def reached_at(targets: Sequence[str], topology: Topology) -> dict[str, str]:
-    """Returns the address of the node that has answered, if that is known, by its id.
+class AllNodes:
+    """Asks members at their own addresses. Those that cannot be reached there, as behind a port-forward, are
+    asked through a target of the client."""
 
-    `topology` must be the client's first: later it may ask other nodes than its targets. Behind a
-    port-forward, the address that the node has itself cannot be reached.
-    """
-    return {topology.node_id: targets[0]} if len(targets) == 1 else {}
+    def __init__(self, client: Client, first: Topology) -> None:
+        """`first` must be the client's first topology: later it may ask other nodes than its targets."""
+        self._nodes = client.nodes
+        targets = self._nodes.targets
+        self._reached = {first.node_id: targets[0]} if len(targets) == 1 else {}
+        """The address of the node that has answered, if that is known, by its id."""
+        self._relays: dict[str, str] = {}
+        """The target through which a member has answered last time, by the member's id."""
+
+    async def ask(
+        self, topology: Topology, ask: Callable[[Admin], Awaitable[Answer]]
+    ) -> tuple[dict[str, Answer], dict[str, str]]:
+        """Returns the answers of the topology's members by node, and why others did not answer."""
+        asked = list(filter(is_in_ring, topology.members))
+        answers = await asyncio.gather(*(self._ask(member, ask) for member in asked), return_exceptions=True)
+        found: dict[str, Answer] = {}
+        silent = {
+            member.node_id: "the other nodes consider it dead"
+            for member in topology.members
+            if member.state == MEMBER_STATE_DEAD
+        }
+        for member, answer in zip(asked, answers, strict=True):
+            if isinstance(answer, CallFailed):
+                silent[member.node_id] = str(from_call(*answer.status))
+                self._relays.pop(member.node_id, None)
+            elif isinstance(answer, BaseException):
+                raise answer
+            else:
+                found[member.node_id] = answer
+        return found, silent
+
+    def addresses(self, topology: Topology) -> list[str]:
+        """Returns the members' own addresses, without those that are asked through a target."""
+        others = self._reached.keys() | self._relays.keys()
+        return [member.address for member in topology.members if member.node_id not in others]
+
+    async def _ask(self, member: Member, ask: Callable[[Admin], Awaitable[Answer]]) -> Answer:
+        node_id = member.node_id
+        if node_id in self._relays:
+            return await ask(Admin(self._nodes.at(self._relays[node_id]), node_id))
+        address = self._reached.get(node_id, member.address)
+        try:
+            return await ask(Admin(self._nodes.at(address)))
+        except ConnectFailed:
+            for target in (other for other in self._nodes.targets if other != address):
+                try:
+                    answer = await ask(Admin(self._nodes.at(target), node_id))
+                except CallFailed as failure:
+                    if _was_relayed(failure):
+                        raise
+                else:
+                    self._relays[node_id] = target
+                    return answer
+            raise
 
 
-async def ask_members(
-    client: Client,
-    topology: Topology,
-    reached: Mapping[str, str],
-    ask: Callable[[NodeStubs], Awaitable[Answer]],
-) -> tuple[dict[str, Answer], dict[str, str]]:
-    """Returns the answers of the topology's members by node, and the reasons why others did not answer.
-
-    They are asked at their own addresses, except for those in `reached`.
-    """
-    asked = list(filter(is_in_ring, topology.members))
-    answers = await asyncio.gather(
-        *(ask(client.nodes.at(reached.get(member.node_id, member.address))) for member in asked),
-        return_exceptions=True,
-    )
-    found: dict[str, Answer] = {}
-    silent = {
-        member.node_id: "the other nodes consider it dead"
-        for member in topology.members
-        if member.state == MEMBER_STATE_DEAD
-    }
-    for member, answer in zip(asked, answers, strict=True):
-        if isinstance(answer, CallFailed):
-            silent[member.node_id] = str(from_call(*answer.status))
-        elif isinstance(answer, BaseException):
-            raise answer
-        else:
-            found[member.node_id] = answer
-    return found, silent
+def _was_relayed(failure: CallFailed) -> bool:
+    """Not if the target is down, or of an earlier version."""
+    return not isinstance(failure, ConnectFailed) and type(from_call(*failure.status)) is not Unimplemented
 
 
 def end_if_incomplete(silent: Mapping[str, str]) -> None:

@@ -36,7 +36,7 @@ def bigkeys(
     Each node looks at all its entries. The exit code is 1 if a node did not answer.
     """
     request = admin_pb2.BigKeysRequest(limit=limit)
-    found, silent = run(ask_all(target, lambda node: node.admin.BigKeys(request, timeout=SEARCH_SECONDS)))
+    found, silent = run(ask_all(target, lambda node: node.BigKeys(request, timeout=SEARCH_SECONDS)))
     largest = largest_of(found, limit)
     if json:
         print_json({"keys": [big._asdict() for big in largest], "silent": silent})

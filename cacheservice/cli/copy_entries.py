@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, ask_members, reached_at
+from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, AllNodes
 from cacheservice.cli.connecting import connected, open_client
 from cacheservice.cli.output import Json, counted, fail, print_json, printable, run, split_targets
 from cacheservice.cli.transfer import ENTRY_RATE, STOPPED, ResumeOption, begun, run_transfer
@@ -46,7 +46,7 @@ def copy(
         ):
             await _check_differ(old, new)
             copier = Copier(old, new, prefix, start=position, tally=tally, rate=rate)
-            total = None if prefix else await _entries_of(old, sources)
+            total = None if prefix else await _entries_of(old)
 
             def done() -> float:
                 return min(1.0, copier.tally.total / total) if total else 0.0
@@ -75,15 +75,12 @@ async def _check_differ(old: Client, new: Client) -> None:
         fail("--from and --to are the same cluster", code=2)
 
 
-async def _entries_of(client: Client, targets: list[str]) -> int | None:
+async def _entries_of(client: Client) -> int | None:
     """Returns about how many entries the cluster has; None if a node does not tell."""
     topology = await client.nodes.topology()
     request = StatsRequest()
-    found, silent = await ask_members(
-        client,
-        topology,
-        reached_at(targets, topology),
-        lambda node: node.admin.Stats(request, timeout=TIMEOUT_SECONDS),
+    found, silent = await AllNodes(client, topology).ask(
+        topology, lambda node: node.Stats(request, timeout=TIMEOUT_SECONDS)
     )
     if silent:
         return None

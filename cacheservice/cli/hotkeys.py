@@ -8,10 +8,9 @@ from typing import Annotated
 
 import typer
 
-from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, ask_all, end_if_incomplete
+from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, Admin, ask_all, end_if_incomplete
 from cacheservice.cli.connecting import connected
 from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, fail, print_json, print_table, run
-from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.v1.admin_pb2 import HotKeysRequest, HotKeysResponse
 
 _MOST_AT_PRESENT = 1_000
@@ -49,13 +48,13 @@ def hotkeys(
     if limit > _MOST_AT_PRESENT and not hours:
         fail(f"--limit is above {_MOST_AT_PRESENT:,}, which needs --hours", code=2)
 
-    async def rates(node: NodeStubs) -> dict[str, float]:
-        return rates_of(await node.admin.HotKeys(HotKeysRequest(limit=limit), timeout=TIMEOUT_SECONDS))
+    async def rates(node: Admin) -> dict[str, float]:
+        return rates_of(await node.HotKeys(HotKeysRequest(limit=limit), timeout=TIMEOUT_SECONDS))
 
-    async def reads(node: NodeStubs) -> dict[str, float]:
+    async def reads(node: Admin) -> dict[str, float]:
         total = Counter[str]()
         for hour in range(1, hours + 2):
-            answer = await node.admin.HotKeys(HotKeysRequest(hour=hour), timeout=TIMEOUT_SECONDS)
+            answer = await node.HotKeys(HotKeysRequest(hour=hour), timeout=TIMEOUT_SECONDS)
             total.update({hot.key: hot.reads for hot in answer.keys})
         return dict(total)
 

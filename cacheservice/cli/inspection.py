@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from google.protobuf.message import Message
 
-from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, ask_all, end_if_incomplete
+from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, Admin, ask_all, end_if_incomplete
 from cacheservice.cli.bigkeys import largest_of
 from cacheservice.cli.connecting import connected
 from cacheservice.cli.members import topology_of
@@ -23,7 +23,6 @@ from cacheservice.cli.output import (
     run,
 )
 from cacheservice.cli.slow_calls import SLOW_CALL_COLUMNS, slow_call_rows
-from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.http2.calls import CallFailed
 from cacheservice.v1 import admin_pb2
@@ -128,13 +127,13 @@ def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
 
 
 async def _stats_and_big_keys(
-    node: NodeStubs,
+    node: Admin,
 ) -> tuple[admin_pb2.StatsResponse, admin_pb2.BigKeysResponse | None]:
     """The statistics count even without big keys, which a node with millions of entries finds too late."""
-    answer = await node.admin.Stats(admin_pb2.StatsRequest(), timeout=TIMEOUT_SECONDS)
+    answer = await node.Stats(admin_pb2.StatsRequest(), timeout=TIMEOUT_SECONDS)
     request = admin_pb2.BigKeysRequest(limit=_BIG_KEYS_SHOWN)
     try:
-        return answer, await node.admin.BigKeys(request, timeout=TIMEOUT_SECONDS)
+        return answer, await node.BigKeys(request, timeout=TIMEOUT_SECONDS)
     except CallFailed:
         return answer, None
 

@@ -18,7 +18,7 @@ def snapshot(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     The nodes must have a data_dir. The exit code is 1 if one of them wrote nothing.
     """
     request = SnapshotRequest()
-    written, silent = run(ask_all(target, lambda node: node.admin.Snapshot(request, timeout=WRITE_SECONDS)))
+    written, silent = run(ask_all(target, lambda node: node.Snapshot(request, timeout=WRITE_SECONDS)))
     if json:
         nodes = {
             node_id: {"entries": one.entries, "bytes": one.bytes, "path": one.path}

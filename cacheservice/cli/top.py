@@ -15,7 +15,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
-from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, ask_members, reached_at
+from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, Admin, AllNodes
 from cacheservice.cli.bigkeys import SEARCH_SECONDS, largest_of
 from cacheservice.cli.connecting import connected, open_client
 from cacheservice.cli.hotkeys import merged, rates_of
@@ -31,7 +31,6 @@ from cacheservice.cli.output import (
     table_of,
 )
 from cacheservice.cli.slow_calls import SLOW_CALL_COLUMNS, slow_call_rows
-from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.config import MiB
 from cacheservice.errors import CacheServiceError
 from cacheservice.v1.admin_pb2 import (
@@ -120,9 +119,9 @@ async def reports(targets: list[str], interval: float, limit: int) -> AsyncGener
     """Yields a report every `interval` seconds. Raises Unavailable if no node answers at first."""
     hot_keys = HotKeysRequest(limit=limit)
 
-    async def ask(node: NodeStubs) -> tuple[StatsResponse, HotKeysResponse]:
-        stats = await node.admin.Stats(StatsRequest(), timeout=TIMEOUT_SECONDS)
-        return stats, await node.admin.HotKeys(hot_keys, timeout=TIMEOUT_SECONDS)
+    async def ask(node: Admin) -> tuple[StatsResponse, HotKeysResponse]:
+        stats = await node.Stats(StatsRequest(), timeout=TIMEOUT_SECONDS)
+        return stats, await node.HotKeys(hot_keys, timeout=TIMEOUT_SECONDS)
 
     big: list[tuple[str, int]] = []
 
@@ -131,26 +130,24 @@ async def reports(targets: list[str], interval: float, limit: int) -> AsyncGener
         nonlocal big
         request = BigKeysRequest(limit=limit)
         while True:
-            found, _ = await ask_members(
-                client, topology, reached, lambda node: node.admin.BigKeys(request, timeout=SEARCH_SECONDS)
-            )
+            found, _ = await nodes.ask(topology, lambda node: node.BigKeys(request, timeout=SEARCH_SECONDS))
             big = [(each.key, each.bytes) for each in largest_of(found, limit)]
             await asyncio.sleep(SEARCH_SECONDS)
 
     async with open_client(targets) as client, AsyncExitStack() as stack:
         topology = await client.nodes.topology()
-        reached = reached_at(targets, topology)
+        nodes = AllNodes(client, topology)
         searching = asyncio.create_task(search())
         stack.push_async_callback(asyncio.wait, [searching])
         stack.callback(searching.cancel)
         while True:
             began = time.monotonic()
-            found, silent = await ask_members(client, topology, reached, ask)
+            found, silent = await nodes.ask(topology, ask)
             stats = {node_id: answer[0] for node_id, answer in found.items()}
             hot = {node_id: answer[1] for node_id, answer in found.items()}
             yield ClusterReport(began, topology, stats, hot, silent, big)
             await asyncio.sleep(began + interval - time.monotonic())
-            client.nodes.learn([member.address for member in topology.members])
+            client.nodes.learn(nodes.addresses(topology))
             try:
                 topology = await client.nodes.topology()
             except CacheServiceError:

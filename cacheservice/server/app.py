@@ -40,6 +40,7 @@ from cacheservice.server.from_settings import (
     store_of,
 )
 from cacheservice.server.listening import bound, own_host
+from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip, RingSettings
 from cacheservice.server.peers.other_replicas import OtherReplicas
@@ -364,10 +365,11 @@ class NodeServer:
         add_CollectionServiceServicer_to_server(collections, server)
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)
         add_ClusterServiceServicer_to_server(self._cluster, server)
-        add_AdminServiceServicer_to_server(
-            AdminServicer(node, settings, admission, clock, self.drain, slow_calls.told, self._snapshots),
-            server,
+        ask = partial(relay, self._gossip, self._channels)
+        admin = AdminServicer(
+            node, settings, admission, clock, self.drain, slow_calls.told, self._snapshots, ask
         )
+        add_AdminServiceServicer_to_server(admin, server)
         self._topics = TopicServicer(node, self._transport.topics, clock, settings, admission, self._access)
         add_TopicServiceServicer_to_server(self._topics, server)
         peer = PeerServicer(

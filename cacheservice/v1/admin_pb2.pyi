@@ -798,3 +798,99 @@ class FlushResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FlushResponse: _TypeAlias = FlushResponse  # noqa: Y015
+
+@_typing.final
+class RelayRequest(_message.Message):
+    """A request for another member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    STATS_FIELD_NUMBER: _builtins.int
+    HOT_KEYS_FIELD_NUMBER: _builtins.int
+    BIG_KEYS_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The member that is to answer."""
+    @_builtins.property
+    def stats(self) -> Global___StatsRequest:
+        """For its rpc Stats."""
+
+    @_builtins.property
+    def hot_keys(self) -> Global___HotKeysRequest:
+        """For its rpc HotKeys."""
+
+    @_builtins.property
+    def big_keys(self) -> Global___BigKeysRequest:
+        """For its rpc BigKeys."""
+
+    @_builtins.property
+    def snapshot(self) -> Global___SnapshotRequest:
+        """For its rpc Snapshot."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        stats: Global___StatsRequest | None = ...,
+        hot_keys: Global___HotKeysRequest | None = ...,
+        big_keys: Global___BigKeysRequest | None = ...,
+        snapshot: Global___SnapshotRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "request", b"request", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "node_id", b"node_id", "request", b"request", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["stats", "hot_keys", "big_keys", "snapshot"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
+
+Global___RelayRequest: _TypeAlias = RelayRequest  # noqa: Y015
+
+@_typing.final
+class RelayResponse(_message.Message):
+    """The answer of that member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATS_FIELD_NUMBER: _builtins.int
+    HOT_KEYS_FIELD_NUMBER: _builtins.int
+    BIG_KEYS_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
+    ring_epoch: _builtins.int
+    """The called node's ring epoch."""
+    @_builtins.property
+    def stats(self) -> Global___StatsResponse:
+        """Of its rpc Stats."""
+
+    @_builtins.property
+    def hot_keys(self) -> Global___HotKeysResponse:
+        """Of its rpc HotKeys."""
+
+    @_builtins.property
+    def big_keys(self) -> Global___BigKeysResponse:
+        """Of its rpc BigKeys."""
+
+    @_builtins.property
+    def snapshot(self) -> Global___SnapshotResponse:
+        """Of its rpc Snapshot."""
+
+    def __init__(
+        self,
+        *,
+        stats: Global___StatsResponse | None = ...,
+        hot_keys: Global___HotKeysResponse | None = ...,
+        big_keys: Global___BigKeysResponse | None = ...,
+        snapshot: Global___SnapshotResponse | None = ...,
+        ring_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "ring_epoch", b"ring_epoch", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["stats", "hot_keys", "big_keys", "snapshot"]  # noqa: Y015
+    _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
+
+Global___RelayResponse: _TypeAlias = RelayResponse  # noqa: Y015

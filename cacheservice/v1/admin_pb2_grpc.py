@@ -65,6 +65,11 @@ class AdminServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_admin__pb2.FlushRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_admin__pb2.FlushResponse.FromString,
                 _registered_method=True)
+        self.Relay = channel.unary_unary(
+                '/cacheservice.v1.AdminService/Relay',
+                request_serializer=cacheservice_dot_v1_dot_admin__pb2.RelayRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_admin__pb2.RelayResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -115,6 +120,14 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Relay(self, request, context):
+        """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+        node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -147,6 +160,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.Flush,
                     request_deserializer=cacheservice_dot_v1_dot_admin__pb2.FlushRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_admin__pb2.FlushResponse.SerializeToString,
+            ),
+            'Relay': grpc.unary_unary_rpc_method_handler(
+                    servicer.Relay,
+                    request_deserializer=cacheservice_dot_v1_dot_admin__pb2.RelayRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_admin__pb2.RelayResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -312,6 +330,33 @@ class AdminService(object):
             '/cacheservice.v1.AdminService/Flush',
             cacheservice_dot_v1_dot_admin__pb2.FlushRequest.SerializeToString,
             cacheservice_dot_v1_dot_admin__pb2.FlushResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Relay(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.AdminService/Relay',
+            cacheservice_dot_v1_dot_admin__pb2.RelayRequest.SerializeToString,
+            cacheservice_dot_v1_dot_admin__pb2.RelayResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,6 +51,10 @@ class AdminServiceStub:
     """Removes every entry on all nodes. Idempotent; FAILED_PRECONDITION with reason
     CLUSTER_ID_MISMATCH unless the cluster's id is typed back.
     """
+    Relay: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]
+    """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+    node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
+    """
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -72,6 +76,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Flush: _aio.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]  # type: ignore[assignment]
     """Removes every entry on all nodes. Idempotent; FAILED_PRECONDITION with reason
     CLUSTER_ID_MISMATCH unless the cluster's id is typed back.
+    """
+    Relay: _aio.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]  # type: ignore[assignment]
+    """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+    node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
     """
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -127,6 +135,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_pb2.FlushResponse, _abc.Awaitable[_admin_pb2.FlushResponse]]:
         """Removes every entry on all nodes. Idempotent; FAILED_PRECONDITION with reason
         CLUSTER_ID_MISMATCH unless the cluster's id is typed back.
+        """
+
+    @_abc_1.abstractmethod
+    def Relay(
+        self,
+        request: _admin_pb2.RelayRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RelayResponse, _abc.Awaitable[_admin_pb2.RelayResponse]]:
+        """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+        node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
         """
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

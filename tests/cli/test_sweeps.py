@@ -6,6 +6,7 @@ import json
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -13,6 +14,7 @@ from typer.testing import CliRunner, Result
 
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
+from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.v1.cache_pb2 import GetRequest, ScanRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.integration.processes import ClusterProcesses, NodeProcess, PatientCluster, free_port, wait_until
@@ -255,3 +257,26 @@ def test_commands_work_through_a_port_forward(tmp_path: Path) -> None:
             assert cli(command, "--target", forwarded).exit_code == 0, command
     finally:
         node.stop()
+
+
+def test_one_forwarded_port_is_enough_for_all_nodes(
+    cluster: ClusterProcesses, cache: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The nodes reach each other at their addresses, and the commands do not."""
+    cache.set("big:1", bytes(50_000))
+    forwarded = ("--target", cluster.addresses[0].replace("127.0.0.1", "localhost"))
+    dialled = []
+
+    def from_outside(address: str, *others: Any) -> NodeStubs:
+        dialled.append(address)
+        return NodeStubs("127.0.0.1:1" if address in cluster.addresses else address, *others)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("cacheservice.client.cluster.nodes.NodeStubs", from_outside)
+        assert figures_of(*forwarded).keys() == {"n1", "n2"}
+        assert cluster.addresses[1] in dialled
+        assert json.loads(cli("hotkeys", "--json", *forwarded).stdout)["silent"] == {}
+        big = json.loads(cli("bigkeys", "--json", *forwarded).stdout)["keys"][0]
+        assert (big["key"], sorted(big["nodes"])) == ("big:1", ["n1", "n2"])
+        assert cli("top", "--count", "2", "--interval", "0.5", *forwarded).stdout.count(": 2 nodes;") == 2
+    cache.delete("big:1")

@@ -79,6 +79,7 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("AdminService/HotKeys", {}, OPERATORS),
     ("AdminService/BigKeys", {}, OPERATORS),
     ("AdminService/Snapshot", {}, OPERATORS),
+    ("AdminService/Relay", {"node_id": "n1", "hot_keys": {}}, OPERATORS),
     ("AdminService/Flush", {"cluster_id": "cacheservice"}, OPERATORS),
     ("AdminService/Drain", {}, OPERATORS),
 ]

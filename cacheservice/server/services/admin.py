@@ -44,7 +44,9 @@ class AdminServicer(AdminServiceServicer):
         drain: Callable[[float], Awaitable[Drained]],
         slow_calls: Callable[[], Iterable[pb.SlowCall]],
         snapshots: Snapshots,
+        relay: Callable[[pb.RelayRequest, float], Awaitable[pb.RelayResponse]],
     ) -> None:
+        self._relay = relay
         self._slow_calls = slow_calls
         self._snapshots = snapshots
         self._settings = settings
@@ -153,6 +155,12 @@ class AdminServicer(AdminServiceServicer):
             path=str(written.path),
             ring_epoch=self._node.ring_epoch(),
         )
+
+    async def Relay(self, request: pb.RelayRequest, context: Context) -> pb.RelayResponse:
+        timeout_ms = time_left_ms(context, round(self._settings.default_timeout_seconds * 1_000))
+        response = await self._relay(request, timeout_ms / 1_000)
+        response.ring_epoch = self._node.ring_epoch()
+        return response
 
 
 def _namespaces(

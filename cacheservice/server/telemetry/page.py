@@ -13,10 +13,10 @@ from google.protobuf.json_format import MessageToDict
 
 from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError
-from cacheservice.grpc_channel import stub
 from cacheservice.http2.calls import CallFailed
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
+from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import admin_pb2
@@ -88,7 +88,7 @@ class ClusterPage:
         }
         if not member.is_reachable:
             return about
-        admin = self._admin_of(member)
+        admin = admin_of(self._channels, member)
         try:
             about["stats"] = _as_dict(await admin.Stats(admin_pb2.StatsRequest(), timeout=ANSWER_SECONDS))
             if self._shows_keys:
@@ -113,12 +113,11 @@ class ClusterPage:
     async def _big_keys_of(self, member: Member) -> list[admin_pb2.BigKey]:
         request = admin_pb2.BigKeysRequest(limit=MAX_KEYS)
         try:
-            return list((await self._admin_of(member).BigKeys(request, timeout=SEARCH_SECONDS)).keys)
+            return list(
+                (await admin_of(self._channels, member).BigKeys(request, timeout=SEARCH_SECONDS)).keys
+            )
         except (CallFailed, CacheServiceError):
             return []
-
-    def _admin_of(self, member: Member) -> Any:
-        return stub(self._channels.at(member.address), admin_pb2.DESCRIPTOR, "AdminService")
 
 
 def _as_dict(message: Any) -> dict[str, Any]:

@@ -1,0 +1,39 @@
+"""Calls the AdminService of other members, for those who reach only this node."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from cacheservice.errors import InvalidArgument, Unavailable, shown
+from cacheservice.grpc_channel import stub
+from cacheservice.http2.calls import CallFailed
+from cacheservice.membership import Member
+from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.gossip import Gossip
+from cacheservice.v1 import admin_pb2 as pb
+from cacheservice.wire import from_call
+
+_METHODS: Final = {"stats": "Stats", "hot_keys": "HotKeys", "big_keys": "BigKeys", "snapshot": "Snapshot"}
+"""The rpc for each field of a RelayRequest."""
+
+
+def admin_of(channels: PeerChannels, member: Member) -> Any:
+    """Returns the stub of the member's AdminService. Its calls have the rights of a node."""
+    return stub(channels.at(member.address), pb.DESCRIPTOR, "AdminService")
+
+
+async def relay(
+    gossip: Gossip, channels: PeerChannels, request: pb.RelayRequest, seconds: float
+) -> pb.RelayResponse:
+    """Returns the answer of the member that the request names, or raises its error."""
+    field = request.WhichOneof("request")
+    if field is None:
+        raise InvalidArgument.of("request", f"one of {', '.join(_METHODS)}", "none")
+    member = next((each for each in gossip.members if each.node_id == request.node_id), None)
+    if member is None or not member.is_reachable:
+        raise Unavailable(f"node_id {shown(request.node_id)} is no member of the cluster at present")
+    rpc = getattr(admin_of(channels, member), _METHODS[field])
+    try:
+        return pb.RelayResponse(**{field: await rpc(getattr(request, field), timeout=seconds)})
+    except CallFailed as failure:
+        raise from_call(*failure.status) from None
