@@ -11,14 +11,14 @@ from opentelemetry.trace import format_trace_id, get_current_span
 from cacheservice.cli.stderr import detach_stderr
 from cacheservice.config import Settings
 
-TEXT = "%(asctime)s %(levelname)s {}%(name)s: %(message)s"
+TEXT = "%(asctime)s %(levelname)s {} %(name)s: %(message)s"
 
 
 class TextFormatter(logging.Formatter):
-    """Writes each message as text. If `name` is given, it appears in each of them."""
+    """Writes each message as text."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__(TEXT.format(f"{name} " if name else ""))
+    def __init__(self, node_id: str) -> None:
+        super().__init__(TEXT.format(node_id))
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         trace_id = _trace_id()
@@ -48,14 +48,11 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(line, ensure_ascii=False)
 
 
-def settle_logging(settings: Settings, name: str) -> None:
-    """Logs to stderr, without ever waiting for whoever reads it.
-
-    If `name` is given, it appears in each line of text; JSON always has the node's id.
-    """
+def settle_logging(settings: Settings) -> None:
+    """Logs to stderr, without ever waiting for whoever reads it. Each message has the node's id."""
     handler = logging.StreamHandler(detach_stderr())
     is_json = settings.log_format == "json"
-    handler.setFormatter(JsonFormatter(settings.node_id) if is_json else TextFormatter(name))
+    handler.setFormatter((JsonFormatter if is_json else TextFormatter)(settings.node_id))
     logging.basicConfig(level=settings.log_level.upper(), handlers=[handler])
     logging.getLogger("grpc").setLevel(logging.WARNING)
 

@@ -36,7 +36,7 @@ def serve(**flags: str | None) -> None:
     """
     settings, warnings = _chosen(flags)
     settle_allocator()
-    settle_logging(settings, settings.node_id if settings.workers > 1 else "")
+    settle_logging(settings)
     for warning in warnings:
         _log.warning("%s", warning)
     if settings.workers > 1:
@@ -72,14 +72,13 @@ def run_node(
     settings: Settings,
     siblings: Sequence[str] = (),
     *,
-    name: str = "",
     on_start: Callable[[], None] = lambda: None,
 ) -> None:
-    """Runs the node until it is told to stop. If `name` is given, it appears in each line of the log.
+    """Runs the node until it is told to stop.
 
     Raises OSError if the address cannot be bound, and NodeIdTaken if another process has the same node_id.
     """
-    settle_logging(settings, name)
+    settle_logging(settings)
     uvloop.run(serve_node(settings, siblings, on_start))
 
 

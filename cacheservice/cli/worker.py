@@ -36,7 +36,7 @@ def main() -> None:
     settle_allocator()
     Thread(target=_end_with_parent, daemon=True).start()
     try:
-        run_node(orders.settings, orders.siblings, name=name, on_start=_tell_parent)
+        run_node(orders.settings, orders.siblings, on_start=_tell_parent)
     except (OSError, NodeIdTaken) as error:
         _fail(name, str(error), HOPELESS if isinstance(error, NodeIdTaken) else 1)
 

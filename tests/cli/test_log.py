@@ -32,6 +32,13 @@ def test_each_line_is_an_object_with_the_node_in_it(tmp_path: Path) -> None:
     assert times == sorted(times)
 
 
+def test_each_line_of_text_has_the_node_too(tmp_path: Path) -> None:
+    node = NodeProcess(tmp_path, "n1")
+    node.wait_ready()
+    assert node.stop() == 0
+    assert {line.split()[3] for line in node.log.read_text().splitlines()} == {"n1"}
+
+
 def test_a_defect_stays_on_one_line() -> None:
     try:
         raise ValueError("first\nsecond")
@@ -44,7 +51,7 @@ def test_a_defect_stays_on_one_line() -> None:
     assert line["exception"].endswith("ValueError: first\nsecond")
 
 
-@pytest.mark.parametrize("formatter", [JsonFormatter("n1"), TextFormatter("")])
+@pytest.mark.parametrize("formatter", [JsonFormatter("n1"), TextFormatter("n1")])
 async def test_what_a_call_logs_has_its_trace(
     formatter: logging.Formatter, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -81,9 +81,14 @@ def test_a_misspelt_variable_stops_the_start_and_another_one_is_told_of() -> Non
         "error: CACHESERVICE_MAX_MEMROY is no setting, CACHESERVICE_MAX_MEMORY is\n",
     )
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        told = serve("--listen", f"127.0.0.1:{taken.getsockname()[1]}", CACHESERVICE_IMAGE="cache:1")
+        told = serve(
+            "--listen",
+            f"127.0.0.1:{taken.getsockname()[1]}",
+            CACHESERVICE_IMAGE="cache:1",
+            CACHESERVICE_NODE_ID="n1",
+        )
     assert told.returncode == 1
-    assert " WARNING cacheservice.cli.serve: CACHESERVICE_IMAGE is no setting, and" in told.stderr
+    assert " WARNING n1 cacheservice.cli.serve: CACHESERVICE_IMAGE is no setting, and" in told.stderr
 
 
 @pytest.mark.parametrize(
