@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.processes import ClusterProcesses
+from tests.programs import installed
 
 ROOT = Path(__file__).resolve().parents[2]
 PROTO = ROOT / "proto"
@@ -22,8 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 @pytest.fixture(scope="module")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     """Generates the stubs with these options of ts-proto, and compiles the program."""
-    if shutil.which("npm") is None:
-        pytest.skip("npm is not installed")
+    installed("npm")
     folder = tmp_path_factory.mktemp("ts") / "ts_client"
     shutil.copytree(Path(__file__).with_name("ts_client"), folder)
     run(folder, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")

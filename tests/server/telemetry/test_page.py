@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
+import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -20,10 +20,10 @@ from cacheservice.client import Client
 from cacheservice.node.deferred import CallWaits
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
+from tests.programs import installed
 from tests.server.serving import address_of, settled, started
 from tests.server.telemetry.fetching import fetch
 
-CHROMIUM = shutil.which("chromium")
 WAIT_MS = 30_000
 HOSTILE = "<img src=x onerror=document.title='hurt'>"
 
@@ -83,10 +83,9 @@ async def test_keys_are_listed_if_that_is_set(stack: AsyncExitStack) -> None:
 
 @pytest.fixture
 async def browser_page() -> AsyncIterator[Page]:
-    if CHROMIUM is None:
-        pytest.skip("needs Chromium")
+    chromium = installed("chromium")
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
         page = await browser.new_page()
         page.set_default_timeout(WAIT_MS)
         expect.set_options(timeout=WAIT_MS)
@@ -117,6 +116,38 @@ async def test_a_browser_shows_it_and_sorts_by_any_column(stack: AsyncExitStack,
         await expect(namespaces).to_have_text(order)
     assert await browser_page.title() == "shop-cache - cacheservice"
     assert errors == []
+
+
+@pytest.mark.slow
+async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute(
+    stack: AsyncExitStack, browser_page: Page
+) -> None:
+    """Twelve hits have saved half a second each. The browser's time passes only when it is told to."""
+    first, _ = await cluster(stack, http_keys="shown")
+    cache = await stack.enter_async_context(Client(address_of(first), timeout=60, routing="proxy"))
+
+    async def shows(*keys: str, seconds_later: int, saved: str, ratio: str) -> None:
+        for key in keys:
+            await cache.get(key)
+        await browser_page.clock.fast_forward(seconds_later * 1_000)
+        await expect(browser_page.locator("#saved")).to_have_text(saved)
+        await expect(browser_page.locator("#ratio")).to_have_text(ratio)
+
+    for number in range(4):
+        await cache.get(f"missing:{number}")
+    await browser_page.clock.install(time=0)
+    await browser_page.clock.pause_at(86_400)
+    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await shows(seconds_later=0, saved="6.0 s", ratio="75.0 %")
+    members = (await report_of(first))["members"]
+    shares = [f"{member['node_id']} {100 * member['share']:.1f} %" for member in members]
+    await expect(browser_page.locator("#ring span")).to_have_text(shares)
+    curve = [re.compile(r"^[\d.]+ %half$"), re.compile(r"^75\.0 %as now$"), re.compile(r"^[\d.]+ %twice$")]
+    await expect(browser_page.locator("#curve div")).to_have_text(curve)
+    await shows("shop:1", "missing:1", seconds_later=40, saved="0.5 s", ratio="50.0 %")
+    # The first report is now more than a minute old.
+    await shows(*["shop:1"] * 20, seconds_later=40, saved="10 s", ratio="100.0 %")
+    await expect(browser_page.locator("#hot tbody td").first).to_have_text("shop:1")
 
 
 @pytest.mark.slow

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,6 +25,7 @@ from cacheservice.errors import Unavailable
 from cacheservice.v1.cache_pb2 import GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.integration.processes import DEADLINE_SECONDS, NodeProcess, free_port, wait_until
+from tests.programs import installed
 
 pytestmark = pytest.mark.slow
 
@@ -36,15 +35,6 @@ MONITORING = ROOT / "deploy" / "monitoring"
 ALERTS = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"][0]["rules"]
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = {panel["title"]: [target["expr"] for target in panel["targets"]] for panel in DASHBOARD["panels"]}
-
-
-def program(name: str) -> str:
-    """Where the program is. Skips the test without it, but never in CI."""
-    path = shutil.which(name)
-    if path is None and "CI" not in os.environ:
-        pytest.skip(f"{name} is not installed (Debian's package prometheus has it)")
-    assert path, f"{name} is missing"
-    return path
 
 
 class Prometheus:
@@ -63,7 +53,7 @@ class Prometheus:
         }
         (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
         command = [
-            program("prometheus"),
+            installed("prometheus"),
             f"--config.file={folder / 'prometheus.yml'}",
             f"--storage.tsdb.path={folder / 'data'}",
             f"--web.listen-address={self._address}",
@@ -163,10 +153,14 @@ def test_each_alert_is_silent_and_asks_for_what_there_is(
 
 
 def test_promtool_accepts_alerts_and_metrics(nodes: dict[int, NodeProcess]) -> None:
-    subprocess.run([program("promtool"), "check", "rules", MONITORING / "alerts.yaml"], check=True)
+    subprocess.run(
+        [installed("promtool", "prometheus"), "check", "rules", MONITORING / "alerts.yaml"], check=True
+    )
     for port in nodes:
         with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=DEADLINE_SECONDS) as metrics:
-            subprocess.run([program("promtool"), "check", "metrics"], input=metrics.read(), check=True)
+            subprocess.run(
+                [installed("promtool", "prometheus"), "check", "metrics"], input=metrics.read(), check=True
+            )
 
 
 def test_a_dead_node_raises_an_alert(prometheus: Prometheus, nodes: dict[int, NodeProcess]) -> None:
