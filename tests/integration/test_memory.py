@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
+from random import Random
 from typing import Any
 
 import grpc
@@ -15,11 +17,12 @@ from cacheservice.errors import Overloaded
 from cacheservice.http2.headers import request_head
 from cacheservice.http2.protocol import Http2Protocol
 from cacheservice.http2.stream import MESSAGE_HEADER_BYTES, Stream
+from cacheservice.node.shard.leases import MAX_LEASES
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.grpcio import from_rpc_error
 from tests.http2.both_ends import Heard
-from tests.integration.processes import NodeProcess
+from tests.integration.processes import PATIENT, NodeProcess
 
 LARGE = bytes(8_000_000)
 SMALL = b"v" * 1_000
@@ -100,3 +103,25 @@ async def test_a_large_write_is_refused_with_a_delay_while_others_take_all_memor
             each.abort()
         while await outcome() != "done":
             pass
+
+
+@pytest.mark.slow
+async def test_leases_that_nobody_fills_leave_the_entries_their_room(tmp_path: Path) -> None:
+    """As many as a node keeps, and then entries that take four fifths of the default memory."""
+    node = NodeProcess(tmp_path, "n1", "--max-memory", "256MiB", "--lease-seconds", "1", *PATIENT)
+    batches, value = 210, Random(1).randbytes(10_000)
+    try:
+        async with grpc.aio.insecure_channel(node.address) as channel:
+            cache: Any = CacheServiceStub(channel)
+            for first in range(0, MAX_LEASES, 1_000):
+                keys = [f"product:{number:012}:details" for number in range(first, first + 1_000)]
+                await cache.BatchGet(pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions()))
+            for batch in range(batches):
+                writes = [pb.SetRequest(key=f"k{batch}:{number}", value=value) for number in range(100)]
+                await cache.BatchSet(pb.BatchSetRequest(requests=writes))
+        stats = node.stats()
+    finally:
+        node.stop()
+    assert stats.leases_granted == MAX_LEASES
+    assert stats.bytes > stats.entries * len(value)
+    assert stats.entries >= 0.95 * batches * 100
