@@ -3,8 +3,9 @@
     python -m benchmarks.savings [--seconds 60]
 
 Two services read a SQLite database through a cluster of three nodes. Meanwhile the page of a node shows what
-that saves. Then prints it beside what the database would have had to do: for each call that did not reach it,
-the time that it took to answer the same query.
+that saves. Then prints the page's figures for the last minute beside what the database would have had to do:
+for each call that did not reach it, the time that it took to answer the same query. They are to agree within
+2 % for each namespace (a table) and service.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from pathlib import Path
 from random import Random
 from statistics import mean
 from tempfile import TemporaryDirectory
-from typing import Any
 from urllib.request import urlopen
 
 from benchmarks import peer_servers
@@ -38,11 +38,14 @@ THREADS = 4
 QUERY_SECONDS = {"product": 0.1, "user": 0.15, "invoice": 0.3}
 """How long the database takes for a row of each table."""
 PAUSE_SECONDS = 0.01
+PERIOD_SECONDS = 60
+"""Time that the figures of the page cover."""
+TOLERANCE = 0.02
 
 Calls = Counter[tuple[str, str]]
 """Number of calls by service and key."""
-Queries = list[tuple[str, float]]
-"""The key that each query was for, and its duration in seconds."""
+Queries = list[tuple[str, float, float]]
+"""The key that each query was for, its duration in seconds, and its end by time.monotonic."""
 
 
 class Database:
@@ -58,7 +61,7 @@ class Database:
         began = time.perf_counter()
         query = f"SELECT slowly(data, ?) FROM {table} WHERE id = ?"
         [data] = self._connection.execute(query, (QUERY_SECONDS[table], number)).fetchone()
-        self.queries.append((key, time.perf_counter() - began))
+        self.queries.append((key, time.perf_counter() - began, time.monotonic()))
         return str(data).encode()
 
 
@@ -76,10 +79,11 @@ def create(path: str) -> None:
     connection.close()
 
 
-def serve(service: str, path: str, addresses: Sequence[str], seconds: float) -> tuple[Calls, Queries]:
-    """Reads as the service does, in some threads; returns its calls, and those that reached the database."""
+def serve(
+    service: str, path: str, addresses: Sequence[str], since: float, until: float
+) -> tuple[Calls, Queries]:
+    """Reads as the service does, in some threads; returns its calls from `since` on, and all its queries."""
     os.environ["OTEL_SERVICE_NAME"] = service
-    until = time.monotonic() + seconds
     with SyncClient(addresses, timeout=30) as cache:
 
         def work(seed: int) -> tuple[Calls, Queries]:
@@ -88,7 +92,7 @@ def serve(service: str, path: str, addresses: Sequence[str], seconds: float) -> 
                 # Some rows are read much more often than others.
                 key = f"{random.choice(SERVICES[service])}:{int(ROWS * random.random() ** 3)}"
                 cache.get_or_load(key, database.read, ttl=3_600)
-                calls[service, key] += 1
+                calls[service, key] += time.monotonic() >= since
                 time.sleep(PAUSE_SECONDS)
             return calls, database.queries
 
@@ -104,27 +108,31 @@ def together(parts: Iterable[tuple[Calls, Queries]]) -> tuple[Calls, Queries]:
     return all_calls, all_queries
 
 
-def by_database(calls: Calls, queries: Queries) -> dict[str, float]:
-    """Seconds that the database was spared, by table and by service."""
+def by_database(calls: Calls, queries: Queries, since: float) -> dict[str, float]:
+    """Seconds that the database was spared from `since` on, by table and by service."""
     total = Counter[str]()
     for (_, key), count in calls.items():
         total[key] += count
     durations: defaultdict[str, list[float]] = defaultdict(list)
-    for key, seconds in queries:
+    reached = Counter[str]()
+    for key, seconds, ended in queries:
         durations[key].append(seconds)
+        reached[key] += ended >= since
     saved: defaultdict[str, float] = defaultdict(float)
-    for key, took in durations.items():
-        spared = 1 - len(took) / total[key]
+    for key, count in (+total).items():
+        spared = 1 - reached[key] / count
         for service in SERVICES:
             # Either service may have made the query, so each is spared its part.
-            seconds = calls[service, key] * spared * mean(took)
+            seconds = calls[service, key] * spared * mean(durations[key])
             saved[f"service {service}"] += seconds
             saved[f"table {key.partition(':')[0]}"] += seconds
     return saved
 
 
-def by_nodes(report: Mapping[str, Any]) -> dict[str, float]:
-    """The same as the nodes say."""
+def by_nodes(page: str) -> dict[str, float]:
+    """The same as the nodes say, since their start. The page shows the difference of two such reports."""
+    with urlopen(f"{page}cluster") as answer:
+        report = json.load(answer)
     saved: defaultdict[str, float] = defaultdict(float)
     for stats in (member["stats"] for member in report["members"]):
         for usage in stats.get("namespaces", []):
@@ -139,6 +147,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seconds", type=float, default=60, help="for which the services read")
+    parser.add_argument("--period", type=float, default=PERIOD_SECONDS, help="last seconds that are compared")
     options = parser.parse_args()
     [port] = peer_servers.free_ports(1)
     page = f"http://127.0.0.1:{port}/"
@@ -147,14 +156,21 @@ def main() -> None:
             path = str(Path(folder, "database"))
             create(path)
             say(f"look at {page} during the next {options.seconds:g} s")
+            until = time.monotonic() + options.seconds
+            since = until - min(options.period, options.seconds)
             with ProcessPoolExecutor(len(SERVICES), get_context("spawn")) as pool:
-                reading = [pool.submit(serve, name, path, addresses, options.seconds) for name in SERVICES]
+                reading = [pool.submit(serve, name, path, addresses, since, until) for name in SERVICES]
+                time.sleep(max(0, since - time.monotonic()))
+                before = by_nodes(page)
                 calls, queries = together(each.result() for each in reading)
-            with urlopen(f"{page}cluster") as answer:
-                told = by_nodes(json.load(answer))
-            counted = by_database(calls, queries)
+            after = by_nodes(page)
     except BenchmarkImpossible as problem:
         sys.exit(str(problem))
+    counted = by_database(calls, queries, since)
+    compare({name: after[name] - before[name] for name in counted}, counted, until - since)
+
+
+def compare(told: Mapping[str, float], counted: Mapping[str, float], seconds: float) -> None:
     names = sorted(counted)
     print_table(
         {
@@ -163,6 +179,9 @@ def main() -> None:
             "ratio": {name: f"{told[name] / counted[name]:.3f}" for name in names},
         }
     )
+    worst = max((abs(told[name] / counted[name] - 1) for name in names), default=1.0)
+    verdict = "PASS" if worst <= TOLERANCE else "FAIL"
+    print(f"{verdict}  the last {seconds:.0f} s differ by at most {worst:.2%}; the goal is {TOLERANCE:.0%}")
 
 
 if __name__ == "__main__":
