@@ -69,7 +69,7 @@ def import_(
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
-    """Import strings with their times to live from Redis, Valkey or memcached, while all of them are in use.
+    """Import entries with their times to live from Redis, Valkey or memcached, while all of them are in use.
 
     Entries that the cluster already has are kept. The exit code is 1 if something was left out, or if it was
     stopped.

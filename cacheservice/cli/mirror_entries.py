@@ -51,7 +51,7 @@ def mirror(
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
-    """Import strings from Redis or Valkey, and follow their changes until Ctrl-C.
+    """Import the entries of Redis or Valkey, and follow their changes until Ctrl-C.
 
     What changes there replaces what the cluster has. The exit code is 1 if the cluster lacks something at the
     end.

@@ -4,6 +4,9 @@ The mirror listens to the server's changes, imports everything, and copies each 
 or changes later. What a key has is read after the change was heard of, and one batch after the other is
 written, so the last copy of a key is what it has at the end. If changes may be missing, everything is
 imported once more, and what has not come again is removed.
+
+A collection is copied as a whole after each change. Large ones wait in a queue of their own: one is copied at
+a time, and then they all rest for as long as that has taken. So they get half of the time at most.
 """
 
 from __future__ import annotations
@@ -79,6 +82,7 @@ class Mirror:
         self._tell = tell
         self._pending = PendingKeys()
         self._is_emptied = False
+        self._are_large_resting = False
         self._has_work = asyncio.Event()
         self._has_room = asyncio.Event()
         self._source = self._open_source()
@@ -269,23 +273,43 @@ class Mirror:
             if len(self._pending) <= MAX_PENDING:
                 self._has_room.set()
             try:
-                await self._copy(keys)
+                self._pending.settle(put_off=await self._copy(keys, with_large=False))
+                if self._has_heard_all or not self._are_large_resting:
+                    await self._copy_a_large_one()
             except ImportStopped:
                 return
-            self._pending.settle()
-            if not (self._pending or self._has_heard_all):
+            is_due = self._pending.has_new or (self._pending and not self._are_large_resting)
+            if not (is_due or self._has_heard_all):
                 self._has_work.clear()
 
-    async def _copy(self, keys: Mapping[bytes, bool]) -> None:
-        """Copies what the keys have now. Raises ImportStopped if that is not possible before the end."""
+    async def _copy_a_large_one(self) -> None:
+        if keys := self._pending.take(1, put_off=True):
+            loop = asyncio.get_running_loop()
+            began = loop.time()
+            await self._copy(keys, with_large=True)
+            self._pending.settle()
+            self._are_large_resting = True
+            loop.call_later(loop.time() - began, self._end_rest)
+
+    def _end_rest(self) -> None:
+        self._are_large_resting = False
+        self._has_work.set()
+
+    async def _copy(self, keys: Mapping[bytes, bool], *, with_large: bool) -> list[bytes]:
+        """Copies what the keys have now, and returns the large collections that it has passed over.
+
+        Raises ImportStopped if that is not possible before the end.
+        """
         pauses = Backoff(*_PAUSES)
         is_told = False
+        look = partial(self._source.changed, keys, with_large=with_large)
         while keys:
             try:
-                for batch in await self._changes.thread.run(lambda: list(self._source.changed(keys))):
+                batches, large = await self._changes.thread.run(look)
+                for batch in batches:
                     await self._changes.bring(batch)
                     self._changes.tally.add(batch.tally)
-                return
+                return large
             except SourceFailed as error:
                 if self.is_stopped:
                     raise ImportStopped from error
@@ -293,6 +317,7 @@ class Mirror:
                     self._tell(f"changed keys cannot be read: {error}")
                     is_told = True
                 await asyncio.sleep(pauses.next())
+        return []
 
     async def _watch_nodes(self) -> None:
         """Imports everything anew if no node is left of those that had the entries. The others are empty, or

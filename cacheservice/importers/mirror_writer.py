@@ -58,9 +58,13 @@ class MirrorWriter(EntryWriter):
             values = await read(keys)
             now = self._clock.now_ms()
             there = {key: value for key, value in values.items() if not value.has_expired(now)}
-            requests = [self._request(key, value, b"", now) for key, value in there.items()]
-            for request in requests:
-                request.tags.append(self._tag)
+            requests: list[pb.SetRequest] = []
+            for key, value in there.items():
+                if value.unfit:
+                    self._leave_out(key, value.unfit, tally)
+                else:
+                    requests.append(request := self._request(key, value, b"", now))
+                    request.tags.append(self._tag)
             postponed = await self._store(requests, values, tally)
             unwanted = [key for key in keys if key not in there or key in self._left_out]
             return postponed | await self._remove(unwanted, tally)

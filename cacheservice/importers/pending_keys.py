@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import NamedTuple
 
@@ -13,44 +13,60 @@ class _Pending(NamedTuple):
 
 
 class PendingKeys:
-    """Each key once, in the order of their first changes. Offsets are those of the source's stream."""
+    """Each key once, in the order of their first changes. Offsets are those of the source's stream.
+
+    Keys that take long to copy can be put off. They then wait in a queue of their own.
+    """
 
     def __init__(self) -> None:
         self._keys: dict[bytes, _Pending] = {}
-        self._taken_at: int | None = None
+        self._put_off: dict[bytes, _Pending] = {}
+        self._taken: dict[bytes, _Pending] = {}
 
     def __len__(self) -> int:
-        return len(self._keys)
+        return len(self._keys) + len(self._put_off)
+
+    @property
+    def has_new(self) -> bool:
+        """Whether there are keys that have not been put off."""
+        return bool(self._keys)
 
     def add(self, keys: Mapping[bytes, bool], offset: int) -> None:
         """Adds keys that have changed at `offset` or later, with what KeyChanges says of them."""
         for key, has_value in keys.items():
-            before = self._keys.get(key)
+            queue = self._put_off if key in self._put_off else self._keys
+            before = queue.get(key)
             if before is None:
-                self._keys[key] = _Pending(offset, has_value)
+                queue[key] = _Pending(offset, has_value)
             elif has_value and not before.has_value:
-                self._keys[key] = _Pending(before.offset, has_value)
+                queue[key] = _Pending(before.offset, has_value)
 
-    def take(self, most: int) -> dict[bytes, bool]:
-        """Takes the oldest out, which are being copied until `settle` is called."""
-        taken = dict(islice(self._keys.items(), most))
-        for key in taken:
-            del self._keys[key]
-        if not self._keys:
+    def take(self, most: int, *, put_off: bool = False) -> dict[bytes, bool]:
+        """Takes the oldest out of one of the queues, which are being copied until `settle` is called."""
+        queue = self._put_off if put_off else self._keys
+        self._taken = dict(islice(queue.items(), most))
+        for key in self._taken:
+            del queue[key]
+        if not queue:
             # Or each later call would skip the places of a backlog that is long gone.
-            self._keys.clear()
-        self._taken_at = min((key.offset for key in taken.values()), default=None)
-        return {key: pending.has_value for key, pending in taken.items()}
+            queue.clear()
+        return {key: pending.has_value for key, pending in self._taken.items()}
 
-    def settle(self) -> None:
-        self._taken_at = None
+    def settle(self, put_off: Iterable[bytes] = ()) -> None:
+        """Notes that the keys that were taken are copied, but for those that are put off."""
+        later = set(put_off)
+        for key, pending in self._taken.items() if later else ():
+            if key in later:
+                again = self._keys.pop(key, pending)
+                self._put_off[key] = _Pending(pending.offset, pending.has_value or again.has_value)
+        self._taken = {}
 
     def clear(self) -> None:
         self._keys.clear()
-        self._taken_at = None
+        self._put_off.clear()
+        self._taken = {}
 
     def copied_up_to(self, end: int) -> int:
         """Returns the offset before which all changes are copied, if the stream has been read up to `end`."""
-        if self._taken_at is not None:
-            return self._taken_at
-        return next(iter(self._keys.values())).offset if self._keys else end
+        queues = self._taken, self._put_off, self._keys
+        return min((next(iter(queue.values())).offset for queue in queues if queue), default=end)

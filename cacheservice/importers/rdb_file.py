@@ -13,15 +13,10 @@ from typing import BinaryIO, Final, NamedTuple
 from crcmod import mkCrcFun
 
 from cacheservice.clock import Clock
+from cacheservice.importers.packing import Unfit
+from cacheservice.importers.rdb_collections import COLLECTION_TYPES, read_collection
 from cacheservice.importers.rdb_reader import RdbReader, UnreadableRdb
-from cacheservice.importers.rdb_shapes import (
-    REDIS_RECORDS,
-    VALKEY_RECORDS,
-    VALKEY_VALUES,
-    VALUES,
-    Shape,
-    skip,
-)
+from cacheservice.importers.rdb_shapes import Shape, dialect, skip
 from cacheservice.importers.source import (
     MAX_BATCH_BYTES,
     MAX_SOURCE_VALUE_BYTES,
@@ -51,7 +46,7 @@ _crc = mkCrcFun(0x1AD93D23594C935A9, initCrc=0, rev=True)
 
 
 class RdbSource:
-    """The strings of one database in the file.
+    """The strings and collections of one database in the file.
 
     A position is the number of keys before it, and is good for as long as the file does not change.
     """
@@ -87,6 +82,10 @@ class RdbSource:
                 skip(reader, key.shape)
             elif number <= done or not self._is_wanted(key, expires_ms, tally):
                 skip(reader, key.shape)
+            elif key.kind != "string":
+                if packed := self._collection(reader, key, tally):
+                    values[key.name] = SourceValue(packed, expires_ms, is_collection=True)
+                    size += len(packed)
             elif (value := reader.string_up_to(MAX_SOURCE_VALUE_BYTES)) is None:
                 tally.leave_out(TOO_LARGE, key.name)
             else:
@@ -107,13 +106,27 @@ class RdbSource:
         """Whether the value is to be read. Otherwise counts the key."""
         if not self._selects(key.name):
             tally.not_selected += 1
-        elif key.kind != "string":
+        elif key.kind != "string" and key.value_type not in COLLECTION_TYPES:
             tally.leave_out(key.kind, key.name)
         elif 0 != expires_ms <= self._clock.now_ms():
             tally.gone += 1
         else:
             return True
         return False
+
+    def _collection(self, reader: RdbReader, key: RdbKey, tally: KeyTally) -> bytes:
+        """Reads the key's collection. If there is nothing to import, counts the key and returns no bytes."""
+        start = reader.position
+        try:
+            packed = read_collection(reader, key.value_type, self._clock.wall_ms())
+        except Unfit as reason:
+            tally.leave_out(str(reason), key.name)
+            reader.go_to(start)
+            skip(reader, key.shape)
+            return b""
+        if not packed:
+            tally.gone += 1
+        return packed
 
     def _batch(self, values: dict[bytes, SourceValue], tally: KeyTally, number: int) -> KeyBatch:
         return KeyBatch(list(values), partial(_some_of, values), tally, {"file": self._stamp, "keys": number})
@@ -123,6 +136,7 @@ class RdbKey(NamedTuple):
     """What an RDB file has before a value."""
 
     name: bytes
+    value_type: int
     kind: str
     """The name of its type."""
     shape: Shape
@@ -155,13 +169,12 @@ def check(file: BinaryIO) -> None:
 def keys_of(reader: RdbReader) -> Iterator[RdbKey]:
     """Yields all keys, from the beginning of the file on. Before the next one, the value has to be read or
     skipped. Raises UnreadableRdb."""
-    is_valkey = reader.take(_TITLE_BYTES).startswith(b"VALKEY")
-    values, records = (VALKEY_VALUES, VALKEY_RECORDS) if is_valkey else (VALUES, REDIS_RECORDS)
+    values, records = dialect(is_valkey=reader.take(_TITLE_BYTES).startswith(b"VALKEY"))
     database = expires_ms = 0
     while (first := reader.byte()) != _END:
         if first in values:
             kind, shape = values[first]
-            yield RdbKey(reader.string(), kind, shape, database, expires_ms)
+            yield RdbKey(reader.string(), first, kind, shape, database, expires_ms)
             expires_ms = 0
         elif first == _EXPIRES_MS:
             expires_ms = int.from_bytes(reader.take(8), "little", signed=True)

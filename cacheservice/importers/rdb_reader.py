@@ -30,9 +30,10 @@ class RdbReader:
         self._file = file
         self._piece = b""
         self._at = 0
-        self._end = os.fstat(file.fileno()).st_size
         self._next_piece = file.tell()
         """Position in the file after the piece."""
+        self._end = file.seek(0, os.SEEK_END)
+        file.seek(self._next_piece)
 
     @property
     def position(self) -> int:
@@ -58,7 +59,10 @@ class RdbReader:
             self._at += size
             return
         self._check_left(size)
-        self._next_piece = self._file.seek(self.position + size)
+        self.go_to(self.position + size)
+
+    def go_to(self, position: int) -> None:
+        self._next_piece = self._file.seek(position)
         self._piece, self._at = b"", 0
 
     def byte(self) -> int:

@@ -100,6 +100,11 @@ REDIS_RECORDS: Final = {**RECORDS, 243: (Many(4, MODULE),)}
 VALKEY_RECORDS: Final = {**RECORDS, 243: (STRING, Many(LENGTH, LENGTH))}
 
 
+def dialect(*, is_valkey: bool) -> tuple[dict[int, tuple[str, Shape]], dict[int, Shape]]:
+    """Returns the values and the records of Redis, or those of Valkey from version 9 on."""
+    return (VALKEY_VALUES, VALKEY_RECORDS) if is_valkey else (VALUES, REDIS_RECORDS)
+
+
 def skip(reader: RdbReader, shape: Shape) -> None:
     """Skips what has this shape. Raises UnreadableRdb."""
     for part in shape:

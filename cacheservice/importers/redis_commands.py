@@ -11,9 +11,8 @@ from redis.utils import str_if_bytes
 
 from cacheservice.importers.redis_server import AnyRedis
 
-_OTHER_TYPES: Final = {"@hash", "@list", "@set", "@sortedset", "@stream", "@geo"}
-"""Categories of commands that leave strings alone, unless they store a result under another key."""
-_STORING: Final = ("store", "sort", "georadius", "georadiusbymember")
+_STREAMS: Final = "@stream"
+"""The category of commands that change nothing that can be imported."""
 _ONLY_TIME: Final = {"expire", "expireat", "pexpire", "pexpireat", "persist"}
 _ELSEWHERE: Final = {b"copy", b"move"}
 """Commands that may write to another database than the selected one."""
@@ -67,8 +66,8 @@ class RedisCommands:
         for name, about in client.command().items():
             is_movable = "movablekeys" in about["flags"]
             first = 0 if is_movable else about["first_key_pos"]
-            is_for_others = _OTHER_TYPES.intersection(about["acl_categories"]) and not name.endswith(_STORING)
-            if "write" in about["flags"] and (first or is_movable) and not is_for_others:
+            is_for_streams = _STREAMS in about["acl_categories"]
+            if "write" in about["flags"] and (first or is_movable) and not is_for_streams:
                 self._places[name.encode()] = _KeyPlaces(
                     first, about["last_key_pos"], about["step_count"], name not in _ONLY_TIME
                 )

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
@@ -14,6 +15,8 @@ from redis.backoff import ExponentialWithJitterBackoff
 from redis.retry import Retry
 
 from cacheservice.clock import Clock
+from cacheservice.importers.packing import TOO_MANY, TOO_MANY_BYTES, Unfit
+from cacheservice.importers.redis_dump import dumped_value
 from cacheservice.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
     TOO_LARGE,
@@ -25,11 +28,21 @@ from cacheservice.importers.source import (
     batches_of,
 )
 from cacheservice.importers.tally import KeyTally
+from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_COLLECTION_ELEMENTS
 
 ANSWER_SECONDS: Final = 10.0
 """Time that a server has for each answer."""
 RETRIES: Final = 3
 """Number of times that a command is repeated after the connection was lost."""
+LARGE_BYTES: Final = 128 * 1024
+"""Size of a collection above which changes of other keys should not wait for it."""
+
+_COUNTS: Final = {b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD"}
+"""The commands that count the elements of collections, by their types."""
+_ELEMENT_BYTES: Final = 64
+"""What an element counts at least in the size of a collection, because each takes time to read."""
+_MAX_OVERHEAD_BYTES: Final = 256
+"""What a server needs at most for an element, beside twice its bytes."""
 
 URL_OPTIONS: Final = ("db", "username", "password", "client_name", "socket_timeout", "socket_connect_timeout")
 TLS_OPTIONS: Final = (
@@ -70,7 +83,9 @@ def redis_options(url: str, password: str | None) -> dict[str, Any]:
 
 
 class RedisSource:
-    """Lists keys with SCAN, and reads strings with their times to live.
+    """Lists keys with SCAN, and reads strings with GET and collections with DUMP, with their times to live.
+
+    DUMP gives a collection as it is at one moment, with the times of its fields, and as RDB files have it.
 
     A position names the servers that are done, and the cursor of the next one. That is good for as long as
     the server's process lives; a new one is read from the beginning.
@@ -122,20 +137,23 @@ class RedisSource:
                     if is_done:
                         break
 
-    def changed(self, keys: Mapping[bytes, bool]) -> Iterator[KeyBatch]:
-        """Yields these keys in batches, whose `read` returns what is a string now.
+    def changed(self, keys: Mapping[bytes, bool], *, with_large: bool) -> tuple[list[KeyBatch], list[bytes]]:
+        """Returns these keys in batches, whose `read` returns what can be imported of them now. Unless
+        `with_large`, collections above LARGE_BYTES are in no batch, but in the list that follows.
 
-        False stands for a key of which only the time to live has changed. It is not among them if it is no
-        string.
+        False stands for a key of which only the time to live has changed. It is not among them if it cannot
+        be imported.
         """
-        tally = KeyTally()
         with redis_errors():
-            strings, others = _split(self._client, list(keys))
-            others = [key for key in others if keys[key]]
-            _leave_out(self._client, others, tally)
-        yield from batches_of(strings, partial(self._read, self._client), tally, {}, {})
+            found = _survey(self._client, list(keys))
+        large = [] if with_large else found.take_large()
+        tally = KeyTally()
+        others = {key: reason for key, reason in found.others.items() if keys[key]}
+        _leave_out(others, tally)
+        batches = list(self._batches(self._client, found, tally, {}, {}))
         if others:
-            yield KeyBatch(others, lambda _: {}, KeyTally(), {})
+            batches.append(KeyBatch(list(others), lambda _: {}, KeyTally(), {}))
+        return batches, large
 
     def progress(self) -> float:
         return self._seen / max(1, self._keys)
@@ -160,25 +178,62 @@ class RedisSource:
     def _page_of(
         self, client: AnyRedis, keys: list[bytes], before: Position, after: Position
     ) -> Iterator[KeyBatch]:
-        """Yields the strings among the keys, which were found between these positions."""
+        """Yields what can be imported among the keys, which were found between these positions."""
         tally = KeyTally()
         self._seen += len(keys)
         wanted = list(filter(self._selects, dict.fromkeys(keys)))
         tally.not_selected = len(keys) - len(wanted)
-        strings, others = _split(client, wanted)
-        _leave_out(client, others, tally)
-        return batches_of(strings, partial(self._read, client), tally, before, after)
+        found = _survey(client, wanted)
+        _leave_out(found.others, tally)
+        return self._batches(client, found, tally, before, after)
 
-    def _read(self, client: AnyRedis, keys: list[bytes]) -> dict[bytes, SourceValue]:
+    def _batches(
+        self, client: AnyRedis, found: _Survey, tally: KeyTally, before: Position, after: Position
+    ) -> Iterator[KeyBatch]:
+        keys = [*found.strings, *found.collections.items()]
+        return batches_of(keys, partial(self._read, client, found.collections), tally, before, after)
+
+    def _read(
+        self, client: AnyRedis, collections: Container[bytes], keys: list[bytes]
+    ) -> dict[bytes, SourceValue]:
         with redis_errors():
-            # From before the question on, so that no entry lives longer than in Redis.
-            now = self._clock.now_ms()
-            answers = _results(client, [command for key in keys for command in (("GET", key), ("PTTL", key))])
-            values: dict[bytes, SourceValue] = {}
-            for key, value, ttl_ms in zip(keys, answers[::2], answers[1::2], strict=True):
-                if value is not None and (ttl_ms > 0 or ttl_ms == -1):
-                    values[key] = SourceValue(value, now + ttl_ms if ttl_ms > 0 else 0)
-            return values
+            values, replaced = self._strings(client, [key for key in keys if key not in collections])
+            # The mirror must not take these for removed: it may have copied their change already.
+            found = _survey(client, replaced)
+            values |= {key: SourceValue(b"", 0, unfit=why) for key, why in found.others.items() if why}
+            dumped = [key for key in keys if key in collections]
+            dumped += [key for key in replaced if key not in found.others]
+            return values | self._dumped(client, dumped)
+
+    def _strings(self, client: AnyRedis, keys: list[bytes]) -> tuple[dict[bytes, SourceValue], list[bytes]]:
+        """Returns the strings, and the keys that have something else by now."""
+        values: dict[bytes, SourceValue] = {}
+        replaced: list[bytes] = []
+        for key, value, expires_ms in self._answered(client, "GET", keys):
+            if value is None:
+                replaced.append(key)
+            else:
+                values[key] = SourceValue(value, expires_ms)
+        return values, replaced
+
+    def _dumped(self, client: AnyRedis, keys: list[bytes]) -> dict[bytes, SourceValue]:
+        values: dict[bytes, SourceValue] = {}
+        for key, dump, expires_ms in self._answered(client, "DUMP", keys):
+            try:
+                if dump and (value := dumped_value(dump, expires_ms, self._clock.wall_ms())):
+                    values[key] = value
+            except Unfit as reason:
+                values[key] = SourceValue(b"", expires_ms, unfit=str(reason))
+        return values
+
+    def _answered(self, client: AnyRedis, name: str, keys: list[bytes]) -> Iterator[tuple[bytes, Any, int]]:
+        """Yields the keys that are there, with the result of this command, and when they expire."""
+        # From before the question on, so that no entry lives longer than in Redis.
+        now = self._clock.now_ms()
+        answers = _results(client, [command for key in keys for command in ((name, key), ("PTTL", key))])
+        for key, result, ttl_ms in zip(keys, answers[::2], answers[1::2], strict=True):
+            if ttl_ms > 0 or ttl_ms == -1:
+                yield key, result, now + ttl_ms if ttl_ms > 0 else 0
 
 
 def _process_of(client: AnyRedis) -> str:
@@ -187,25 +242,72 @@ def _process_of(client: AnyRedis) -> str:
     return process
 
 
-def _split(client: AnyRedis, keys: Sequence[bytes]) -> tuple[list[tuple[bytes, int]], list[bytes]]:
-    """Returns the strings that can be imported, with their sizes in bytes, and the other keys."""
-    strings: list[tuple[bytes, int]] = []
-    others: list[bytes] = []
+@dataclass(slots=True)
+class _Survey:
+    """What some keys have. Sizes are in bytes."""
+
+    strings: list[tuple[bytes, int]] = field(default_factory=list)
+    collections: dict[bytes, int] = field(default_factory=dict)
+    others: dict[bytes, str] = field(default_factory=dict)
+    """Why each cannot be imported; empty if it is gone."""
+
+    def take_large(self) -> list[bytes]:
+        """Takes out the large collections, also those that were measured only to be left out."""
+        large = [key for key, size in self.collections.items() if size > LARGE_BYTES]
+        large += [key for key, reason in self.others.items() if reason == TOO_MANY_BYTES]
+        for key in large:
+            self.collections.pop(key, None)
+            self.others.pop(key, None)
+        return large
+
+
+def _survey(client: AnyRedis, keys: Sequence[bytes]) -> _Survey:
+    """Finds out what can be imported, without reading any value. Strings cost a single command."""
+    found = _Survey()
+    rest: list[bytes] = []
     for key, size in zip(keys, _results(client, [("STRLEN", key) for key in keys]), strict=True):
-        if size is None or size > MAX_SOURCE_VALUE_BYTES:
-            others.append(key)
+        if size is None:
+            rest.append(key)
+        elif size > MAX_SOURCE_VALUE_BYTES:
+            found.others[key] = TOO_LARGE
         else:
-            strings.append((key, size))
-    return strings, others
+            found.strings.append((key, size))
+    counting: dict[bytes, Command] = {}
+    for key, kind in zip(rest, _results(client, [("TYPE", key) for key in rest]), strict=True):
+        if kind in _COUNTS:
+            counting[key] = _COUNTS[kind], key
+        elif kind == b"string":  # It has just become one.
+            found.strings.append((key, 0))
+        else:
+            found.others[key] = "" if kind == b"none" else kind.decode()
+    _measure(client, counting, found)
+    return found
 
 
-def _leave_out(client: AnyRedis, keys: Sequence[bytes], tally: KeyTally) -> None:
+def _measure(client: AnyRedis, counting: Mapping[bytes, Command], found: _Survey) -> None:
+    """Adds collections to the survey. They are counted first, because the server looks at each element to
+    tell their size. From samples, it would miss a single huge one."""
+    counts: dict[bytes, int] = {}
+    for key, count in zip(counting, _results(client, list(counting.values())), strict=True):
+        if count and count > MAX_COLLECTION_ELEMENTS:
+            found.others[key] = TOO_MANY
+        else:
+            counts[key] = count or 0
+    sizes = _results(client, [("MEMORY", "USAGE", key, "SAMPLES", "0") for key in counts])
+    for (key, count), size in zip(counts.items(), sizes, strict=True):
+        if size and size > 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES:
+            found.others[key] = TOO_MANY_BYTES
+        else:
+            found.collections[key] = max(size or 0, count * _ELEMENT_BYTES)
+
+
+def _leave_out(others: Mapping[bytes, str], tally: KeyTally) -> None:
     """Counts keys that cannot be imported, by the reason."""
-    for key, kind in zip(keys, _results(client, [("TYPE", key) for key in keys]), strict=True):
-        if kind == b"none":
-            tally.gone += 1
+    for key, reason in others.items():
+        if reason:
+            tally.leave_out(reason, key)
         else:
-            tally.leave_out(TOO_LARGE if kind == b"string" else kind.decode(), key)
+            tally.gone += 1
 
 
 def _results(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:

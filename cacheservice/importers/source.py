@@ -32,6 +32,10 @@ class SourceValue(NamedTuple):
     """When it expires, by Clock.now_ms; 0 for never."""
     lost: str = ""
     """What the source has beside the value, and the cluster has no place for."""
+    is_collection: bool = False
+    """Whether `value` is one, as packing.py makes it."""
+    unfit: str = ""
+    """Why the value cannot be imported, if that has shown only when it was read. `value` is empty then."""
 
     def has_expired(self, now_ms: int) -> bool:
         return 0 < self.expires_ms <= now_ms

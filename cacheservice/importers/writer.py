@@ -68,6 +68,8 @@ class EntryWriter:
                 found = values.get(key)
                 if found is None or found.has_expired(now):
                     tally.gone += 1
+                elif found.unfit:
+                    self._leave_out(key, found.unfit, tally)
                 else:
                     requests.append(self._request(key, found, token, now))
                     del unused[key]
@@ -116,8 +118,14 @@ class EntryWriter:
     def _request(self, key: str, found: SourceValue, token: bytes, now: int) -> pb.SetRequest:
         ttl = min(MAX_TTL_SECONDS, (found.expires_ms - now) / 1_000) if found.expires_ms else 0
         if token:
-            return pb.SetRequest(key=key, value=found.value, ttl_seconds=ttl, lease_token=token)
-        return pb.SetRequest(key=key, value=found.value, ttl_seconds=ttl, if_absent=not self._overwrite)
+            request = pb.SetRequest(key=key, value=found.value, ttl_seconds=ttl, lease_token=token)
+        else:
+            request = pb.SetRequest(
+                key=key, value=found.value, ttl_seconds=ttl, if_absent=not self._overwrite
+            )
+        if found.is_collection:
+            request.collection = True
+        return request
 
     async def _store(
         self, requests: Sequence[pb.SetRequest], values: Mapping[str, SourceValue], tally: KeyTally
@@ -136,14 +144,18 @@ class EntryWriter:
             # The message as a whole is too large.
             if len(requests) == 1:
                 self._leave_out(requests[0].key, ABOVE_MESSAGE, tally)
+                await release_leases(self._nodes, {requests[0].key: requests[0].lease_token})
                 return {}
             alone = [await self._store([request], values, tally) for request in requests]
             return {key: error for postponed in alone for key, error in postponed.items()}
         postponed: Postponed = {}
+        refused: dict[str, bytes] = {}
         for request, result in zip(requests, answer.results, strict=True):
             key = request.key
             if result.HasField("error"):
                 self._refused(key, from_status(result.error), tally, postponed)
+                if key not in postponed:
+                    refused[key] = request.lease_token
             elif result.response.outcome == pb.SET_OUTCOME_STORED:
                 tally.imported += 1
                 if lost := values[key].lost:
@@ -152,6 +164,7 @@ class EntryWriter:
                 postponed[key] = None
             else:
                 tally.kept += 1
+        await release_leases(self._nodes, refused)
         return postponed
 
     def _refused(self, key: str, error: CacheServiceError, tally: KeyTally, postponed: Postponed) -> None:

@@ -19,7 +19,7 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.contrib.django import CacheServiceCache
-from tests.importers.servers import EXPIRES_MS, STRINGS, MemcachedProcess, RedisProcess, fill
+from tests.importers.servers import COLLECTIONS, EXPIRES_MS, STRINGS, MemcachedProcess, RedisProcess, fill
 from tests.integration.processes import NodeProcess, emptied_client, short_leases, wait_until
 
 SAMPLE = Path(__file__).resolve().parents[1] / "importers" / "samples" / "valkey-9.1.rdb"
@@ -75,7 +75,7 @@ def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server:
     assert done.exit_code == 1
     assert "could not be imported" in done.stderr
     lines = {" ".join(line.split()) for line in done.stdout.splitlines()}
-    assert f"imported {len(STRINGS) + 1}" in {line.removesuffix(" -") for line in lines}
+    assert f"imported {len(STRINGS) + 1 + len(COLLECTIONS)}" in {line.removesuffix(" -") for line in lines}
     assert "left out: stream 1 stream" in lines
     assert "left out: key is not UTF-8 1 \\xffkey" in lines
     assert "in database 3, which was not read 1 -" in lines
@@ -140,7 +140,7 @@ def test_it_goes_on_after_an_interruption(
     file = tmp_path / "position"
     try:
         server.client.mset({f"k:{each}": "v" for each in range(4_000)})
-        server.client.hset("hash", "a", "b")
+        server.client.xadd("stream", {"a": "b"})
         options = [server.url, "--target", node.address, "--resume", str(file)]
         command = [sys.executable, "-m", "cacheservice", "import", *options, "--rate", "1000"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -158,7 +158,7 @@ def test_it_goes_on_after_an_interruption(
     finally:
         server.stop()
     found = json.loads(done.stdout)
-    assert found["left_out"] == {"hash": {"count": 1, "example": "hash"}}
+    assert found["left_out"] == {"stream": {"count": 1, "example": "stream"}}
     assert found["imported"] + found["kept"] == 4_000
     # Killed without notice, it imports those of the last second again, and finds them there.
     assert found["kept"] == 0 or number == signal.SIGKILL

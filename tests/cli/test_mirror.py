@@ -69,7 +69,7 @@ def test_it_reports_until_it_is_stopped(node: NodeProcess, cache: SyncClient, se
 
 
 def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
-    server.client.hset("h", "a", "b")
+    server.client.xadd("s", {"a": "b"})
     server.client.set("k", "v")
     with started(node, server, "--interval", "0.1") as process:
         wait_until(lambda: cache.get("k") == b"v", "it is imported")
@@ -79,7 +79,7 @@ def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server:
         process.send_signal(signal.SIGINT)
         stdout, stderr = process.communicate()
     assert (process.returncode, stderr) == (1, "error: 1 key could not be copied\n")
-    assert "left out: hash" in stdout
+    assert "left out: stream" in stdout
 
 
 def test_stopped_too_early(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import redis
 
+from tests.importers.contents import Contents
 from tests.integration.processes import free_port, wait_until
 
 STRINGS: dict[bytes, bytes] = {
@@ -29,7 +30,21 @@ STRINGS: dict[bytes, bytes] = {
 LATER = b"later"
 EXPIRES_MS = 4_102_444_800_000
 """When LATER expires, in milliseconds since 1970: with the year 2099."""
-OTHERS = {"hash": 4, "list": 2, "set": 3, "zset": 2, "stream": 1}
+_NUMBERED = {b"f%d" % number: b"%d" % number for number in range(600)}
+COLLECTIONS: dict[bytes, Contents] = {
+    b"hash": {b"a": b"1"},
+    b"hash:big": _NUMBERED,
+    b"hash:expiring": {b"a": b"1", b"b": b"2"},
+    b"hash:big:expiring": _NUMBERED,
+    b"list": [b"0", b"1", b"2", b"3", b"4"],
+    b"list:big": [b"x" * 9_000] * 3,
+    b"set:numbers": {b"0", b"1", b"2", b"3", b"4"},
+    b"set": {b"a", b"b"},
+    b"set:big": {b"x", *_NUMBERED.values()},
+    b"zset": {b"a": 1.5},
+    b"zset:big": {b"m%d" % number: float(number) for number in range(200)},
+}
+OTHERS = {"stream": 1}
 """Number of keys of other types."""
 NOT_UTF8 = b"\xffkey"
 OTHER_DATABASE = 3

@@ -19,6 +19,7 @@ from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.mirror import Mirror
 from cacheservice.importers.redis_stream import ReplicationStream
 from cacheservice.importers.source import SourceFailed
+from tests.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.importers.servers import RedisProcess
 from tests.integration.processes import DEADLINE_SECONDS, NodeProcess, emptied_client, free_port
 from tests.waiting import until
@@ -88,32 +89,17 @@ async def following(node: NodeProcess, server: RedisProcess, *match: str) -> Asy
         assert followed.mirror.is_complete
 
 
-def strings_of(server: RedisProcess) -> dict[str, tuple[bytes, float]]:
-    """Values and times to live in seconds; 0 for never."""
-    keys = list(server.client.scan_iter(count=1_000))
-    pipeline = server.client.pipeline(transaction=False)
-    for key in keys:
-        pipeline.get(key).pttl(key)
-    answers = pipeline.execute(raise_on_error=False)
-    return {
-        key.decode(): (value, max(0, ttl) / 1_000)
-        for key, value, ttl in zip(keys, answers[::2], answers[1::2], strict=True)
-        if isinstance(value, bytes)
-    }
-
-
 def assert_same(cache: SyncClient, server: RedisProcess) -> None:
-    expected = strings_of(server)
-    entries = {entry.key: entry for entry in cache.scan(values=True)}
-    assert {key: entry.value for key, entry in entries.items()} == {
-        key: value for key, (value, _) in expected.items()
-    }
-    for key, (_, ttl) in expected.items():
-        assert entries[key].ttl == pytest.approx(ttl, abs=5), key
+    expected = in_server(server.client)
+    ttls = {key: max(0, server.client.pttl(key)) / 1_000 for key in expected}
+    entries = {entry.key: entry.ttl for entry in cache.scan()}
+    assert in_cluster(cache) == expected
+    for key, ttl in ttls.items():
+        assert entries[key.decode()] == pytest.approx(ttl, abs=5), key
 
 
 class Writer:
-    """Changes a server at random, in all ways in which a string can come, change and go."""
+    """Changes a server at random, in all ways in which a value can come, change and go."""
 
     def __init__(self, client: Any, seed: int) -> None:
         self._client = client
@@ -159,6 +145,19 @@ class Writer:
             lambda: client.sunionstore(other, key, third),
             lambda: client.zadd(key, {"a": 1}),
             lambda: client.zunionstore(other, [key, third]),
+            lambda: client.hset(key, other, value),
+            lambda: client.hincrby(key, "n"),
+            lambda: client.hdel(key, "f"),
+            lambda: client.lpop(key),
+            lambda: client.lmove(key, other),
+            lambda: client.lmpop(2, key, other, direction="LEFT"),
+            lambda: client.ltrim(key, 1, -1),
+            lambda: client.spop(key),
+            lambda: client.smove(key, other, "a"),
+            lambda: client.zincrby(key, 0.1, other),
+            lambda: client.zpopmin(key),
+            lambda: client.geoadd(key, (13.4, 52.5, other)),
+            lambda: client.xadd(key, {"f": "v"}),
             lambda: client.restore(other, ttl, client.dump(key) or b"", replace=True),
         ]
         with suppress(redis.ResponseError):  # Most often, the value has another type.
@@ -277,16 +276,62 @@ async def test_what_has_changed_shortly_before_the_end(
 async def test_a_value_that_the_cluster_does_not_take_replaces_the_old_one(
     node: NodeProcess, cache: SyncClient, server: RedisProcess
 ) -> None:
-    server.client.mset({"large": "v", "hash": "v"})
-    async with following(node, server, "large", "hash") as followed:
+    server.client.mset({"large": "v", "stream": "v"})
+    server.client.sadd("set", "a")
+    server.client.rpush("list", "a")
+    async with following(node, server, "large", "stream", "set", "list") as followed:
         await followed.catch_up()
         server.client.set("not selected", "v")
         server.client.set("large", bytes(MAX_VALUE_BYTES + 1))
-        server.client.hset("other", "a", "b")
-        server.client.rename("other", "hash")
+        server.client.xadd("other", {"a": "b"})
+        server.client.rename("other", "stream")
+        server.client.sadd("set", b"\xff")
+        server.client.rpush("list", bytes(20_000_000))
         await followed.catch_up()
         assert list(cache.scan()) == []
-        assert {reason.split()[0] for reason in followed.mirror.tally.left_out} == {"value", "hash"}
+        reasons = {reason.split()[0] for reason in followed.mirror.tally.left_out}
+        assert reasons == {"value", "stream", "member", "collection"}
+
+
+async def test_each_change_of_a_collection_comes(
+    node: NodeProcess, cache: SyncClient, server: RedisProcess
+) -> None:
+    changes = (
+        ("HSET hash a 1 b 2", "RPUSH list a b c", "SADD set a b", "ZADD zset 1 a 2 b", "GEOADD geo 1 2 a"),
+        ("HDEL hash a", "LMOVE list other LEFT LEFT", "SMOVE set more a", "ZINCRBY zset 5 a", "ZREM geo a"),
+        ("HINCRBY hash b 1", "LSET list 0 x", "SPOP set", "ZPOPMAX zset", "EXPIRE other 1000"),
+    )
+    async with following(node, server) as followed:
+        for commands in changes:
+            await followed.catch_up()
+            for command in commands:
+                server.client.execute_command(*command.split())
+            await followed.catch_up()
+            assert_same(cache, server)
+        with suppress(redis.ResponseError):  # Only later servers know this.
+            server.client.hexpire("hash", 1_000, "b")
+            await followed.catch_up()
+            assert field_times(packed_in(cache)[b"hash"].value) == {
+                b"b": server.client.hpexpiretime("hash", "b")[0]
+            }
+        server.client.flushall()
+        await followed.catch_up()
+        assert in_cluster(cache) == {}
+
+
+async def test_large_collections_let_other_changes_pass(
+    node: NodeProcess, cache: SyncClient, server: RedisProcess
+) -> None:
+    large = [f"large{number}" for number in range(4)]
+    async with following(node, server) as followed:
+        await followed.catch_up()
+        together = server.client.pipeline()
+        for key in large:
+            together.rpush(key, *range(3_000))
+        together.sadd("small", "a").execute()
+    assert_same(cache, server)
+    versions = {entry.key: entry.version for entry in cache.scan()}
+    assert versions["small"] < max(versions[key] for key in large)
 
 
 async def test_a_node_that_pauses_delays_changes(

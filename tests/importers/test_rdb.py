@@ -17,7 +17,9 @@ from cacheservice.importers.rdb_file import RdbSource, check
 from cacheservice.importers.rdb_reader import UnreadableRdb
 from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.importers.tally import KeyTally
-from tests.importers.servers import EXPIRES_MS, LATER, NOT_UTF8, OTHER_DATABASE, OTHERS, STRINGS
+from cacheservice.limits import MAX_TTL_SECONDS
+from tests.importers.contents import collections_among, field_times, unpacked
+from tests.importers.servers import COLLECTIONS, EXPIRES_MS, LATER, NOT_UTF8, OTHER_DATABASE, OTHERS, STRINGS
 
 SAMPLES = {path.stem: path for path in sorted((Path(__file__).parent / "samples").glob("*.rdb"))}
 NOW_MS, WALL_MS = 5_000, 1_700_000_000_000
@@ -46,13 +48,14 @@ def read(
 
 
 @each_sample
-def test_strings_come_as_they_are_and_others_are_counted(name: str) -> None:
+def test_strings_and_collections_come_as_they_are_and_others_are_counted(name: str) -> None:
     source = opened(SAMPLES[name])
     found, tally, _ = read(source)
     expected = {key: SourceValue(value, 0) for key, value in STRINGS.items()}
     expected[NOT_UTF8] = SourceValue(b"v", 0)
     expected[LATER] = SourceValue(b"v", NOW_MS + EXPIRES_MS - WALL_MS)
-    assert found == expected
+    assert collections_among(found) == COLLECTIONS
+    assert {key: value for key, value in found.items() if key not in COLLECTIONS} == expected
     assert {kind: named.count for kind, named in tally.left_out.items()} == OTHERS | ONLY_IN.get(name, {})
     assert tally.left_out["stream"].example == "stream"
     assert source.other_databases == {OTHER_DATABASE: 1}
@@ -72,11 +75,23 @@ def test_what_has_expired_does_not_come() -> None:
     assert found[LATER].expires_ms == NOW_MS + 1
 
 
+@pytest.mark.parametrize("name", ["redis-8.8", "valkey-9.1"])
+def test_fields_expire_when_they_would_have(name: str) -> None:
+    for key, field in {b"hash:expiring": b"a", b"hash:big:expiring": b"f1"}.items():
+        before, at, early = (
+            read(opened(SAMPLES[name], key.decode(), wall_ms=wall_ms))[0][key].value
+            for wall_ms in (EXPIRES_MS - 1, EXPIRES_MS, WALL_MS)
+        )
+        assert field_times(before) == {field: EXPIRES_MS}
+        assert field_times(early) == {field: WALL_MS + MAX_TTL_SECONDS * 1_000}
+        assert set(unpacked(at)) == set(COLLECTIONS[key]) - {field}
+
+
 def test_only_selected_keys_are_read() -> None:
-    found, tally, _ = read(opened(SAMPLES["redis-7.0"], "t*", "set"))
-    assert found.keys() == {b"text", b"tiny"}
-    assert tally.left_out.keys() == {"set"}
-    assert tally.not_selected == len(STRINGS) + 2 + sum(OTHERS.values()) - 3
+    found, tally, _ = read(opened(SAMPLES["redis-7.0"], "t*", "set", "stream"))
+    assert found.keys() == {b"text", b"tiny", b"set"}
+    assert tally.left_out.keys() == {"stream"}
+    assert tally.not_selected == len(STRINGS) + 2 + len(COLLECTIONS) + sum(OTHERS.values()) - 4
 
 
 @each_sample

@@ -17,7 +17,9 @@ from cacheservice.importers.redis_server import RedisSource
 from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.importers.tally import KeyTally
 from tests.certificates import Authority
+from tests.importers.contents import collections_among, unpacked
 from tests.importers.servers import (
+    COLLECTIONS,
     EXPIRES_MS,
     LATER,
     NOT_UTF8,
@@ -61,6 +63,7 @@ def test_everything_that_a_server_has(server: RedisProcess) -> None:
     wall_ms = clock.wall_ms()  # First, so that a pause between the two cannot lower the upper bound.
     epoch = clock.now_ms() - wall_ms
     found, tally, _ = read(server.url)
+    assert collections_among({key: found.pop(key) for key in COLLECTIONS}) == COLLECTIONS
     later = found.pop(LATER)
     assert later.value == b"v"
     assert epoch + EXPIRES_MS - 60_000 < later.expires_ms <= epoch + EXPIRES_MS + 10
@@ -120,14 +123,20 @@ def test_large_values_are_read_one_after_the_other(server: RedisProcess) -> None
 
 
 def test_what_changes_between_listing_and_reading(server: RedisProcess) -> None:
-    server.client.mset({"removed": "v", "replaced": "v", "changed": "v"})
+    server.client.mset({"removed": "v", "replaced": "v", "changed": "v", "stream": "v"})
+    server.client.sadd("string", "a")
     source = RedisSource(server.url, KeyRules().selects, SystemClock(), 1_000)
     with closing(source):
         [batch] = source.batches(None)
-        server.client.delete("removed", "replaced")
+        server.client.delete("removed", "replaced", "stream")
         server.client.rpush("replaced", "x")
         server.client.set("changed", "new")
-        assert batch.read(batch.keys) == {b"changed": SourceValue(b"new", 0)}
+        server.client.set("string", "new")
+        server.client.xadd("stream", {"a": 1})
+        found = batch.read(batch.keys)
+    assert unpacked(found.pop(b"replaced").value) == [b"x"]
+    assert found.pop(b"stream").unfit == "stream"
+    assert found == dict.fromkeys((b"changed", b"string"), SourceValue(b"new", 0))
 
 
 def test_reading_is_no_use(tmp_path: Path) -> None:
@@ -137,10 +146,11 @@ def test_reading_is_no_use(tmp_path: Path) -> None:
     )
     try:
         server.client.set("k", "v")
-        before = server.client.object("freq", "k")
+        server.client.hset("hash", "a", "b")
+        before = [server.client.object("freq", key) for key in ("k", "hash")]
         for _ in range(50):
             read(server.url)
-        assert server.client.object("freq", "k") == before
+        assert [server.client.object("freq", key) for key in ("k", "hash")] == before
     finally:
         server.stop()
 
@@ -161,7 +171,7 @@ def test_all_primaries_of_a_cluster_are_read(tmp_path: Path) -> None:
         keys = {f"k{number}".encode() for number in range(300)}
         with closing(redis.RedisCluster.from_url(servers[0].url)) as client:
             for key in keys:
-                client.set(key, "v")
+                (client.set if key < b"k2" else client.sadd)(key, "v")
         found, tally, batches = read(servers[1].url)
         assert found.keys() == keys
         assert tally.left_out == {}

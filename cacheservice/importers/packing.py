@@ -1,0 +1,79 @@
+"""Makes collections in the form that a Set with `collection` takes, so that each is stored by one write.
+
+The nodes' own classes write that form. Each function returns b"" for a collection that is empty, and raises
+Unfit for one that no cluster takes: a part of it would pass for the whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Final
+
+from cacheservice.limits import (
+    MAX_COLLECTION_BYTES,
+    MAX_COLLECTION_ELEMENTS,
+    MAX_MEMBER_BYTES,
+    MAX_TTL_SECONDS,
+)
+from cacheservice.node.collections.edit import Edit
+from cacheservice.node.collections.hashes import NEVER, PackedHash
+from cacheservice.node.collections.lists import PackedList
+from cacheservice.node.collections.sets import PackedSet
+from cacheservice.node.collections.sorted_sets import PackedSortedSet
+
+TOO_MANY: Final = f"collection of more than {MAX_COLLECTION_ELEMENTS:,} elements"
+TOO_MANY_BYTES: Final = f"collection above {MAX_COLLECTION_BYTES // 2**20} MiB"
+"""That is the highest `max_collection_bytes`."""
+NAME_SIZE: Final = f"member or field must be 1 to {MAX_MEMBER_BYTES:,} bytes"
+NAME_NOT_UTF8: Final = "member or field is not UTF-8"
+
+Field = tuple[bytes, bytes, int]
+"""Name, value, and when it expires, in milliseconds since 1970; 0 for never."""
+
+
+class Unfit(Exception):
+    """The value has no place in a cluster. The text is the reason by which it is counted."""
+
+
+def packed_list(elements: Sequence[bytes]) -> bytes:
+    return _value(PackedList().push_back(elements)) if elements else b""
+
+
+def packed_set(members: Collection[bytes]) -> bytes:
+    _check_names(members)
+    return _value(PackedSet().add(members)[0])
+
+
+def packed_sorted_set(scores: Mapping[bytes, float]) -> bytes:
+    """No score is NaN."""
+    _check_names(scores)
+    return _value(PackedSortedSet().add(scores)[0])
+
+
+def packed_hash(fields: Iterable[Field], wall_ms: int) -> bytes:
+    """Leaves out the fields that have expired at `wall_ms`."""
+    latest = wall_ms + int(MAX_TTL_SECONDS * 1_000)
+    alive = {
+        name: (value, min(expires, latest) if expires else NEVER)
+        for name, value, expires in fields
+        if not expires or expires > wall_ms
+    }
+    _check_names(alive)
+    return _value(PackedHash(now=wall_ms).set(alive)[0])
+
+
+def _check_names(names: Iterable[bytes]) -> None:
+    for name in names:
+        if not 0 < len(name) <= MAX_MEMBER_BYTES:
+            raise Unfit(NAME_SIZE)
+        try:
+            name.decode()
+        except UnicodeDecodeError:
+            raise Unfit(NAME_NOT_UTF8) from None
+
+
+def _value(edit: Edit | None) -> bytes:
+    value = b"" if edit is None else edit.value()
+    if len(value) > MAX_COLLECTION_BYTES:
+        raise Unfit(TOO_MANY_BYTES)
+    return value
