@@ -18,8 +18,8 @@ from django.utils.module_loading import import_string
 
 from cacheservice import Client
 from cacheservice.client.values.arguments import checked_seconds
-from cacheservice.contrib.shared_client import SharedClient, Work, fitting
-from cacheservice.errors import CounterOverflow, InvalidArgument, ResourceExhausted
+from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, fitting, set_or_delete
+from cacheservice.errors import CounterOverflow, InvalidArgument
 from cacheservice.limits import MAX_TTL_SECONDS
 
 _log = logging.getLogger(__name__)
@@ -282,8 +282,7 @@ def _set(key: str, data: bytes, ttl: float) -> Work[None]:
             return
         try:
             await cache.set(key, data, ttl)
-        except (InvalidArgument, ResourceExhausted):
-            # It is too large. What is there is outdated all the same.
+        except REFUSED:
             await cache.delete(key)
             raise
 
@@ -293,7 +292,7 @@ def _set(key: str, data: bytes, ttl: float) -> Work[None]:
 def _set_many(values: dict[str, bytes], ttl: float) -> Work[bool]:
     async def work(cache: Client) -> bool:
         if ttl:
-            await cache.set_many(values, ttl)
+            await set_or_delete(cache, values, ttl)
         else:
             await cache.delete_many(values)
         return True

@@ -21,7 +21,7 @@ from dogpile.cache.api import (
 
 from cacheservice import SyncClient
 from cacheservice.client.loading.load import Load
-from cacheservice.contrib.shared_client import SharedClient, claimed, fitting
+from cacheservice.contrib.shared_client import SharedClient, claimed, fitting, set_or_delete
 from cacheservice.errors import CacheServiceError
 
 _log = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ class CacheServiceBackend(BytesBackend):
 
     def set_serialized_multi(self, mapping: Mapping[KeyType, bytes]) -> None:
         values = {self._stored(key): value for key, value in mapping.items()}
-        self._shared.call(lambda cache: cache.set_many(values, self._ttl), None)
+        self._shared.call(lambda cache: set_or_delete(cache, values, self._ttl), None)
 
     def delete(self, key: KeyType) -> None:
         self.delete_multi([key])

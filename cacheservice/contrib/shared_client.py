@@ -13,7 +13,16 @@ from cacheservice import Client, SyncClient
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.load import CachingOptions, Load, within
 from cacheservice.client.loading.read_through import LoadPlan
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed, RecursiveLoad, Unavailable
+from cacheservice.client.values.arguments import Duration
+from cacheservice.errors import (
+    CacheServiceError,
+    DeadlineExceeded,
+    InvalidArgument,
+    LoadFailed,
+    RecursiveLoad,
+    ResourceExhausted,
+    Unavailable,
+)
 from cacheservice.limits import MAX_KEY_BYTES
 
 Result = TypeVar("Result")
@@ -23,6 +32,9 @@ _log = logging.getLogger(__name__)
 
 _LONGEST_PLAIN: Final = MAX_KEY_BYTES - 65 - 4
 """Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
+
+REFUSED: Final = (InvalidArgument, ResourceExhausted)
+"""Errors of a value that nodes do not take, as it is too large. What they have is outdated all the same."""
 
 _clients: dict[str, SharedClient] = {}
 
@@ -173,6 +185,16 @@ class SharedClient:
         self._circuit.failed(began, error)
         if not isinstance(error, Unavailable | DeadlineExceeded):
             _log.warning("the cache refused a call: %s", error)
+
+
+async def set_or_delete(cache: Client, values: Mapping[str, bytes], ttl: Duration) -> None:
+    """Like `set_many`, but deletes the old values of the keys whose new ones are refused."""
+    written = await cache.set_many(values, ttl, return_errors=True)
+    errors = {key: error for key, error in written.items() if isinstance(error, CacheServiceError)}
+    if errors:
+        refused = [key for key, error in errors.items() if isinstance(error, REFUSED)]
+        await cache.delete_many(refused, return_errors=True)
+        raise next(iter(errors.values()))
 
 
 def claimed(plan: LoadPlan) -> Load | None:

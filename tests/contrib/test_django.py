@@ -256,7 +256,10 @@ def test_a_value_that_is_too_large_takes_the_old_one_away(
     cache.set("page", b"old", 60)
     cache.set("page", large, 60)
     assert cache.get("page") is None
-    assert cache.set_many({"page": large, "other": 1}) == ["page", "other"]
+    for set_many in (cache.set_many, lambda data: asyncio.run(cache.aset_many(data))):
+        cache.set_many({"page": b"old", "other": 0})
+        assert set_many({"page": large, "other": 1}) == ["page", "other"]
+        assert cache.get_many(["page", "other"]) == {"other": 1}
     calls = []
 
     def make() -> bytes:

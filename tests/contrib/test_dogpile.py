@@ -46,6 +46,15 @@ def test_the_application_goes_on_without_a_cache() -> None:
     region.delete("a")
 
 
+def test_a_value_that_is_too_large_takes_the_old_one_away(node: str) -> None:
+    region = region_at(node, namespace="large")
+    large = bytes(9_000_000)
+    region.set_multi({"a": "old", "b": "old", "c": "old"})
+    region.set("a", large)
+    region.set_multi({"b": large, "c": "new"})
+    assert [region.get(key) for key in "abc"] == [NO_VALUE, NO_VALUE, "new"]
+
+
 class Renamed:
     pass
 
