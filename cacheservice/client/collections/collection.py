@@ -11,9 +11,10 @@ from cacheservice.client.loading.load import CachingOptions, loads_around
 from cacheservice.client.loading.single_flight import NESTED_WAIT_SECONDS
 from cacheservice.client.values.arguments import (
     Duration,
+    checked_int64,
     checked_milliseconds,
+    checked_text,
     checked_texts,
-    checked_uint32,
     checked_uint64,
     checked_wait,
 )
@@ -25,6 +26,7 @@ from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
 
 _REQUEST_ID_BYTES = 8
+_LOADED = "a loader's result"
 
 
 class WriteOptions(TypedDict, total=False):
@@ -41,7 +43,7 @@ class WriteOptions(TypedDict, total=False):
     """Write only if the collection has this version; with 0, only if it does not exist."""
     if_present: bool
     """With True, write only if the collection exists."""
-    request_id: bytes
+    request_id: bytes | str
     """Names this write, 1 to 64 bytes, so that your own program may repeat it: the cluster remembers
     them for a minute, the last 1,000 of each key, and ignores writes with one of these."""
 
@@ -77,28 +79,28 @@ class Collection(Generic[Value]):
         self,
         request: Any,
         loader: Callable[[str], Any],
-        write: Callable[[Any], Any],
+        write: Callable[[Any, str], Any],
         options: LoadOptions,
     ) -> Any:
         """Returns the response to the request; or, if there is no collection, a request that writes what was
-        loaded. `write` makes it from what the loader gives."""
+        loaded. `write` makes it from what the loader gives, and a name for that in errors."""
         found = await self._client._find_collection(self.key, request)
         if found is not None and found.size:
             return found
 
         def encode(contents: Any) -> bytes | None:
-            return operation_of(write(contents)).SerializeToString() if contents else None
+            return operation_of(write(contents, _LOADED)).SerializeToString() if contents else None
 
         terms, wait = _load_terms(**options)
         loaded = await self._client._load_collection(self.key, loader, encode, terms, wait)
         if loaded == THERE:
             return await self._read(request)
-        return write({}) if loaded is None else request_in(KeyOperation.FromString(loaded))
+        return write({}, _LOADED) if loaded is None else request_in(KeyOperation.FromString(loaded))
 
 
 def checked_count(count: int, most: int = MAX_BATCH) -> int:
     """Returns how many members or elements are meant. Nodes would take 0 for as many as possible."""
-    if not 1 <= checked_uint32("count", count) <= most:
+    if not 1 <= checked_int64("count", count) <= most:
         raise InvalidArgument.of("count", f"1 to {most}", str(count))
     return count
 
@@ -122,7 +124,7 @@ def _set_terms(
     tags: Iterable[str] = (),
     if_version: int | None = None,
     if_present: bool = False,
-    request_id: bytes = b"",
+    request_id: bytes | str | None = None,
 ) -> None:
     if ttl:
         terms.ttl_seconds = checked_milliseconds("ttl", ttl) / 1_000
@@ -134,6 +136,17 @@ def _set_terms(
         terms.if_present = True
     if if_version is not None:
         terms.if_version = checked_uint64("if_version", if_version)
+    if request_id is not None:
+        request_id = _checked_request_id(request_id)
     if request_id or not is_idempotent or if_version is not None:
         # Not from `random`, whose numbers would be the same on both sides of a fork.
         terms.request_id = request_id or os.urandom(_REQUEST_ID_BYTES)
+
+
+def _checked_request_id(request_id: object) -> bytes:
+    """Returns it as bytes. The nodes check the length."""
+    if isinstance(request_id, str):
+        return checked_text("request_id", request_id).encode()
+    if not isinstance(request_id, bytes):
+        raise TypeError(f"request_id must be bytes or str, not {type(request_id).__name__}")
+    return request_id

@@ -9,6 +9,7 @@ from cacheservice.client.collections.collection import Collection, LoadOptions, 
 from cacheservice.client.collections.results import Incremented, MembersWrite, members_write, state_of
 from cacheservice.client.values.arguments import (
     Duration,
+    check_mapping,
     checked_int64,
     checked_milliseconds,
     checked_text,
@@ -47,7 +48,7 @@ class Hash(Collection[Value]):
         """
         seconds = checked_milliseconds("field_ttl", field_ttl) / 1_000
         request = self._setting(fields)
-        request.if_absent = if_absent
+        request.if_absent = bool(if_absent)
         if seconds:
             for field in request.fields:
                 field.ttl_seconds = seconds
@@ -98,7 +99,8 @@ class Hash(Collection[Value]):
     async def size(self) -> int:
         return int((await self._get((_ANY_NAME,))).size)
 
-    def _setting(self, fields: Mapping[str, Value]) -> pb.HashSetRequest:
+    def _setting(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:
+        check_mapping(argument, fields, "names to values")
         encode = self._client._values.encode
         return pb.HashSetRequest(
             key=self.key,

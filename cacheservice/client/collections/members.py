@@ -20,6 +20,8 @@ class Members(Generic[Member]):
     __slots__ = ("_key", "kind")
 
     def __init__(self, key: str, kind: type[Member]) -> None:
+        if not isinstance(kind, type):
+            raise TypeError(f"member must be a class, such as int, not {kind!r}")
         self._key = key
         self.kind = kind
 

@@ -10,7 +10,7 @@ from cacheservice.client.collections.calls import CollectionCalls
 from cacheservice.client.collections.collection import Collection, LoadOptions, WriteOptions, checked_count
 from cacheservice.client.collections.members import Member, Members
 from cacheservice.client.collections.results import Incremented, MembersWrite, members_write, state_of
-from cacheservice.client.values.arguments import checked_text, checked_uint32
+from cacheservice.client.values.arguments import check_mapping, checked_float, checked_text, checked_uint32
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import valid_keys
 from cacheservice.limits import MAX_BATCH
@@ -83,7 +83,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         request = pb.SortedSetIncrementRequest(
             key=self.key,
             member=self._members.text(member),
-            delta=delta,
+            delta=checked_float("delta", delta),
             keep_highest=checked_uint32("keep_highest", keep_highest),
             keep_lowest=checked_uint32("keep_lowest", keep_lowest),
         )
@@ -102,14 +102,14 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         ranks = pb.RankRange(
             first=checked_uint32("first", first), count=checked_count(count, most=_MAX_RANKS)
         )
-        request = pb.SortedSetRemoveRequest(key=self.key, ranks=ranks, highest_first=highest_first)
+        request = pb.SortedSetRemoveRequest(key=self.key, ranks=ranks, highest_first=bool(highest_first))
         return members_write(await self._write(request, options, is_idempotent=False))
 
     async def remove_scores(
         self, low: float = -math.inf, high: float = math.inf, **options: Unpack[WriteOptions]
     ) -> MembersWrite:
         """Removes the members with scores from `low` to `high`, both included."""
-        scores = pb.ScoreRange(min=low, max=high)
+        scores = _between(low, high)
         request = pb.SortedSetRemoveRequest(key=self.key, scores=scores)
         return members_write(await self._write(request, options))
 
@@ -135,8 +135,8 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         """
         request = pb.SortedSetRangeRequest(
             key=self.key,
-            scores=pb.ScoreRange(min=low, max=high),
-            highest_first=highest_first,
+            scores=_between(low, high),
+            highest_first=bool(highest_first),
             offset=checked_uint32("offset", offset),
             limit=checked_count(count),
         )
@@ -207,7 +207,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
     async def count(self, low: float = -math.inf, high: float = math.inf) -> int:
         """Returns how many members have scores from `low` to `high`, both included."""
-        request = pb.SortedSetRangeRequest(key=self.key, scores=pb.ScoreRange(min=low, max=high), limit=1)
+        request = pb.SortedSetRangeRequest(key=self.key, scores=_between(low, high), limit=1)
         return int((await self._read(request)).matching)
 
     async def size(self) -> int:
@@ -221,13 +221,13 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         values = await self._client.get_many(valid_keys(keys, {}))  # Too long a key has no value.
         return list(zip(self._members.read(texts), map(values.get, keys), strict=True))
 
-    def _adding(self, scores: Mapping[Member, float]) -> pb.SortedSetAddRequest:
-        texts = self._members.texts(scores)
-        members = [
-            pb.ScoredMember(member=text, score=score)
-            for text, score in zip(texts, scores.values(), strict=True)
-        ]
-        return pb.SortedSetAddRequest(key=self.key, members=members)
+    def _adding(self, scores: Mapping[Member, float], name: str = "scores") -> pb.SortedSetAddRequest:
+        check_mapping(name, scores, "members to scores")
+        request = pb.SortedSetAddRequest(key=self.key)
+        add, text = request.members.add, self._members.text
+        for member, score in scores.items():
+            add(member=text(member), score=checked_float("a score", score))
+        return request
 
     async def _scores(self, members: Iterable[Member]) -> Any:
         request = pb.SortedSetScoresRequest(key=self.key, members=self._members.texts(members))
@@ -235,11 +235,19 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
     def _ranks(self, first: int, count: int, highest_first: bool) -> pb.SortedSetRangeRequest:
         request = pb.SortedSetRangeRequest(
-            key=self.key, highest_first=highest_first, limit=checked_count(count)
+            key=self.key, highest_first=bool(highest_first), limit=checked_count(count)
         )
-        if first:
+        if first or type(first) is not int:
             request.ranks.first = checked_uint32("first", first)
         return request
 
     def _pairs(self, found: Any) -> list[tuple[Member, float]]:
         return list(zip(self._members.read(found.members), found.scores, strict=True))
+
+
+def _between(low: float | None, high: float | None) -> pb.ScoreRange:
+    """None is no bound."""
+    return pb.ScoreRange(
+        min=None if low is None else checked_float("low", low),
+        max=None if high is None else checked_float("high", high),
+    )

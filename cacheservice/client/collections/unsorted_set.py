@@ -10,6 +10,7 @@ from cacheservice.client.collections.calls import CollectionCalls
 from cacheservice.client.collections.collection import Collection, LoadOptions, WriteOptions, checked_count
 from cacheservice.client.collections.members import Member, Members
 from cacheservice.client.collections.results import MembersWrite, members_write
+from cacheservice.client.values.arguments import checked_not_one
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
 from cacheservice.limits import MAX_BATCH
@@ -44,6 +45,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
     async def contains_many(self, members: Iterable[Member]) -> set[Member]:
         """Returns those of the members that are in the set."""
+        self._check_several("members", members)
         wanted = list(members)
         if not wanted:
             return set()
@@ -93,7 +95,12 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
     async def size(self) -> int:
         return int((await self._page(limit=1)).size)
 
-    def _adding(self, members: Iterable[Member]) -> pb.SetAddRequest:
+    def _check_several(self, name: str, members: Iterable[Member]) -> None:
+        if type(members) is not tuple:
+            checked_not_one(name, members, self._members.kind.__name__)
+
+    def _adding(self, members: Iterable[Member], name: str = "members") -> pb.SetAddRequest:
+        self._check_several(name, members)
         return pb.SetAddRequest(key=self.key, members=self._members.texts(members))
 
     async def _page(self, **options: Any) -> Any:

@@ -7,7 +7,7 @@ from typing import Any, Final, Unpack
 
 from cacheservice.client.collections.collection import Collection, LoadOptions, WriteOptions, checked_count
 from cacheservice.client.collections.results import CollectionWrite, Popped, state_of
-from cacheservice.client.values.arguments import checked_uint32
+from cacheservice.client.values.arguments import checked_int32, checked_not_one, checked_uint32
 from cacheservice.client.values.codecs import Value
 from cacheservice.errors import OutcomeUnknown, shown
 from cacheservice.limits import MAX_BATCH
@@ -40,7 +40,7 @@ class ValueList(Collection[Value]):
         With `keep_newest`, only so many stay, and those at the other end go.
         """
         request = self._pushing(elements)
-        request.at_front = at_front
+        request.at_front = bool(at_front)
         request.keep_newest = checked_uint32("keep_newest", keep_newest)
         return CollectionWrite(*state_of(await self._write(request, options, is_idempotent=False)))
 
@@ -51,7 +51,7 @@ class ValueList(Collection[Value]):
 
         Raises OutcomeUnknown if they were removed, but the answer that had them was lost with its node.
         """
-        request = pb.ListPopRequest(key=self.key, count=checked_count(count), at_front=at_front)
+        request = pb.ListPopRequest(key=self.key, count=checked_count(count), at_front=bool(at_front))
         response = await self._write(request, options, is_idempotent=False)
         if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
             raise OutcomeUnknown(f"elements of {shown(self.key)} were removed, but the answer was lost")
@@ -82,12 +82,16 @@ class ValueList(Collection[Value]):
     async def size(self) -> int:
         return int((await self._read(self._positions(0, 1))).size)
 
-    def _pushing(self, elements: Iterable[Value]) -> pb.ListPushRequest:
+    def _pushing(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
+        if type(elements) is not tuple:
+            checked_not_one(name, elements, "values")
         encode = self._client._values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
     def _positions(self, first: int, count: int) -> pb.ListRangeRequest:
-        return pb.ListRangeRequest(key=self.key, first=first, count=checked_count(count))
+        return pb.ListRangeRequest(
+            key=self.key, first=checked_int32("first", first), count=checked_count(count)
+        )
 
     def _elements(self, encoded: Iterable[bytes]) -> list[Value]:
         read = self._client._values.read

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
@@ -102,14 +102,34 @@ def checked_texts(name: str, texts: Iterable[str], kind: str) -> tuple[str, ...]
     return tuple(checked_text(kind, text) for text in texts)
 
 
-def checked_not_one(name: str, given: object) -> None:
+def checked_not_one(name: str, given: object, of: str = "str") -> None:
     """Raises TypeError if `given` is a single str, or not iterable, where several are expected."""
     if isinstance(given, str | bytes):
         raise TypeError(
-            f"{name} must be a list, or another iterable, of str: [{given[:32]!r}], not {given[:32]!r}"
+            f"{name} must be a list, or another iterable, of {of}: [{given[:32]!r}], not {given[:32]!r}"
         )
     if not isinstance(given, Iterable):
-        raise TypeError(f"{name} must be a list, or another iterable, of str, not {type(given).__name__}")
+        raise TypeError(f"{name} must be a list, or another iterable, of {of}, not {type(given).__name__}")
+
+
+def check_mapping(name: str, given: object, of: str) -> None:
+    """Raises TypeError unless `given` is a mapping. `of` says of what, such as "keys to values"."""
+    if type(given) is not dict and not isinstance(given, Mapping):
+        raise TypeError(f"{name} must be a mapping of {of}, not {type(given).__name__}")
+
+
+def checked_float(name: str, number: float) -> float:
+    """Returns a number of any type, such as Decimal, as a float. It may be infinite, but not NaN."""
+    if type(number) is not float:
+        if not hasattr(number, "__float__"):
+            raise TypeError(f"{name} must be a number, not {type(number).__name__}")
+        try:
+            number = float(number)
+        except OverflowError:
+            raise InvalidArgument.of(name, "a number that fits a float", "a larger one") from None
+    if math.isnan(number):
+        raise InvalidArgument.of(name, "a number", "NaN")
+    return number
 
 
 def checked_milliseconds(name: str, duration: Duration) -> int:
@@ -134,7 +154,7 @@ def _integer(bits: int, lowest: int) -> Callable[[str, int], int]:
     highest = lowest + 2**bits - 1
 
     def checked(name: str, value: int) -> int:
-        if not isinstance(value, int):
+        if type(value) is not int and (isinstance(value, bool) or not isinstance(value, int)):
             raise TypeError(f"{name} must be int, not {type(value).__name__}")
         if not lowest <= value <= highest:
             raise InvalidArgument.of(name, f"{lowest} to {highest}", str(value))
@@ -145,4 +165,5 @@ def _integer(bits: int, lowest: int) -> Callable[[str, int], int]:
 
 checked_int64 = _integer(64, -(2**63))
 checked_uint64 = _integer(64, 0)
+checked_int32 = _integer(32, -(2**31))
 checked_uint32 = _integer(32, 0)
