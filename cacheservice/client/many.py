@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar, overload
 
 from cacheservice.client.batching.batch import Times
 from cacheservice.client.connection import MAX_ON_STREAM, ClusterConnection, ReadPreference
-from cacheservice.client.values.arguments import Duration, checked_milliseconds, is_nearest
+from cacheservice.client.values.arguments import Duration, check_mapping, checked_milliseconds, is_nearest
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_keys, valid_keys
 from cacheservice.client.values.results import SetResult
@@ -28,8 +28,8 @@ class ManyKeys(ClusterConnection[Value]):
     """The methods of a client that take many keys.
 
     With `return_errors`, a key that fails costs no other key its result: the methods return an outcome for
-    each key, which is an instance of CacheServiceError for those that failed, and raise only for arguments of
-    a wrong type.
+    each key, which is an instance of CacheServiceError for those that failed, and raise only for arguments or
+    keys of a wrong type. A value of a wrong type is an InvalidArgument of its key.
     """
 
     @overload
@@ -102,8 +102,7 @@ class ManyKeys(ClusterConnection[Value]):
 
         With `return_errors`, raises none and returns each key's SetResult or error.
         """
-        if not isinstance(values, Mapping):
-            raise TypeError(f"values must be a mapping of keys to values, not {type(values).__name__}")
+        check_mapping("values", values, "keys to values")
         errors: ErrorsByKey = {}
         contents: dict[str, bytes] = {}
         if return_errors:
@@ -112,6 +111,8 @@ class ManyKeys(ClusterConnection[Value]):
                     contents[key] = self._values.encode(key, values[key])
                 except InvalidArgument as error:
                     errors[key] = error
+                except TypeError as error:
+                    errors[key] = InvalidArgument(str(error), field="value", bound="bytes")
         else:
             keys = checked_keys(values)
             contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))

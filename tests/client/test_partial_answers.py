@@ -118,6 +118,16 @@ async def test_one_bad_value_costs_no_other_its_place(start: Start, stack: Async
     assert removed == {"a": True, "c": False}
 
 
+async def test_without_a_codec_a_value_that_is_not_bytes_costs_no_other_its_place(
+    address: str, stack: AsyncExitStack
+) -> None:
+    cache: Client[Any] = await stack.enter_async_context(Client(address, timeout=10))
+    written = await cache.set_many({"a": b"1", "text": "2", "b": b"3"}, return_errors=True)
+    assert isinstance(written["text"], InvalidArgument)
+    assert "a value must be bytes, not str" in str(written["text"])
+    assert await cache.get_many(written) == {"a": b"1", "b": b"3"}
+
+
 @pytest.mark.parametrize("near", [None, NearCache()], ids=["plain", "near"])
 async def test_a_closed_client_finds_no_misses(near: NearCache | None) -> None:
     cache: Client[bytes] = Client("127.0.0.1:1", near_cache=near)
