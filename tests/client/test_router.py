@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any
@@ -149,6 +150,8 @@ async def test_a_value_too_large_for_the_node_fails_its_own_caller_alone(
         return_exceptions=True,
     )
     assert [type(result) for result in results] == [type(None), ResourceExhausted, ResourceExhausted]
+    for error in results[1:]:
+        assert re.search(r"a message of 9,437,\d+ bytes; max_message_bytes allows [\d,]+", str(error))
     assert await cache.get("a") == b"1"
 
 

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.errors import DeadlineExceeded
+from cacheservice.errors import DeadlineExceeded, Unavailable
 from tests.client.conftest import DIRECT, PROXY, Way, in_ways
 from tests.client.origin import (
     Connect,
@@ -67,6 +67,26 @@ async def test_of_two_who_write_through_at_once_neither_leaves_its_value(connect
     await first
     assert await other.get("a") in (None, origin.values["a"])
     assert await other.get_or_load("a", origin.load) == b"first"
+
+
+async def test_without_any_node_the_origin_is_not_written() -> None:
+    """Readers would get the old value from the cache once it is back."""
+    written: dict[str, bytes] = {}
+
+    async def write(key: str, value: bytes) -> None:
+        written[key] = value
+
+    async def write_all(values: Mapping[str, bytes]) -> None:
+        written.update(values)
+
+    async with Client("127.0.0.1:1", timeout=60) as cache, cache.write_behind(write_all) as behind:
+        with pytest.raises(Unavailable):
+            await cache.write_through("a", b"new", write)
+        with pytest.raises(Unavailable):
+            await behind.set("b", b"new")
+    with SyncClient("127.0.0.1:1", timeout=60) as threads, pytest.raises(Unavailable):
+        await asyncio.to_thread(threads.write_through, "c", b"new", written.__setitem__)
+    assert not written
 
 
 async def test_a_writer_that_fails_leaves_nothing_cached_and_nothing_stuck(cache: Client) -> None:
