@@ -104,13 +104,17 @@ class Subscription(Generic[Value]):
         deadline = loop.time() + self._cache.timeout
         # Not at the topic's owner: that sends each node a message once, and the nodes share the subscribers.
         random.shuffle(addresses)
+        again = addresses[:]
         while addresses:
             address = addresses.pop()
             left = deadline - loop.time()
             try:
                 await self._begin_at(address, left / 2 if addresses else left)
                 return
-            except _OTHERS_MAY_ANSWER:
+            except _OTHERS_MAY_ANSWER as error:
+                if not addresses and isinstance(error, Unavailable):
+                    # Once more, as for all calls: a load balancer then leads to another node.
+                    addresses, again = again, []
                 if not addresses or loop.time() >= deadline:
                     raise
 
@@ -138,6 +142,7 @@ class Subscription(Generic[Value]):
         except CallFailed as failure:
             raise from_call(*failure.status) from None
         except TimeoutError:
+            self._cache.nodes.probe()
             raise DeadlineExceeded(f"{address} did not answer within {seconds:.2g} s") from None
         except StopAsyncIteration:
             raise Unavailable(f"{address} has ended the subscription") from None

@@ -1,19 +1,24 @@
-"""A firewall that can forget its connections."""
+"""A firewall or load balancer that can forget or cut its connections."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 
 class Relay:
     """Passes bytes on to a port. What was sent while it `swallows` is lost, and so is that connection."""
 
     def __init__(self, to: int) -> None:
-        self._to = to
+        self.to = to
+        """The port for new connections."""
         self.port = 0
         self.connections = 0
         self.swallows = False
+        self.cuts = 0
+        """How many connections it is yet to cut, each when the bytes `cuts_at` pass."""
+        self.cuts_at = b""
+        self._times_forgotten = 0
 
     @classmethod
     async def start(cls, to: int, stack: AsyncExitStack) -> Relay:
@@ -23,19 +28,28 @@ class Relay:
         relay.port = listening.sockets[0].getsockname()[1]
         return relay
 
+    def forget(self) -> None:
+        """Lets the open connections swallow everything from now on. New ones work."""
+        self._times_forgotten += 1
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
-        there, to = await asyncio.open_connection("127.0.0.1", self._to)
+        there, to = await asyncio.open_connection("127.0.0.1", self.to)
         try:
-            await asyncio.gather(self._pass(reader, to), self._pass(there, writer))
+            # Python 3.11 logs an error if this task ends as cancelled, as it does when its loop ends.
+            with suppress(ConnectionError, asyncio.CancelledError):
+                await asyncio.gather(self._pass(reader, to), self._pass(there, writer))
         finally:
             writer.close()
             to.close()
 
     async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        is_lost = False
+        is_lost, times_forgotten = False, self._times_forgotten
         while data := await reader.read(65_536):
-            is_lost = is_lost or self.swallows
+            if self.cuts and self.cuts_at in data:
+                self.cuts -= 1
+                break
+            is_lost = is_lost or self.swallows or times_forgotten != self._times_forgotten
             if not is_lost:
                 writer.write(data)
         writer.close()

@@ -25,7 +25,7 @@ from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 from cacheservice.wire import CLUSTER_HEADER, from_call
 
 MAX_REFUSALS = 3
-"""Number of times that an operation is repeated at the last address because its node refused it."""
+"""Number of times that an operation is repeated at all addresses because the last node refused it."""
 _SET_ASIDE_SECONDS = 1.0
 
 NO_ANSWER = (Unavailable, DeadlineExceeded)
@@ -104,13 +104,13 @@ class Nodes:
         Raises the errors of cacheservice.errors. A call that is not `repeatable` is made again only if it was
         certainly not executed; otherwise OutcomeUnknown says that it may have been.
 
-        If there is no other address, it may be that of a proxy: a call that its node refused because it is
-        about to stop is repeated there, and reaches another one. So is, once, a call that got no connection.
+        When all addresses have failed, they are tried again, as for batches: one may be that of a load
+        balancer, which then leads to another node. `_most_rounds` says how often.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (self._timeout if timeout is None else timeout)
         untried = self._in_turn(loop.time(), first)
-        repeats = 0
+        rounds = 0
         while True:
             address = untried.pop(0)
             left = deadline - loop.time()
@@ -123,14 +123,11 @@ class Nodes:
                 error = from_call(*failure.status)
                 if type(error) is DeadlineExceeded:
                     error = DeadlineExceeded(f"{address} did not answer within {attempt:.2g} s")
-                    # The other connections may have failed too, and each would cost a timeout.
-                    for other in self._stubs.values():
-                        other.probe()
+                    self.probe()
                 maybe_done = failure.maybe_done
-                most = 1 if isinstance(failure, ConnectFailed) else MAX_REFUSALS
-                if not (untried or maybe_done) and repeats < most:
-                    repeats += 1
-                    untried.append(address)
+                if not untried and rounds < _most_rounds(failure, error):
+                    rounds += 1
+                    untried = self._in_turn(loop.time(), first)
             no_answer = type(error) in NO_ANSWER
             if no_answer:
                 self._aside_until[address] = loop.time() + _SET_ASIDE_SECONDS
@@ -142,6 +139,11 @@ class Nodes:
             is_final = not isinstance(error, Unavailable | DeadlineExceeded) or isinstance(error, _FINAL)
             if is_final or not untried or loop.time() >= deadline:
                 raise error
+
+    def probe(self) -> None:
+        """Checks all connections after one was silent: others may be too, and each would cost a timeout."""
+        for node in self._stubs.values():
+            node.probe()
 
     async def topology(self) -> Topology:
         """Returns the cluster as one of the nodes sees it."""
@@ -180,6 +182,16 @@ class Nodes:
         return sorted(
             rotated, key=lambda address: (self._aside_until.get(address, 0.0) > now, address != first)
         )
+
+
+def _most_rounds(failure: CallFailed, error: CacheServiceError) -> int:
+    """Returns how often all addresses are tried again if the last one has failed in this way."""
+    if isinstance(failure, ConnectFailed):
+        return 1
+    if not failure.maybe_done:
+        return MAX_REFUSALS  # Its node is about to stop.
+    was_cut = type(error) is Unavailable
+    return 1 if was_cut else 0
 
 
 def outcome_unknown(address: str, error: CacheServiceError) -> OutcomeUnknown:
