@@ -3,12 +3,13 @@
     python -m benchmarks.abuse [--seconds 20] [--max-memory 256MiB] [--limit 4GiB] [--nodes 1]
         [--entries 100000] [--value-bytes 1000] [--only WORDS] [--source FOLDER]
 
-Each row has nodes of its own that hold some entries, and one kind of caller of `abusive_callers`, which
-calls the first of them. Printed are the largest size of a node's process beside what it may take (max_memory
-x 1.15 + 64 MiB + the buffers), how many of the entries are gone, and the latency of a client that goes on at an
-even rate: alone, while the others call another node of this machine, and beside them. The second shows what
-they cost by the machine's time alone. The flood of the last rows lasts three quarters of `--seconds`, and
-only with `--nodes 2` or more can a node be suspected. A node that grows beyond `--limit` is killed, as a container would be.
+Each row has nodes of its own that hold some entries, and one kind of caller of `abusive_callers`, which calls
+the first of them. Printed are the largest size of a node's process beside what it may take (max_memory x 1.15
++ 64 MiB + the buffers), how many of the entries are gone, and the latency of a client that goes on at an even
+rate: alone, while the others call another node of this machine, and beside them. The second shows what they
+cost by the machine's time alone. The flood of the last rows lasts three quarters of `--seconds`, and only
+with `--nodes 2` or more can a node be suspected. A node that grows beyond `--limit` is killed, as a container
+would be.
 The callers have the lowest priority, since they would have machines of their own.
 With `--source` the nodes are another checkout's, for instance an earlier one.
 """
