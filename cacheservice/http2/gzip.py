@@ -44,6 +44,8 @@ def decompressed(message: bytes, max_bytes: int, share: ConnectionBudget) -> byt
         raise Unreadable(f"an invalid gzip message: it has more than the {size:,} bytes that its end says")
     if not inflating.eof:
         raise Unreadable("an invalid gzip message: its end is missing")
+    if inflating.unused_data:
+        raise Unreadable("a gzip message with data after its first member; one member is the most")
     return whole
 
 

@@ -329,3 +329,15 @@ def test_a_message_cannot_grow_beyond_what_it_announces(share: Callable[..., Sha
     shared.deliver_all()
     assert not theirs.messages
     assert "more than the 10 bytes" in status_of(heard.ends[0]).message
+
+
+def test_a_gzip_message_is_not_cut_after_its_first_member(share: Callable[..., Shared]) -> None:
+    """What is left of a request may be valid, too: a write without its condition."""
+    shared = share(1)
+    (ours, heard), (stream, theirs) = shared.ends[0].opened()
+    stream.is_gzip = True
+    message = gzip.compress(b"write") + gzip.compress(b"condition")
+    shared.ends[0].server.receive(frame(FrameKind.DATA, 0, ours.id, gzipped(message)))
+    shared.deliver_all()
+    assert not theirs.messages
+    assert "after its first member" in status_of(heard.ends[0]).message
