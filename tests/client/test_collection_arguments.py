@@ -97,3 +97,17 @@ async def test_numbers_of_other_types_and_none_for_what_is_not_given(cache: Any)
     assert await board.count(2, None) == 1
     assert await cache.hash("session").set({"a": b"1"}, field_ttl=timedelta(1), if_absent=None, ttl=None)
     assert await cache.list("recent").push(b"1", at_front=None)
+
+
+class Position:
+    """An integer that is no int, like those of NumPy."""
+
+    def __index__(self) -> int:
+        return 1
+
+
+async def test_integers_of_other_types(cache: Any) -> None:
+    recent = cache.list("recent")
+    await recent.push(b"a", b"b", b"c")
+    assert await recent.range(Position()) == [b"b", b"c"]
+    assert await recent.range(Position(), Position()) == [b"b"]

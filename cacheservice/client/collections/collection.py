@@ -100,7 +100,8 @@ class Collection(Generic[Value]):
 
 def checked_count(count: int, most: int = MAX_BATCH) -> int:
     """Returns how many members or elements are meant. Nodes would take 0 for as many as possible."""
-    if not 1 <= checked_int64("count", count) <= most:
+    count = checked_int64("count", count)
+    if not 1 <= count <= most:
         raise InvalidArgument.of("count", f"1 to {most}", str(count))
     return count
 

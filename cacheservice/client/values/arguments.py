@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from decimal import Decimal
@@ -154,8 +155,10 @@ def _integer(bits: int, lowest: int) -> Callable[[str, int], int]:
     highest = lowest + 2**bits - 1
 
     def checked(name: str, value: int) -> int:
-        if type(value) is not int and (isinstance(value, bool) or not isinstance(value, int)):
-            raise TypeError(f"{name} must be int, not {type(value).__name__}")
+        if type(value) is not int:
+            if isinstance(value, bool) or not hasattr(value, "__index__"):
+                raise TypeError(f"{name} must be int, not {type(value).__name__}")
+            value = operator.index(value)  # Such as an integer of NumPy.
         if not lowest <= value <= highest:
             raise InvalidArgument.of(name, f"{lowest} to {highest}", str(value))
         return value
