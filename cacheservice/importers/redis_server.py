@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from redis.retry import Retry
 
 from cacheservice.clock import Clock
 from cacheservice.importers.packing import TOO_MANY, TOO_MANY_BYTES, Unfit
+from cacheservice.importers.rdb_reader import UnreadableRdb
 from cacheservice.importers.redis_dump import dumped_value
 from cacheservice.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
@@ -39,6 +41,11 @@ LARGE_BYTES: Final = 128 * 1024
 
 _COUNTS: Final = {b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD"}
 """The commands that count the elements of collections, by their types."""
+_FOR_COLLECTIONS: Final = frozenset({*_COUNTS.values(), "MEMORY", "DUMP"})
+"""The commands that a server may refuse without ending the import: strings do not need them."""
+_NO_SUCH_COMMAND: Final = re.compile(r"unknown (sub)?command|.*\bnot allowed", re.IGNORECASE)
+"""How servers answer to a command that is switched off. That error has no code of its own."""
+_UNKNOWN_FORMAT: Final = "collection that DUMP gives in an unknown format"
 _ELEMENT_BYTES: Final = 64
 """What an element counts at least in the size of a collection, because each takes time to read."""
 _MAX_OVERHEAD_BYTES: Final = 256
@@ -220,10 +227,14 @@ class RedisSource:
         values: dict[bytes, SourceValue] = {}
         for key, dump, expires_ms in self._answered(client, "DUMP", keys):
             try:
+                if isinstance(dump, Unfit):
+                    raise dump
                 if dump and (value := dumped_value(dump, expires_ms, self._clock.wall_ms())):
                     values[key] = value
             except Unfit as reason:
                 values[key] = SourceValue(b"", expires_ms, unfit=str(reason))
+            except UnreadableRdb:
+                values[key] = SourceValue(b"", expires_ms, unfit=_UNKNOWN_FORMAT)
         return values
 
     def _answered(self, client: AnyRedis, name: str, keys: list[bytes]) -> Iterator[tuple[bytes, Any, int]]:
@@ -289,13 +300,17 @@ def _measure(client: AnyRedis, counting: Mapping[bytes, Command], found: _Survey
     tell their size. From samples, it would miss a single huge one."""
     counts: dict[bytes, int] = {}
     for key, count in zip(counting, _results(client, list(counting.values())), strict=True):
-        if count and count > MAX_COLLECTION_ELEMENTS:
+        if isinstance(count, Unfit):
+            found.others[key] = str(count)
+        elif count and count > MAX_COLLECTION_ELEMENTS:
             found.others[key] = TOO_MANY
         else:
             counts[key] = count or 0
     sizes = _results(client, [("MEMORY", "USAGE", key, "SAMPLES", "0") for key in counts])
     for (key, count), size in zip(counts.items(), sizes, strict=True):
-        if size and size > 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES:
+        if isinstance(size, Unfit):  # Unmeasured, its DUMP could take all of the server's memory.
+            found.others[key] = str(size)
+        elif size and size > 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES:
             found.others[key] = TOO_MANY_BYTES
         else:
             found.collections[key] = max(size or 0, count * _ELEMENT_BYTES)
@@ -311,7 +326,8 @@ def _leave_out(others: Mapping[bytes, str], tally: KeyTally) -> None:
 
 
 def _results(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
-    """Returns the results of the commands; None for those that are not meant for the type of the value."""
+    """Returns the results of the commands; None for those that are not meant for the type of the value, and
+    an Unfit for those of _FOR_COLLECTIONS that the server does not allow."""
     if not commands:
         return []
     connection = client.connection_pool.get_connection()
@@ -323,10 +339,18 @@ def _results(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
         client.connection_pool.release(connection)
     for position, result in enumerate(results):
         if isinstance(result, Exception):
-            if not str(result).startswith("WRONGTYPE"):
-                raise result
-            results[position] = None
+            results[position] = _instead_of(result, commands[position])
     return results
+
+
+def _instead_of(error: Exception, command: Command) -> Unfit | None:
+    """Returns what stands for this error among the results, or raises it."""
+    if str(error).startswith("WRONGTYPE"):
+        return None
+    is_refused = isinstance(error, redis.exceptions.NoPermissionError) or _NO_SUCH_COMMAND.match(str(error))
+    if is_refused and command[0] in _FOR_COLLECTIONS:
+        return Unfit(f"collection, as the server does not allow {command[0]!s}")
+    raise error
 
 
 def _answers(connection: Any, commands: Sequence[Command]) -> list[Any]:

@@ -223,6 +223,48 @@ def test_a_user_without_the_right_to_read(server: RedisProcess) -> None:
         read(server.url.replace("//", "//reader:pw@"))
 
 
+def left_out(url: str) -> tuple[set[bytes], dict[bytes, str]]:
+    """The keys that come, and why each other one does not, if there is one for each reason."""
+    found, tally, _ = read(url)
+    reasons = {named.example.encode(): reason for reason, named in tally.left_out.items()}
+    reasons |= {key: value.unfit for key, value in found.items() if value.unfit}
+    return found.keys() - reasons.keys(), reasons
+
+
+def test_strings_come_without_the_rights_that_collections_need(server: RedisProcess) -> None:
+    server.client.set("k", "v")
+    server.client.sadd("set", "a")
+    for name in ("DUMP", "MEMORY", "SCARD"):
+        rights = ["+@all", f"-{name}"]
+        server.client.acl_setuser(name, enabled=True, passwords=["+pw"], keys=["*"], commands=rights)
+        reasons = {b"set": f"collection, as the server does not allow {name}"}
+        assert left_out(server.url.replace("//", f"//{name}:pw@")) == ({b"k"}, reasons)
+
+
+@pytest.mark.parametrize(
+    ("renamed", "words"),
+    [
+        ({"DUMP": ""}, "does not allow DUMP"),
+        ({"MEMORY": ""}, "does not allow MEMORY"),
+        ({"DUMP": "", "SRANDMEMBER": "DUMP"}, "unknown format"),
+    ],
+)
+def test_strings_come_from_a_server_that_lacks_a_command_or_answers_otherwise(
+    tmp_path: Path, renamed: dict[str, str], words: str
+) -> None:
+    """As managed services do, and other servers with the protocol of Redis."""
+    options = [word for names in renamed.items() for word in ("--rename-command", *names)]
+    server = RedisProcess(tmp_path, "redis-server", *options)
+    try:
+        server.client.set("k", "v")
+        server.client.sadd("set", b"\x02\x05")
+        come, reasons = left_out(server.url)
+    finally:
+        server.stop()
+    assert come == {b"k"}
+    assert words in reasons[b"set"]
+
+
 def test_another_database_is_counted(server: RedisProcess) -> None:
     fill(server.client.client())
     source = RedisSource(f"{server.url}/{OTHER_DATABASE}", KeyRules().selects, SystemClock(), 1_000)
