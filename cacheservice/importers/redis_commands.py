@@ -13,6 +13,8 @@ from cacheservice.importers.redis_server import AnyRedis
 
 _STREAMS: Final = "@stream"
 """The category of commands that change nothing that can be imported."""
+_NO_KEYS: Final = "has no key arguments"
+"""Part of the error with which COMMAND GETKEYS answers for a command without keys. It has no code."""
 _ONLY_TIME: Final = {"expire", "expireat", "pexpire", "pexpireat", "persist"}
 _ELSEWHERE: Final = {b"copy", b"move"}
 """Commands that may write to another database than the selected one."""
@@ -86,12 +88,15 @@ class RedisCommands:
         elif (places := self._places.get(name)) is not None and (is_own or name in _ELSEWHERE):
             first, last, step, has_value = places
             keys = command[first : last % len(command) + 1 : step] if first else self._asked(command)
-            changes.add(keys, has_value=has_value)
+            if keys is None:
+                changes.is_unclear = True
+            else:
+                changes.add(keys, has_value=has_value)
 
-    def _asked(self, command: Sequence[bytes]) -> Sequence[bytes]:
-        """Returns the keys as the server finds them. What is not UTF-8 in them is lost, but it cannot be
-        imported either."""
+    def _asked(self, command: Sequence[bytes]) -> Sequence[bytes] | None:
+        """Returns the keys as the server finds them; None if it does not tell, as while a script keeps it
+        busy. What is not UTF-8 in them is lost, but it cannot be imported either."""
         try:
             return [str_if_bytes(key).encode() for key in self._client.command_getkeys(*command)]
-        except redis.ResponseError:  # It has none.
-            return ()
+        except redis.ResponseError as error:
+            return () if _NO_KEYS in str(error) else None

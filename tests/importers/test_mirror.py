@@ -319,6 +319,22 @@ async def test_each_change_of_a_collection_comes(
         assert in_cluster(cache) == {}
 
 
+async def test_a_change_whose_keys_the_server_does_not_tell(
+    node: NodeProcess, cache: SyncClient, server: RedisProcess
+) -> None:
+    """It also refuses that while it is busy with a script."""
+    server.client.zadd("zset", {"a": 1})
+    async with following(node, server) as followed:
+        await followed.catch_up()
+        try:
+            server.client.execute_command("ACL", "SETUSER", "default", "-command|getkeys")
+        except redis.ResponseError:
+            pytest.skip("a subcommand can be forbidden from Redis 7 on")
+        server.client.zunionstore("union", ["zset"])
+        await followed.catch_up()
+        assert_same(cache, server)
+
+
 async def test_large_collections_let_other_changes_pass(
     node: NodeProcess, cache: SyncClient, server: RedisProcess
 ) -> None:
