@@ -32,6 +32,7 @@ from cacheservice.http2.memory_budget import (
 )
 from cacheservice.http2.receiver import End, Receiver
 from cacheservice.http2.refused_streams import RefusedStreams
+from cacheservice.http2.sending import SendQueue
 from cacheservice.http2.stream import Stream
 
 WINDOW_OF_ALL_BYTES = 4 * WINDOW_BYTES
@@ -100,8 +101,7 @@ class Connection(FrameReader):
         self._accept = accept
         self._max_message_bytes = max_message_bytes
         self._streams: dict[int, Stream] = {}
-        self._waiting: dict[int, Stream] = {}
-        """Streams that have something to send, by id."""
+        self.sending = SendQueue(self, in_slices=accept is not None)
         self._has_progress = False  # Whether a send window has grown.
         self._last_theirs = 0
         self._last_ours = -1
@@ -206,7 +206,7 @@ class Connection(FrameReader):
                 self.write(self.refusals.take())
             if self._has_progress:
                 self._has_progress = False
-                self._progress()
+                self.sending.go_on()
         except ProtocolError as error:
             self.write(frames.goaway(self._last_theirs, error.code, error.why))
             raise
@@ -217,7 +217,7 @@ class Connection(FrameReader):
         self._why = why
         streams = list(self._streams.values())
         self._streams.clear()
-        self._waiting.clear()
+        self.sending.clear()
         for stream in streams:
             stream._end(End({}, why))
 
@@ -227,21 +227,7 @@ class Connection(FrameReader):
         if not is_paused:
             self.floods.socket_takes()
             self._deadlines.paused_ticks = 0
-            self.pump()
-            self._tell_writable(self.streams)
-
-    def pump(self, stream: Stream | None = None) -> None:
-        """Sends queued data, or only that of `stream`: one frame per stream in turn, as the windows allow."""
-        if stream is not None:
-            self._waiting[stream.id] = stream
-        parts: list[bytes | memoryview] = []
-        if not self.is_paused:
-            # For all others nothing has changed.
-            waiting = list(self._waiting.values()) if stream is None else [stream]
-            while waiting:
-                waiting = [stream for stream in waiting if self._cut(stream, parts)]
-        if parts:
-            self.write_many(parts)
+            self.sending.go_on(self.streams)
 
     def has(self, stream: Stream) -> bool:
         """Whether the stream is still open."""
@@ -249,7 +235,7 @@ class Connection(FrameReader):
 
     def forget(self, stream: Stream, code: ErrorCode | None = None) -> None:
         """Removes a stream; with a code, the peer is told that it was reset."""
-        self._waiting.pop(stream.id, None)
+        self.sending.forget(stream.id)
         if self._streams.pop(stream.id, None) is not None and code is not None:
             self.write(frames.reset(stream.id, code))
 
@@ -265,22 +251,6 @@ class Connection(FrameReader):
         else:
             code = INTERNAL if isinstance(error, Unreadable) else RESOURCE_EXHAUSTED
             stream.finish(trailers(CallStatus(code, why)))
-
-    def _cut(self, stream: Stream, parts: list[bytes | memoryview]) -> bool:
-        cut = stream._cut(self.send_window)
-        if cut and stream.id in self._streams:
-            self.send_window -= len(cut[1])
-        self._waiting.pop(stream.id, None)
-        if stream.is_waiting and stream.id in self._streams:
-            # Moves it to the end, so that the others go first when the window opens again.
-            self._waiting[stream.id] = stream
-        parts += cut
-        return bool(cut)
-
-    def _tell_writable(self, streams: list[Stream]) -> None:
-        for stream in streams:
-            if not (stream.is_blocked or stream.has_ended):
-                stream.receiver.writable()
 
     def _new_stream(self, number: int) -> Stream:
         stream = self._streams[number] = Stream(self, number, self._max_message_bytes)
@@ -468,12 +438,6 @@ class Connection(FrameReader):
         if is_too_large:
             raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "a window of more than 2 GiB")
         self._has_progress = True
-
-    def _progress(self) -> None:
-        """Sends more, because a send window has grown."""
-        blocked = list(self._waiting.values())
-        self.pump()
-        self._tell_writable(blocked)
 
     def _reset(self, number: int, code: int) -> None:
         self.floods.reset(is_paused=self.is_paused)

@@ -63,7 +63,7 @@ class MemoryBudget:
         self.wanted = 0
         """Bytes that waiting messages need."""
         self.turns = Turns(soon)
-        self._soon = soon
+        self.soon = soon
         self._waiting: dict[ConnectionBudget, None] = {}
         self._is_woken = False
 
@@ -86,7 +86,7 @@ class MemoryBudget:
         self.used -= size
         if self._waiting and not self._is_woken:
             self._is_woken = True
-            self._soon(self._share_out)
+            self.soon(self._share_out)
 
     def wait(self, share: ConnectionBudget) -> None:
         self._waiting[share] = None
@@ -108,7 +108,7 @@ class MemoryBudget:
                 del self._waiting[share]
         if has_room and self._waiting and not self._is_woken:
             self._is_woken = True
-            self._soon(self._share_out)
+            self.soon(self._share_out)
 
 
 class ConnectionBudget:

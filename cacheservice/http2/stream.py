@@ -356,7 +356,7 @@ class Stream:
         if self._must_wait(size):
             first = connection.frame_bytes - MESSAGE_HEADER_BYTES
             self._queue([prefix + message[:first], memoryview(message)[first:]])
-            connection.pump(self)
+            connection.sending.add(self)
             return
         self._count_sent(size)
         frame_header = header(FrameKind.DATA, self._last_flag, self.id, size)
@@ -422,7 +422,7 @@ class Stream:
         if not self._trailers and self._connection.has(self):
             self._trailers = self.response + trailers
             self.response = b""
-            self._connection.pump(self)
+            self._connection.sending.add(self)
 
     def refuse(self, trailers: bytes) -> None:
         """Ends a server's stream with its trailers, in place of all that was to be sent or received."""

@@ -104,6 +104,26 @@ def test_ten_times_the_load_keeps_the_node_busy_with_calls_that_are_in_time() ->
     assert Counter(call.connection for call in node.begun).most_common()[-1][1] > 0.8 * len(node.begun) / 10
 
 
+def test_under_lasting_overload_the_queue_is_short_but_for_calls_with_much_more_time() -> None:
+    node = Node(cost=0.0001)
+    while node.now < 2:
+        for _ in range(10 * CALLS_A_TURN):
+            node.call("many")
+        node.turn()
+    assert len(node.begun) * node.cost > 0.95 * node.now
+    refused, begun = node.refused, len(node.begun)
+    for _ in range(1_000):
+        node.call("many", timeout=10)
+    while node.turn():
+        pass
+    assert node.refused == refused
+    assert len(node.begun) - begun <= 1_000 + LONG_QUEUE
+    # Once it has been empty, a burst may wait again.
+    for _ in range(1_000):
+        node.call("many")
+    assert node.refused == refused
+
+
 def test_a_caller_with_few_calls_does_not_wait_for_one_with_many() -> None:
     node = Node()
     for _ in range(100):

@@ -196,7 +196,8 @@ class ServedCall:
         self.end(overloaded(wait))
 
     def refuse_others(self, wait: float, timeout: float) -> None:
-        self._call.refuse_others(timeout, trailers(overloaded(wait)))
+        # They are judged by their whole timeout, of which as much has passed as of this call's.
+        self._call.refuse_others(timeout + self.seconds_since_arrival(), trailers(overloaded(wait)))
 
     def accept_others(self) -> None:
         self._call.refuse_others(0.0, b"")

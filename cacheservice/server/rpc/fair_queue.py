@@ -23,10 +23,13 @@ TURN_SECONDS: Final = 0.002
 FIRST_COST: Final = 0.0002
 """Seconds that a call is expected to take until this has been measured."""
 LONG_QUEUE: Final = 100
-"""Number of calls that a connection may have waiting once its callers have given up as many.
+"""Number of calls that a connection may have waiting once it has shown to be overloaded, in one of two ways.
 
-They have then waited in their client, too, for a free stream. Their timeouts need not tell of that, and only
-refusals shorten the queue there.
+Its callers have given up as many. They have then waited in their client, too, for a free stream. Their
+timeouts need not tell of that, and only refusals shorten the queue there.
+
+Or a call was refused, and the queue has not been empty since. Such a standing queue serves no more calls than
+a short one, only later (Nichols and Jacobson, "Controlling Queue Delay", ACM Queue 2012).
 """
 CALM_SECONDS: Final = 1.0
 """Time without refusals after which that is forgotten."""
@@ -74,6 +77,8 @@ class FairQueue:
 
         All of them have calls waiting.
         """
+        self._standing: dict[object, float] = {}
+        """Connections with a standing queue, and the seconds that calls need to have for a long one."""
         self._given_up: dict[object, int] = {}
         """Number of waiting calls that were given up, by connection."""
         self._counted_since = 0.0
@@ -114,10 +119,15 @@ class FairQueue:
             queue = self._queues[call.connection] = deque()
         if queue and call.deadline is not None:
             wait = self._wait(queue)
-            is_long = min(len(queue), self._given_up.get(call.connection, 0)) >= LONG_QUEUE
-            if is_long or MARGIN * wait > call.deadline - self._now():
+            left, needed = call.deadline - self._now(), MARGIN * wait
+            if left < needed:
+                self._standing[call.connection] = MARGIN * left
+            if len(queue) >= LONG_QUEUE:
+                is_given_up = self._given_up.get(call.connection, 0) >= LONG_QUEUE
+                needed = inf if is_given_up else max(needed, self._standing.get(call.connection, 0.0))
+            if left < needed:
                 self._refusing[call.connection] = wait
-                call.refuse_others(wait, inf if is_long else MARGIN * wait)
+                call.refuse_others(wait, needed)
                 call.refuse(wait)
                 return
         queue.append(call)
@@ -148,6 +158,8 @@ class FairQueue:
             del self._queues[connection]
             if queue:
                 self._queues[connection] = queue
+            elif self._standing:
+                self._standing.pop(connection, None)
 
     def _serve(self, connection: object, queue: deque[Waiting], now: float) -> None:
         """Begins the next calls of a connection."""

@@ -29,6 +29,9 @@ from cacheservice.wire import to_status
 
 BYTES_A_TURN = 1024 * 1024
 """Size of the values in an answer after which other calls get a turn."""
+RESULT_BYTES = BYTES_A_TURN // 256
+ERROR_BYTES = BYTES_A_TURN // 32
+"""What a result and an error count towards that: values of these sizes take as long to encode."""
 
 Results: TypeAlias = pb.BatchGetResponse | pb.BatchSetResponse | pb.BatchDeleteResponse
 
@@ -160,7 +163,7 @@ class CacheServicer(CacheServiceServicer):
     async def _results(
         self, response: Results, answers: Sequence[Answer], fill: Callable[[Any, Any], None]
     ) -> Any:
-        """Adds a result for each answer to the new response, with turns for others between large ones.
+        """Adds a result for each answer to the new response, with turns for others in between.
 
         Passing finished results to the response's constructor would copy each of them twice.
         """
@@ -176,13 +179,13 @@ class CacheServicer(CacheServiceServicer):
             result = response.results.add()
             if isinstance(answer, CacheServiceError):
                 result.error.CopyFrom(to_status(answer))
-                continue
-            fill(result.response, answer)
-            if isinstance(answer, ops.GetAnswer):
-                size += len(answer.value)
-                if size >= BYTES_A_TURN:
-                    size = 0
-                    await asyncio.sleep(0)
+                size += ERROR_BYTES
+            else:
+                fill(result.response, answer)
+                size += RESULT_BYTES + (len(answer.value) if isinstance(answer, ops.GetAnswer) else 0)
+            if size >= BYTES_A_TURN:
+                size = 0
+                await asyncio.sleep(0)
         return [*parts, response.SerializeToString()] if parts else response
 
     async def _get_leased(self, read: ops.Get, wait_ms: int, context: Context) -> Any:
