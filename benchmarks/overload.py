@@ -244,6 +244,11 @@ async def overload(factor: int, write: Write, address: str, until: float) -> Cou
     for sender in senders:
         sender.close()
     after = await normal_after(address, write, usual)
+    # The speed of a shared machine drifts, so the peak is that before and after.
+    senders = await connected(address, write)
+    most = (most + await peak(senders, seconds / 8)) / 2
+    for sender in senders:
+        sender.close()
     told: Counter[str] = Counter({f"{what} a second": round(count / lasting) for what, count in seen.items()})
     told["peak a second"] = round(most)
     told["% of the peak served in time"] = round(100 * seen["served"] / lasting / most)

@@ -66,14 +66,21 @@ class RefusedStreams:
         size = len(data)
         received = 0
         numbers: list[bytes] = []
+        refused: bytes | None = None
         while size - position >= HEADER_BYTES:
             upper, lower, kind, flags, stream = parse_header(data, position)
             end = position + HEADER_BYTES + (upper << 8 | lower)
             if kind != FrameKind.HEADERS or flags != Flag.END_HEADERS or end + HEADER_BYTES > size:
                 break
-            block = known.get(data[position + HEADER_BYTES : end])
-            if block is None or block.timeout >= self.timeout or stream <= last or not stream & 1:
+            if stream <= last or not stream & 1:
                 break
+            headers = data[position + HEADER_BYTES : end]
+            # Most calls have the headers of the one before, and comparing is faster than hashing.
+            if refused is None or headers != refused:
+                block = known.get(headers)
+                if block is None or block.timeout >= self.timeout:
+                    break
+                refused = headers
             upper, lower, kind, flags, same = parse_header(data, end)
             length = upper << 8 | lower
             after = end + HEADER_BYTES + length
