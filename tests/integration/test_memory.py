@@ -33,7 +33,7 @@ def send_but_for_a_byte(stream: Stream, message: bytes) -> None:
     """As `send`, which would not leave one out."""
     data = b"\0" + len(message).to_bytes(MESSAGE_HEADER_BYTES - 1) + message[:-1]
     stream._queue([data])
-    stream._connection.pump(stream)
+    stream._connection.sending.add(stream)
 
 
 async def write_at_a_time(address: str, count: int) -> Counter[str]:
