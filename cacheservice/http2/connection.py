@@ -202,7 +202,7 @@ class Connection(FrameReader):
         """Processes received bytes. Raises ProtocolError if the connection is no longer usable."""
         try:
             self._receive(data)
-            if self.refusals.frames:
+            if self.refusals.streams:
                 self.write(self.refusals.take())
             if self._has_progress:
                 self._has_progress = False
@@ -410,6 +410,8 @@ class Connection(FrameReader):
         self._first_window = size
         self.frame_bytes = min(values.get(Setting.MAX_FRAME_SIZE, self.frame_bytes), frames.MAX_FRAME_BYTES)
         self._most_streams = values.get(Setting.MAX_CONCURRENT_STREAMS, self._most_streams)
+        if Setting.HEADER_TABLE_SIZE in values:
+            self.refusals.table_announced(values[Setting.HEADER_TABLE_SIZE])
         self.is_ready = True
         self.write(frames.frame(FrameKind.SETTINGS, Flag.ACK, 0))
         self._has_progress = True

@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from hpack import Encoder, NeverIndexedHeaderTuple
+from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from cacheservice.http2.receiver import End
 
@@ -36,8 +37,10 @@ _SMALLEST_TABLE = b"\x20"
 """HPACK instruction that sets the table size to 0.
 
 If a client has reduced the size of its table, the next headers must start with such an instruction (RFC 7541,
-section 4.2). Otherwise it does no harm, because nothing that is sent uses the table.
+section 4.2). Otherwise it does no harm: only `with_table` uses the table, and fills it each time.
 """
+TABLE_BYTES: Final = 1_024
+"""Size of the peer's table that `with_table` uses. Without a setting, peers have four times as much."""
 _CONTENT_TYPE: Final = "application/grpc"
 _PRINTABLE = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 _DETAILS = "grpc-status-details-bin"
@@ -157,6 +160,16 @@ def block(headers: list[tuple[str, str]]) -> bytes:
     """
     fields = [NeverIndexedHeaderTuple(name, value) for name, value in headers]
     return bytes(Encoder().encode(fields, huffman=False))
+
+
+@lru_cache(maxsize=100)
+def with_table(encoded: bytes) -> tuple[bytes, bytes]:
+    """Returns two other forms of a `block`: one that puts its fields into the peer's table, and one of a few
+    bytes for any number of answers that follow directly."""
+    fields = [(name, value) for name, value in Decoder().decode(encoded)]
+    encoder = Encoder()
+    encoder.header_table_size = TABLE_BYTES
+    return bytes(encoder.encode(fields, huffman=False)), bytes(encoder.encode(fields, huffman=False))
 
 
 def _quoted(message: str) -> str:

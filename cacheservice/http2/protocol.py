@@ -39,7 +39,7 @@ READ_BYTES = 250_000
 
 uvloop would read up to 32 times as much from one socket before it looks at the others.
 """
-REFUSED_SECONDS: Final = 0.005
+REFUSED_SECONDS: Final = 0.01
 """Time for which a socket is not read after calls were refused, so that the next are refused together."""
 
 MAX_HELD_BYTES: Final = 65_536

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from cacheservice.http2.frames import HEADER_BYTES, ErrorCode, Flag, FrameKind, header, parse_header, reset
+from cacheservice.http2.frames import HEADER_BYTES, ErrorCode, Flag, FrameKind, header, reset
 from cacheservice.http2.header_reader import HeaderBlock
-from cacheservice.http2.headers import RESPONSE
+from cacheservice.http2.headers import RESPONSE, TABLE_BYTES, with_table
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
+
+MANY: Final = 8
+"""Number of refusals in one write from which all but the first refer to the peer's table of headers."""
 
 _TO_STREAM: Final = 5
 """Position of the stream's number in a frame."""
+_BEGINS: Final = FrameKind.HEADERS << 8 | Flag.END_HEADERS
+_ENDS: Final = FrameKind.DATA << 8 | Flag.END_STREAM
+"""Kind and flags of the two frames of a call with a single, small message."""
 
 
 class RefusedStreams:
@@ -22,75 +31,91 @@ class RefusedStreams:
     def __init__(self) -> None:
         self.timeout = 0.0
         """Calls that allow fewer seconds are refused; with 0 none."""
-        self.frames: list[bytes] = []
-        """To be sent when all received data has been processed."""
+        self.streams: list[bytes] = []
+        """Numbers of the streams that are told when all received data has been processed, in four bytes."""
         self.writes = 0
         """How often they were taken."""
+        self._resets: list[bytes] = []
+        """For those of them on which the client may still send."""
         self._trailers = b""
+        self._has_table = True
 
     def begin(self, timeout: float, trailers: bytes) -> None:
         """Refuses calls that allow fewer seconds, with the encoded trailers."""
         self.timeout = timeout
-        # As the only headers of the answer, they need those of HTTP, or clients see no gRPC status.
-        self._trailers = trailers = RESPONSE + trailers
-        flags = Flag.END_HEADERS | Flag.END_STREAM
-        self._first = header(FrameKind.HEADERS, flags, 0, len(trailers))[:_TO_STREAM]
-        frame = reset(0, ErrorCode.NO_ERROR)
-        self._second = trailers + frame[:_TO_STREAM]
-        self._end = frame[HEADER_BYTES:]
+        if trailers:
+            # As the only headers of the answer, they need those of HTTP, or clients see no gRPC status.
+            self._trailers = RESPONSE + trailers
+
+    def table_announced(self, size: int) -> None:
+        """Must be called with each size, in bytes, that the peer announces for its table of headers."""
+        self._has_table = self._has_table and size >= TABLE_BYTES
 
     def add(self, stream: int, *, has_all: bool) -> None:
         """Refuses the call on that stream. `has_all` tells whether no message will follow."""
-        number = stream.to_bytes(4)
-        if has_all:
-            self.frames += (self._first, number, self._trailers)
-        else:
-            self.frames += (self._first, number, self._second, number, self._end)
+        self.streams.append(stream.to_bytes(4))
+        if not has_all:
+            self._resets.append(reset(stream, ErrorCode.NO_ERROR))
 
     def take(self) -> bytes:
-        """Removes and returns the frames. They must leave in a single write, which costs more than all else
-        about them."""
-        frames = b"".join(self.frames)
-        self.frames.clear()
+        """Removes and returns the frames. They must leave in a single write: that costs more than all else
+        about them, and any other answer empties the peer's table."""
+        streams, resets = self.streams, self._resets
+        self.streams, self._resets = [], []
         self.writes += 1
-        return frames
+        first = others = self._trailers
+        if self._has_table and len(streams) >= MANY:
+            first, others = with_table(first)
+        return b"".join([_answers(streams[:1], first), _answers(streams[1:], others), *resets])
 
     def skip(
         self, data: bytes, position: int, last: int, known: dict[bytes, HeaderBlock]
     ) -> tuple[int, int, int]:
         """Refuses the calls that begin at the position, as long as one follows the other, each with a single
-        message. `last` is the stream before them.
+        message. `last` is the stream before them. Both sides have ended these streams, so they need no reset.
 
         Returns the position after them, their last stream, and the size of all their messages.
         """
-        size = len(data)
-        received = 0
-        numbers: list[bytes] = []
-        refused: bytes | None = None
-        while size - position >= HEADER_BYTES:
-            upper, lower, kind, flags, stream = parse_header(data, position)
-            end = position + HEADER_BYTES + (upper << 8 | lower)
-            if kind != FrameKind.HEADERS or flags != Flag.END_HEADERS or end + HEADER_BYTES > size:
+        size: i64 = len(data)
+        at: i64 = position
+        before: i64 = last
+        received: i64 = 0
+        refused = b""
+        while size - at >= HEADER_BYTES:
+            first, stream = _head(data, at), _stream(data, at)
+            end = at + HEADER_BYTES + (first >> 16)
+            if first & 0xFFFF != _BEGINS or end + HEADER_BYTES > size or stream <= before or not stream & 1:
                 break
-            if stream <= last or not stream & 1:
-                break
-            headers = data[position + HEADER_BYTES : end]
+            headers = data[at + HEADER_BYTES : end]
             # Most calls have the headers of the one before, and comparing is faster than hashing.
-            if refused is None or headers != refused:
+            if not refused or headers != refused:
                 block = known.get(headers)
                 if block is None or block.timeout >= self.timeout:
                     break
                 refused = headers
-            upper, lower, kind, flags, same = parse_header(data, end)
-            length = upper << 8 | lower
-            after = end + HEADER_BYTES + length
-            if kind != FrameKind.DATA or flags != Flag.END_STREAM or same != stream or after > size:
+            second = _head(data, end)
+            after = end + HEADER_BYTES + (second >> 16)
+            if second & 0xFFFF != _ENDS or _stream(data, end) != stream or after > size:
                 break
-            numbers.append(data[end + _TO_STREAM : end + HEADER_BYTES])
-            last = stream
-            received += length
-            position = after
-        if numbers:
-            # Both sides have ended these streams, so they need no reset.
-            self.frames += (self._first, (self._trailers + self._first).join(numbers), self._trailers)
-        return position, last, received
+            self.streams.append(data[end + _TO_STREAM : end + HEADER_BYTES])
+            before, at = stream, after
+            received += second >> 16
+        return at, before, received
+
+
+def _head(data: bytes, at: i64) -> i64:
+    """Length, kind and flags of the frame that begins there, as one number."""
+    number: i64 = data[at]
+    return (((number << 8 | data[at + 1]) << 8 | data[at + 2]) << 8 | data[at + 3]) << 8 | data[at + 4]
+
+
+def _stream(data: bytes, at: i64) -> i64:
+    """Stream of the frame that begins there; 0 if the reserved bit is set, which needs a closer look."""
+    number: i64 = data[at + 5]
+    return 0 if number > 0x7F else ((number << 8 | data[at + 6]) << 8 | data[at + 7]) << 8 | data[at + 8]
+
+
+def _answers(streams: list[bytes], block: bytes) -> bytes:
+    """Returns a frame for each stream that ends it with the encoded headers."""
+    head = header(FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, 0, len(block))[:_TO_STREAM]
+    return head + (block + head).join(streams) + block if streams else b""

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import repeat
+from operator import itemgetter
 
 import pytest
 from hpack import Decoder, Encoder
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cacheservice.http2 import frames
@@ -22,7 +23,7 @@ from cacheservice.http2.frames import (
     ProtocolError,
     frame,
 )
-from cacheservice.http2.headers import RESPONSE, CallStatus, block, timeout_header, trailers
+from cacheservice.http2.headers import RESPONSE, TABLE_BYTES, CallStatus, block, timeout_header, trailers
 from cacheservice.http2.memory_budget import MAX_UNSENT_BYTES
 from tests.http2.both_ends import REQUEST
 from tests.http2.victim import END_HEADERS, END_STREAM, SETTINGS, Victim, held
@@ -189,14 +190,34 @@ def test_an_overloaded_node_refuses_new_calls_and_goes_on_with_the_others(server
     assert [stream.id for stream in server.connection.streams] == [1, 7, 9]
 
 
-@given(calls=st.lists(st.sampled_from(["brief", "patient", "open", "empty", "ping"]), max_size=30))
-def test_calls_are_refused_in_the_same_way_however_they_arrive(calls: list[str]) -> None:
+def as_understood(written: bytes, table_bytes: int) -> list[tuple[int, int, int, object]]:
+    """Stream, kind, flags and content of each frame, for a client with a table of headers of that size."""
+    decoder = Decoder()
+    decoder.max_allowed_table_size = table_bytes
+    understood: list[tuple[int, int, int, object]] = []
+    while written:
+        upper, lower, kind, flags, stream = frames.parse_header(written, 0)
+        end = frames.HEADER_BYTES + (upper << 8 | lower)
+        payload, written = written[frames.HEADER_BYTES : end], written[end:]
+        understood.append(
+            (stream, kind, flags, decoder.decode(payload) if kind == FrameKind.HEADERS else payload)
+        )
+    return understood
+
+
+@given(
+    calls=st.lists(st.sampled_from(["brief", "patient", "open", "empty", "ping"]), max_size=40),
+    table_bytes=st.sampled_from([0, TABLE_BYTES - 1, TABLE_BYTES, 4_096]),
+)
+@example(calls=["brief"] * 20 + ["patient", "open"] + ["brief"] * 10, table_bytes=4_096)
+@example(calls=["brief"] * 20, table_bytes=0)
+def test_calls_are_refused_in_the_same_way_however_they_arrive(calls: list[str], table_bytes: int) -> None:
     """Those that arrive whole, one after the other, are refused together."""
     answers = []
     for is_whole in (True, False):
         server = Victim(is_server=True)
         server.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")))
-        parts: list[bytes] = []
+        parts = [frames.settings({frames.Setting.HEADER_TABLE_SIZE: table_bytes})]
         for stream, kind in zip(range(3, 99, 2), calls, strict=False):
             timeout = b"" if kind == "patient" else timeout_header(0.5)
             flags = END_HEADERS | END_STREAM if kind == "empty" else END_HEADERS
@@ -214,8 +235,18 @@ def test_calls_are_refused_in_the_same_way_however_they_arrive(calls: list[str])
             if kind != "open":
                 # A call that is known to be complete needs none.
                 written = written.replace(frames.reset(stream, ErrorCode.NO_ERROR), b"")
-        answers.append((len(written), sorted(written), [stream.id for stream in server.connection.streams]))
+        by_stream = sorted(as_understood(written, table_bytes), key=itemgetter(0))
+        answers.append((by_stream, [stream.id for stream in server.connection.streams]))
     assert answers[0] == answers[1]
+
+
+def test_many_refusals_take_few_bytes_each(server: Victim) -> None:
+    server.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full" * 50, bytes(200))))
+    head = block(REQUEST) + timeout_header(0.5)
+    calls = [frame(FrameKind.HEADERS, END_HEADERS | END_STREAM, stream, head) for stream in range(3, 203, 2)]
+    server.receive(b"".join(calls))
+    assert len(as_understood(server.written[-1], TABLE_BYTES)) == 100
+    assert len(server.written[-1]) < 100 * 20
 
 
 def test_calls_that_an_overloaded_node_refuses_are_no_flood(server: Victim) -> None:

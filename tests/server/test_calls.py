@@ -283,4 +283,7 @@ async def test_grpcio_understands_a_refusal_at_the_headers(
         error = await failure(one(channel, request, timeout=600))
         assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert from_rpc_error(error).metadata == {"retry_after_ms": "200"}
+    # Many together are refused with references to the client's table of headers.
+    for error in await asyncio.gather(*(failure(one(channel, b"a", timeout=600)) for _ in range(300))):
+        assert from_rpc_error(error).metadata == {"retry_after_ms": "200"}
     assert await one(channel, b"no deadline") == b"NO DEADLINE"
