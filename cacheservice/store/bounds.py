@@ -28,6 +28,8 @@ That is enough to copy what is used most to other nodes first, and saves a tenth
 REMOVALS_AT_A_TIME = 500
 ROOM_BYTES = 1_024
 """Estimate for the overhead of a new entry; more than an entry without a value costs."""
+LEAST_ENTRY_BYTES = 200
+"""About the least that an entry costs."""
 RETRY_MS = 100
 EXPIRED_AT_A_TIME = 40
 LOOKED_AT_AT_A_TIME = 512

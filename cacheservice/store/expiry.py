@@ -19,22 +19,26 @@ REFRESH_MS = 8_000
 """How long before the horizon is reached the index has to be rebuilt."""
 
 _NO_TICK = 1 << 63
+_NEVER = dead_before(2**64 - 1)
 
 
 class NearExpiry:
     """Keys by the tick in which their entries die, for the next half minute (a calendar queue: Brown, CACM
     1988).
 
-    Entries that live longer cost nothing here. In return, the owner has to call `refresh` with all entries
-    before the horizon is reached; `is_outdated` tells when.
+    Entries that live longer cost nothing here. In return, the owner has to move the horizon before it is
+    reached; `is_outdated` tells when. `advance` does so if no entry dies that soon, or else `refresh`, which
+    looks at all of them.
     """
 
-    __slots__ = ("_buckets", "_earliest", "horizon", "limit")
+    __slots__ = ("_buckets", "_earliest", "horizon", "limit", "soonest")
 
     def __init__(self, now: int) -> None:
         self._buckets: dict[int, dict[str, None]] = {}
         self._earliest = _NO_TICK
         """Lower bound of the ticks that have a bucket."""
+        self.soonest = _NEVER
+        """No entry outside the index is less than this; at least `limit`."""
         self._set_horizon(now)
 
     def is_outdated(self, now: int) -> bool:
@@ -44,25 +48,36 @@ class NearExpiry:
     def is_empty(self) -> bool:
         return not self._buckets
 
+    def advance(self, now: int) -> bool:
+        """Moves the horizon ahead, unless entries outside the index may die before it; returns if it did."""
+        if self.soonest < dead_before(now + HORIZON_MS):
+            return False
+        self._set_horizon(now)
+        return True
+
     def refresh(self, entries: Iterable[tuple[str, bytes]], now: int) -> None:
         """Moves the horizon ahead, and indexes those of the segment's `entries` that die before it."""
         self._set_horizon(now)
         limit, first = self.limit, now // TICK_MS
         ends = [dead_before(tick * TICK_MS) for tick in range(first, self.horizon // TICK_MS)]
         rows: list[dict[str, None]] = [{} for _ in ends]
+        self.soonest = _NEVER
         for key, packed in entries:
-            if packed < limit:
+            if packed < self.soonest:
                 # Comparing bytes takes a third of the time of decoding each entry's time of death.
-                place = bisect_right(ends, packed)
+                place = bisect_right(ends, packed) if packed < limit else 0
                 if place:
                     rows[place - 1][key] = None
                 else:
-                    self.add(key, packed)
+                    self.note(key, packed)
         self._buckets |= {tick: row for tick, row in enumerate(rows, first) if row}
         self._earliest = min(self._buckets, default=_NO_TICK)
 
-    def add(self, key: str, packed: bytes) -> None:
-        """Adds an entry to the index; `packed` must be less than `limit`."""
+    def note(self, key: str, packed: bytes) -> None:
+        """Must be called for each new entry that is less than `soonest`. Indexes it if it dies soon."""
+        if packed >= self.limit:
+            self.soonest = dead_before(dead_at(packed))
+            return
         tick = dead_at(packed) // TICK_MS
         bucket = self._buckets.get(tick)
         if bucket is None:

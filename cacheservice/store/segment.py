@@ -40,8 +40,8 @@ class Segment:
 
     def index(self, key: str, packed: bytes) -> None:
         """Adds an entry to the indexes by expiry and by tag."""
-        if packed < self.expiry.limit:
-            self.expiry.add(key, packed)
+        if packed < self.expiry.soonest:
+            self.expiry.note(key, packed)
         if packed[FLAGS]:
             self.tags.add(key, tags_of(packed))
 
@@ -81,6 +81,7 @@ class Segment:
         self.depth += 1
         made = self.expiry.horizon - HORIZON_MS
         other = Segment(self.policy.split(goes), made, self.depth)
+        other.expiry.soonest = self.expiry.soonest
         other.count = len(other.policy)
         other.bytes = sum([cost(key, packed) for key, packed in other.policy.items()])
         self.count -= other.count

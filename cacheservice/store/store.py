@@ -14,6 +14,7 @@ from cacheservice.store.bounds import (
     BYTES_PER_EVICTION,
     EXPIRED_AT_A_TIME,
     FROM_ONE_SEGMENT,
+    LEAST_ENTRY_BYTES,
     LEAST_EVICTIONS,
     LOOKED_AT_AT_A_TIME,
     MAX_EVICTIONS,
@@ -80,6 +81,7 @@ class Store:
         self.parts: Mapping[str, Store] = {"": self}
         """Stores by namespace, as in PartitionedStore. Here there is one, for all namespaces."""
         self.bytes = 0
+        self._count = 0
         self._cost = cost or cost_in_bytes(policy)
         self.curve = HitRatioCurve(POLICIES[policy], max_bytes, self._cost, lambda: self.stats.reads)
         self._get_many: ReadMany = POLICIES[policy].get_many
@@ -90,6 +92,7 @@ class Store:
         self._native_shift: i64 = HASH_BITS - 1
         """The same for an i64, which is faster, but cannot be shifted by 64. A shift by 63 leaves the sign,
         and 0 and -1 both select the only segment."""
+        self._least_depth = 0
         self._rotor = 0
         self._looked_at = 0
         """Number of segments that `upkeep` has found nothing to do for in its current round."""
@@ -200,20 +203,21 @@ class Store:
             else:
                 policy.add(key, packed)
             segment.count += 1
+            self._count += 1
         else:
             if replaced < segment.expiry.limit or replaced[FLAGS]:
                 segment.unindex(key, replaced)
             policy.replace(key, packed)
         self.bytes += growth
         segment.bytes += growth
-        if packed < segment.expiry.limit or packed[FLAGS]:
+        if packed < segment.expiry.soonest or packed[FLAGS]:
             segment.index(key, packed)
         stats = self.stats
         stats.sets += 1
         stats.written += cost
         if position < self.curve.below:
             self.curve.set(key, packed, is_new=replaced is None)
-        if segment.count > MAX_ENTRIES:
+        if segment.count > MAX_ENTRIES or segment.depth < self._least_depth:
             self._split(segment, _position(key))
 
     def delete(self, key: str) -> bool:
@@ -243,13 +247,12 @@ class Store:
         return self.bytes + len(key) + size + ROOM_BYTES <= self.limit
 
     def reserve(self, count: int) -> None:
-        """Splits the table of an empty store for `count` entries, which then need not be moved as it grows.
+        """Prepares for `count` entries in all, so that they need not be moved as the table grows.
 
-        That halves the time to store them. Has no effect on a store with entries.
+        Segments are then split while they are still small, one for each write.
         """
-        while not self.bytes and len(self._segments) * MAX_ENTRIES < min(count, self.limit // ROOM_BYTES):
-            for end, segment in list(self._segments_from(0)):
-                self._split(segment, end - 1)
+        segments = ceil(min(count, self.limit // LEAST_ENTRY_BYTES) / MAX_ENTRIES)
+        self._least_depth = max(self._least_depth, max(0, segments - 1).bit_length())
 
     def set_many(self, entries: Sequence[tuple[str, bytes]]) -> list[ResourceExhausted | None]:
         """Calls `set` for each key and packed entry; returns their errors, or None, in the same order."""
@@ -290,9 +293,10 @@ class Store:
                 sort_freed_memory()
                 return True
             if segment.expiry.is_outdated(now):
-                segment.expiry.refresh(segment.policy.items(), now)
                 if self._looked_at == 0:
                     self._upkeep_of_curve = self.curve.drop_dead(now)
+                if not segment.expiry.advance(now):
+                    segment.expiry.refresh(segment.policy.items(), now)
                 return True
             self._looked_at += 1
             if self._looked_at % LOOKED_AT_AT_A_TIME == 0:
@@ -366,7 +370,7 @@ class Store:
         return usage_of(list(self._each_segment()), self._cost)
 
     def __len__(self) -> int:
-        return sum(segment.count for segment in self._each_segment())
+        return self._count
 
     def __iter__(self) -> Iterator[str]:
         """Yields all keys in no particular order, including expired ones that are not removed yet."""
@@ -410,6 +414,7 @@ class Store:
         self.bytes -= cost
         segment.bytes -= cost
         segment.count -= 1
+        self._count -= 1
         if packed < segment.expiry.limit or packed[FLAGS]:
             segment.unindex(key, packed)
 
@@ -439,6 +444,7 @@ class Store:
         while over > 0 and left and self.bytes:
             freed, evicted = self._fuller(segment).evict(over, min(left, FROM_ONE_SEGMENT), self._cost)
             self.bytes -= freed
+            self._count -= evicted
             self.stats.evictions += evicted
             over -= freed
             left -= evicted

@@ -36,6 +36,8 @@ def check_books(store: Store) -> None:
         noted = [key for bucket in segment.expiry._buckets.values() for key in bucket]
         assert len(noted) == len(near)
         assert set(noted) == near
+        assert segment.expiry.limit <= segment.expiry.soonest
+        assert all(packed >= segment.expiry.soonest for key, packed in held.items() if key not in near)
         for tag in segment.tags._keys:
             assert sorted(segment.tags.keys(tag)) == sorted(
                 key for key, packed in held.items() if tag in tags_of(packed)

@@ -25,8 +25,8 @@ class ExpiryAgainstDict(RuleBasedStateMachine):
     def write(self, key: str, lifetime: int) -> None:
         self.remove(key)
         packed = pack(Entry(b"", 1, 0, self.now + lifetime))
-        if packed < self.index.limit:
-            self.index.add(key, packed)
+        if packed < self.index.soonest:
+            self.index.note(key, packed)
         self.held[key] = packed
 
     @rule(key=KEYS)
@@ -39,9 +39,10 @@ class ExpiryAgainstDict(RuleBasedStateMachine):
     def wait(self, ms: int) -> None:
         self.now += ms
 
-    @rule()
-    def refresh(self) -> None:
-        self.index.refresh(self.held.items(), self.now)
+    @rule(looks_at_all=st.booleans())
+    def refresh(self, looks_at_all: bool) -> None:
+        if looks_at_all or not self.index.advance(self.now):
+            self.index.refresh(self.held.items(), self.now)
         assert self.now + HORIZON_MS - TICK_MS < self.index.horizon <= self.now + HORIZON_MS
         assert not self.index.is_outdated(self.now)
 
@@ -86,3 +87,14 @@ def test_what_dies_in_the_tick_of_the_horizon_waits_for_the_next_refresh() -> No
     assert index.take_due(2 * HORIZON_MS, 10) == ["last"]
     index.refresh([("last", last), ("beyond", first_beyond)], now=TICK_MS)
     assert index.take_due(2 * HORIZON_MS, 10) == ["last", "beyond"]
+
+
+def test_the_horizon_moves_without_a_look_at_entries_that_die_much_later() -> None:
+    index = NearExpiry(0)
+    entries = [("hour", pack(Entry(b"", 1, 0, 3_600_000))), ("never", pack(Entry(b"", 1, 0)))]
+    index.refresh(entries, now=0)
+    assert index.advance(3_600_000 - HORIZON_MS)
+    assert not index.advance(3_600_000 - HORIZON_MS + TICK_MS)
+    index.refresh(entries, now=3_599_000)
+    assert index.take_due(3_601_000, 10) == ["hour"]
+    assert index.advance(100 * 3_600_000)

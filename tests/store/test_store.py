@@ -447,13 +447,13 @@ def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_sp
     check_books(store)
 
 
-def test_a_store_that_has_reserved_for_its_entries_is_split_before_they_come(most_in_a_segment: int) -> None:
+def test_a_store_that_has_reserved_for_its_entries_is_split_by_the_first_of_them() -> None:
     store = Store(1 << 30, now=0)
-    store.reserve(10 * most_in_a_segment)
-    assert len(list(store.counts())) == 16
-    keys = [Key(f"p:{number}") for number in range(10 * most_in_a_segment)]
+    store.reserve(10 * MAX_ENTRIES)
+    keys = [Key(f"p:{number}") for number in range(MAX_ENTRIES)]
     for key in keys:
         store.set(key, PLAIN)
+    assert len(list(store.counts())) == 16
     assert sorted(store) == sorted(keys)
     assert store.get_many(list(keys), 0) == [PLAIN] * len(keys)
     check_books(store)
@@ -462,6 +462,7 @@ def test_a_store_that_has_reserved_for_its_entries_is_split_before_they_come(mos
 def test_a_store_does_not_reserve_for_more_entries_than_fit() -> None:
     store = Store(1_000, now=0)
     store.reserve(1_000_000)
+    store.set("a", PLAIN)
     assert len(list(store.counts())) == 1
 
 
