@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import os
 import subprocess
 import sys
@@ -31,6 +32,7 @@ from pydantic import ByteSize, TypeAdapter
 from benchmarks.abusive_callers import CALLERS
 from benchmarks.failover_load import print_table, until
 from benchmarks.impossible import BenchmarkImpossible
+from benchmarks.overload import meets_goals
 from benchmarks.peer_servers import AS_IN_THE_IMAGE
 from cacheservice import Client
 from cacheservice.config import Settings
@@ -165,7 +167,7 @@ async def well_behaved(cache: Client, seconds: float) -> tuple[float, int]:
 
 async def beside(
     name: str, nodes: Sequence[Served], cache: Client, options: argparse.Namespace
-) -> tuple[float, int, str]:
+) -> tuple[float, int, dict[str, int]]:
     """Lets callers of that kind call the first node. Returns the result of `well_behaved` meanwhile, and what
     they saw."""
     watching = asyncio.create_task(watch(nodes, to_bytes(options.limit)))
@@ -174,8 +176,10 @@ async def beside(
     caller = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
     latency, failed = await well_behaved(cache, options.seconds)
     heard, _ = await caller.communicate()
+    if caller.returncode and nodes[0].is_running:
+        raise BenchmarkImpossible(f"the callers of {name!r} have failed")
     watching.cancel()
-    return latency, failed, heard.decode().strip()
+    return latency, failed, json.loads(heard or b"{}")
 
 
 async def measure(name: str, options: argparse.Namespace) -> dict[str, str]:
@@ -210,8 +214,8 @@ async def measure(name: str, options: argparse.Namespace) -> dict[str, str]:
         "p99 beside it, ms": f"{there:.1f}",
         f"times that alone (goal: {GOAL})": f"{there / alone:.1f}",
         "failed beside it": str(failed),
-        "what the caller saw": heard or "-",
-        "verdict": "PASS" if is_unhurt and there <= GOAL * alone else "FAIL",
+        "what the caller saw": ", ".join(f"{what} {count:,}" for what, count in heard.items()) or "-",
+        "verdict": "PASS" if is_unhurt and there <= GOAL * alone and meets_goals(heard) else "FAIL",
     }
 
 

@@ -8,6 +8,7 @@ They speak HTTP/2 by hand where no client would do such a thing. See `benchmarks
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 import time
 from collections import Counter, defaultdict
@@ -21,8 +22,9 @@ from hpack import Encoder
 
 from benchmarks.overload import BATCHES, SINGLE, overload
 from cacheservice.http2 import frames
+from cacheservice.http2.connection import MAX_STREAMS
 from cacheservice.http2.frames import ErrorCode, Flag, FrameKind
-from cacheservice.http2.headers import request_headers
+from cacheservice.http2.headers import block, request_headers
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 
@@ -64,10 +66,11 @@ class Raw:
         await made._news.wait()
         return made
 
-    def call(self, method: str) -> int:
-        """Begins a call; its stream."""
+    def call(self, method: str, more: bytes = b"") -> int:
+        """Begins a call, with `more` encoded headers; its stream."""
         self._last += 2
         headers = self._encoder.encode(request_headers(f"{_SERVICE}/{method}", "localhost", is_tls=False))
+        headers += more
         self._writer.write(frames.frame(FrameKind.HEADERS, Flag.END_HEADERS, self._last, headers))
         return self._last
 
@@ -151,6 +154,22 @@ async def unfinished_writes(address: str, until: float) -> Counter[str]:
     for task in sending:
         task.cancel()
     await raw.close()
+    return seen
+
+
+async def calls_without_requests(address: str, until: float) -> Counter[str]:
+    """50 connections with 1,000 calls each, which have 15 KB of headers and get no request."""
+    seen: Counter[str] = Counter()
+    connections = [await Raw.open(address) for _ in range(5 * CHANNELS)]
+    padding = block([("padding", "x" * 15_000)])
+    for raw in connections * MAX_STREAMS:
+        if time.monotonic() < until:
+            raw.call("Get", padding)
+            seen["calls"] += 1
+            await asyncio.sleep(0)
+    await asyncio.sleep(max(0.0, until - time.monotonic()))
+    for raw in connections:
+        await raw.close()
     return seen
 
 
@@ -270,6 +289,7 @@ async def _outcome(call: Awaitable[Any]) -> str:
 CALLERS: dict[str, Callable[[str, float], Awaitable[Counter[str]]]] = {
     "300 times an 8 MB value": reads_of_one_large_value,
     "unfinished writes": unfinished_writes,
+    "50,000 calls without requests": calls_without_requests,
     "150 large answers unread": unread_answers,
     "30 writes of 8 MB": large_writes(30),
     "100 writes of 8 MB": large_writes(100),
@@ -286,7 +306,7 @@ CALLERS: dict[str, Callable[[str, float], Awaitable[Counter[str]]]] = {
 def main() -> None:
     name, address, seconds = sys.argv[1:]
     seen = asyncio.run(CALLERS[name](address, time.monotonic() + float(seconds)))  # type: ignore[arg-type]
-    print(", ".join(f"{what} {count:,}" for what, count in seen.items()))
+    print(json.dumps(seen))
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
+from collections.abc import Mapping
 from statistics import median
 from struct import Struct
 from typing import Any, NamedTuple
@@ -23,6 +24,10 @@ DEADLINE_SECONDS = 1.0
 AT_ONCE = 8
 """Calls that each connection has open while the peak is measured."""
 TICK_SECONDS = 0.002
+
+SERVED, UNTIL_NORMAL = "% of the peak served in time", "ms until normal"
+LEAST_SERVED, MOST_UNTIL_NORMAL = 80, 2_000
+"""Two of the results, and their goals."""
 
 ENTRIES = 50
 """Entries that a batch writes."""
@@ -251,6 +256,11 @@ async def overload(factor: int, write: Write, address: str, until: float) -> Cou
         sender.close()
     told: Counter[str] = Counter({f"{what} a second": round(count / lasting) for what, count in seen.items()})
     told["peak a second"] = round(most)
-    told["% of the peak served in time"] = round(100 * seen["served"] / lasting / most)
-    told["ms until normal"] = round(after * 1_000)
+    told[SERVED] = round(100 * seen["served"] / lasting / most)
+    told[UNTIL_NORMAL] = round(after * 1_000)
     return told
+
+
+def meets_goals(told: Mapping[str, int]) -> bool:
+    """Whether the results of `overload` are good enough; True for those of other callers."""
+    return told.get(SERVED, 100) >= LEAST_SERVED and told.get(UNTIL_NORMAL, 0) <= MOST_UNTIL_NORMAL

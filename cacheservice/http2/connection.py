@@ -379,8 +379,12 @@ class Connection(FrameReader):
         if block.common.size > MAX_HEADER_BYTES:
             why = f"headers of {block.common.size:,} bytes; {MAX_HEADER_BYTES:,} are the most"
             self.refuse(stream, TooLarge(why))
-        else:
+        elif size := self.share.open_call(block.common.size):
+            stream.of_call = size
             self._accept(stream, headers)
+        else:
+            self.refuse(stream, NoRoom())
+            self.floods.call_refused(message_follows=not has_all)
         if has_all:
             self._theirs_ended(stream, headers)
 

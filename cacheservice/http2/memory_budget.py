@@ -23,6 +23,12 @@ COPIES: Final = 2
 the parsed request and the entry to store."""
 KEPT_BYTES: Final = 1_024
 """Minimum size of a request whose memory is counted while it is in progress. A call itself takes as much."""
+CALL_BYTES: Final = 2_048
+"""Estimate for an open call with a smaller request, beside its headers."""
+HEADER_COPIES: Final = 4
+"""Estimate for the memory of decoded headers, as a multiple of their size."""
+FEW_CALLS_BYTES: Final = 32 * 1024
+"""Memory for open calls that a connection may always have, however many the others have."""
 MOST_WANTED: Final = 4
 """Maximum that waiting calls may request in total, as a multiple of the limit; further calls are refused."""
 SMALL_BYTES: Final = 1024 * 1024
@@ -62,6 +68,11 @@ class MemoryBudget:
         """The part of `used` that peers have not accepted yet."""
         self.wanted = 0
         """Bytes that waiting messages need."""
+        self.of_calls = 0
+        """Estimate for the open calls themselves, which may take half of the limit.
+
+        Not part of `used`: large messages must not keep small calls out, nor these them.
+        """
         self.turns = Turns(soon)
         self.soon = soon
         self._waiting: dict[ConnectionBudget, None] = {}
@@ -119,6 +130,7 @@ class ConnectionBudget:
         self.held = 0
         self.unsent = 0
         self.parked = 0
+        self._of_calls = 0
         self._is_bounded = is_bounded
         self._wanted: dict[Stream, int] = {}
         """Bytes that each stream is waiting for."""
@@ -137,7 +149,24 @@ class ConnectionBudget:
         self.buffers.free(self.held)
         buffers.unsent += self.unsent
         buffers.used += self.held
+        self.buffers.of_calls -= self._of_calls
+        buffers.of_calls += self._of_calls
         self.buffers = buffers
+
+    def open_call(self, header_bytes: int) -> int:
+        """Counts a new call; returns what `close_call` needs, or 0 if there is no room for it."""
+        size = CALL_BYTES + HEADER_COPIES * header_bytes
+        buffers = self.buffers
+        is_full = buffers.of_calls + size > buffers.limit // 2 and bool(buffers.refusal)
+        if is_full and self._of_calls + size > FEW_CALLS_BYTES:
+            return 0
+        self._of_calls += size
+        buffers.of_calls += size
+        return size
+
+    def close_call(self, size: int) -> None:
+        self._of_calls -= size
+        self.buffers.of_calls -= size
 
     def hold(self, size: int) -> None:
         self.held += size

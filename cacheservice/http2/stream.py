@@ -73,6 +73,7 @@ class Stream:
         """Bytes counted for incomplete messages and for requests in progress; see MemoryBudget."""
         self.kept = 0
         """The part of these bytes that is for requests in progress."""
+        self.of_call = 0  # See ConnectionBudget.open_call.
         self._is_waiting = False
         """Whether the rest of a message has to wait for memory."""
         self._has_told = False
@@ -489,7 +490,8 @@ class Stream:
         share = self.share
         share.taken(self._unsent_bytes)
         share.free(self._held)
+        share.close_call(self.of_call)
         share.forget(self)
-        self._unsent_bytes = self._held = self.kept = 0
+        self._unsent_bytes = self._held = self.kept = self.of_call = 0
         self._unsent = _NOTHING
         self._start_anew()

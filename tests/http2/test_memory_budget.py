@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from cacheservice.http2.frames import Flag, FrameKind, frame
 from cacheservice.http2.headers import RESOURCE_EXHAUSTED, CallStatus, status_of, trailers
-from cacheservice.http2.memory_budget import COPIES, MOST_WANTED, SMALL_BYTES, MemoryBudget
+from cacheservice.http2.memory_budget import COPIES, FEW_CALLS_BYTES, MOST_WANTED, SMALL_BYTES, MemoryBudget
 from cacheservice.http2.stream import MESSAGE_HEADER_BYTES, Stream
 from tests.http2.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 
@@ -341,3 +341,19 @@ def test_a_gzip_message_is_not_cut_after_its_first_member(share: Callable[..., S
     shared.deliver_all()
     assert not theirs.messages
     assert "after its first member" in status_of(heard.ends[0]).message
+
+
+def test_open_calls_have_a_limit_for_all_connections_together(share: Callable[..., Shared]) -> None:
+    shared = share(4)
+    *greedy, modest = shared.ends
+    calls = [ends.open() for ends in greedy for _ in range(200)]
+    few = [modest.open() for _ in range(3)]
+    shared.deliver_all()
+    refused = [status_of(heard.ends[0]) for _, heard in calls if heard.ends]
+    assert set(refused) == {FULL}
+    assert LIMIT // 2 <= shared.buffers.of_calls <= LIMIT // 2 + 4 * FEW_CALLS_BYTES
+    assert not any(heard.ends for _, heard in few)
+    for stream, _ in calls + few:
+        stream.cancel()
+    shared.deliver_all()
+    assert shared.buffers.of_calls == 0

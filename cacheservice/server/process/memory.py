@@ -116,7 +116,7 @@ class NodeBuffers:
 
     @property
     def used(self) -> int:
-        return self.of_clients.total + self.of_peers.total
+        return sum(budget.total + budget.of_calls for budget in (self.of_clients, self.of_peers))
 
 
 class MemoryKeeper:

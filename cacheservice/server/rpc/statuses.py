@@ -22,7 +22,8 @@ OVERLOAD_RETRY_MS: Final = 100
 def no_room() -> Overloaded:
     """The error for messages that there is no memory for."""
     return Overloaded(
-        "this node has too many large messages on their way already", retry_after_ms=str(OVERLOAD_RETRY_MS)
+        "this node has too many calls or large messages on their way already",
+        retry_after_ms=str(OVERLOAD_RETRY_MS),
     )
 
 
