@@ -1,11 +1,11 @@
 """What telemetry costs on the hot path: the same nodes with it and without it, in short turns.
 
-    python -m benchmarks.telemetry [--rounds 20] [--seconds 0.01] [--only WORDS] [--control]
+    python -m benchmarks.telemetry [--rounds 20] [--seconds 0.01] [--only WORDS] [--control] [--scrape 5]
 
 Run it in build/compiled. Two processes of the same build differ by some percent, which is more than is to be
 measured. So a load of `benchmarks.peers` runs without a pause, and signals switch the nodes' measuring of
-batches on and off. A round has a second of each, in turns of random order, and one scrape of every node while
-it is on: fifteen times as many as are usual. What measures gossip and the event loop's delay, some ten times
+batches on and off. A round has a second of each, in turns of random order. Every node is scraped once in
+`--scrape` seconds of being on; 15 are usual. What measures gossip and the event loop's delay, some ten times
 a second, is never off.
 
 Printed is the mean of the rounds' ratios, with its 95 % confidence interval.
@@ -13,6 +13,7 @@ Printed is the mean of the rounds' ratios, with its 95 % confidence interval.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence
@@ -50,20 +51,21 @@ async def scrape(port: int) -> None:
     assert b"cacheservice_batch_duration_seconds_count" in text, "the node has measured no batches"
 
 
-async def ratio_of_round(turn: Turn, pairs: int) -> float:
+async def ratio_of_round(turn: Turn, pairs: int, *, scrapes: bool) -> float:
     """Returns the rate with telemetry, divided by that without it."""
     calls, seconds = [0, 0], [0.0, 0.0]
     for pair in range(pairs):
         for is_on in sample((False, True), 2):
-            made, took = await turn(is_on, is_on and pair == 0)
+            made, took = await turn(is_on, is_on and scrapes and pair == 0)
             calls[is_on] += made
             seconds[is_on] += took
     return (calls[True] / seconds[True]) / (calls[False] / seconds[False])
 
 
 async def ratios_of(
-    load: Load, nodes: Cluster, ports: Sequence[int], rounds: int, seconds: float, *, is_control: bool
+    load: Load, nodes: Cluster, ports: Sequence[int], options: argparse.Namespace
 ) -> list[float]:
+    seconds, is_control = options.seconds, options.control
     answered: list[float] = []
 
     async def turn(is_on: bool, scrapes: bool) -> tuple[int, float]:
@@ -84,7 +86,10 @@ async def ratios_of(
                 peer_clients.load(cache, load.work, load.callers, load.value_bytes, inf, into=answered)
             )
             await asyncio.sleep(1)
-            ratios = [await ratio_of_round(turn, max(1, round(1 / seconds))) for _ in range(rounds)]
+            ratios = [
+                await ratio_of_round(turn, max(1, round(1 / seconds)), scrapes=number % options.scrape == 0)
+                for number in range(options.rounds)
+            ]
             loading.cancel()
     return ratios
 
@@ -100,6 +105,7 @@ def summary(ratios: Sequence[float]) -> str:
 def main() -> None:
     parser = options_of(__doc__, rounds=20, seconds=0.01)
     parser.add_argument("--control", action="store_true", help="never switch it on; the result should be 1")
+    parser.add_argument("--scrape", type=int, default=5, help="seconds between two scrapes")
     options = parser.parse_args()
     if options.rounds < LEAST_ROUNDS:
         parser.error(f"--rounds must be at least {LEAST_ROUNDS}")
@@ -107,9 +113,7 @@ def main() -> None:
         if load.name in MEASURED and options.only in load.name:
             ports = free_ports(load.nodes)
             with cluster(Path.cwd(), load.nodes, ports, telemetry_node.__name__) as nodes:
-                ratios = uvloop.run(
-                    ratios_of(load, nodes, ports, options.rounds, options.seconds, is_control=options.control)
-                )
+                ratios = uvloop.run(ratios_of(load, nodes, ports, options))
             print(f"{load.name}: {summary(ratios)}", flush=True)
 
 
