@@ -43,10 +43,17 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The clocks of the machine."""
+    """The clocks of the machine.
+
+    `now_ms` begins at the time of the wall clock. So the times in a snapshot are right for a later process,
+    even on another machine, unless the wall clock was set while the earlier one ran.
+    """
+
+    def __init__(self) -> None:
+        self._origin_ns = time_ns() - monotonic_ns()
 
     def now_ms(self) -> int:
-        return monotonic_ns() // 1_000_000
+        return (monotonic_ns() + self._origin_ns) // 1_000_000
 
     def wall_ms(self) -> int:
         return time_ns() // 1_000_000

@@ -48,6 +48,13 @@ def test_manual_time_does_not_go_back() -> None:
         ManualClock().advance(-1)
 
 
+def test_both_system_clocks_begin_alike() -> None:
+    """So the entries of a snapshot need no other times in the next process."""
+    clock = SystemClock()
+    before, now, after = clock.wall_ms(), clock.now_ms(), clock.wall_ms()
+    assert before - 60_000 <= now <= after + 60_000
+
+
 def test_system_clock_moves() -> None:
     clock = SystemClock()
     earlier = clock.now_ms()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable, Sequence
 
 from cacheservice.config import Settings
@@ -13,11 +14,19 @@ from cacheservice.server.process.stop_signals import ignore_stop_signals, on_sto
 
 _log = logging.getLogger(__name__)
 
+SWITCH_SECONDS = 0.000_5
+"""Time after which a thread has to pass the interpreter's lock on; a tenth of Python's default.
+
+The threads that read and write snapshots need it several times for each block, each time for a moment. With
+the default they spend more time on waiting for the event loop than on their work.
+"""
+
 
 async def serve(
     settings: Settings, siblings: Sequence[str] = (), on_start: Callable[[], None] = lambda: None
 ) -> None:
     """Runs a node until SIGTERM or SIGINT. Calls `on_start` once its address is bound."""
+    sys.setswitchinterval(SWITCH_SECONDS)
     stopped = asyncio.Event()
     on_stop_signal(stopped.set)
     server = NodeServer(settings, siblings)

@@ -917,10 +917,13 @@ class HandOverRequest(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     IF_ROOM_FIELD_NUMBER: _builtins.int
     MAY_BE_OLD_FIELD_NUMBER: _builtins.int
+    SENDER_ENTRIES_FIELD_NUMBER: _builtins.int
     if_room: _builtins.bool
     """True: entries that would drive others out of the receiver's store are not wanted."""
     may_be_old: _builtins.bool
     """True: the sender has not owned these keys all the time, so others may have later versions."""
+    sender_entries: _builtins.int
+    """How many entries the sender holds; the receiver prepares for as many. 0 if it does not tell."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """Whom it is for."""
@@ -936,10 +939,11 @@ class HandOverRequest(_message.Message):
         copies: Global___Copies | None = ...,
         if_room: _builtins.bool = ...,
         may_be_old: _builtins.bool = ...,
+        sender_entries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header", "if_room", b"if_room", "may_be_old", b"may_be_old"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header", "if_room", b"if_room", "may_be_old", b"may_be_old", "sender_entries", b"sender_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,7 +130,14 @@ class _Transport(NoTransport):
         return list(map(self._cluster.nodes[node_id].shard.version, keys))
 
     async def hand_over(
-        self, node_id: str, changes: Sequence[Change], *, if_room: bool, may_be_old: bool, timeout_ms: int
+        self,
+        node_id: str,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        may_be_old: bool,
+        sender_entries: int,
+        timeout_ms: int,
     ) -> list[int]:
         shard = self._cluster.nodes[node_id].shard
         return [shard.take_in(change, if_room=if_room) for change in changes]

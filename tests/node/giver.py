@@ -84,7 +84,14 @@ class Others(NoTransport):
         return [self[node_id].version(key) for key in keys]
 
     async def hand_over(
-        self, node_id: str, changes: Sequence[Change], *, if_room: bool, may_be_old: bool, timeout_ms: int
+        self,
+        node_id: str,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        may_be_old: bool,
+        sender_entries: int,
+        timeout_ms: int,
     ) -> list[int]:
         await self._travel(node_id)
         assert len(changes) <= KEYS_AT_A_TIME

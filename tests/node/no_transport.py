@@ -43,7 +43,14 @@ class NoTransport(Transport):
         raise AssertionError
 
     async def hand_over(
-        self, node_id: str, changes: Sequence[Change], *, if_room: bool, may_be_old: bool, timeout_ms: int
+        self,
+        node_id: str,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        may_be_old: bool,
+        sender_entries: int,
+        timeout_ms: int,
     ) -> list[int]:
         raise AssertionError
 

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import asyncio
 import json
 from random import Random
 
@@ -30,7 +31,8 @@ from cacheservice.node.shard.operations import (
 )
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.store import Entry, Store, is_compressed
+from cacheservice.node.snapshots.capture import capture
+from cacheservice.store import Entry, Packed, Store, is_compressed, value_of
 from tests.store.books import check_books
 
 SAMPLE_BYTES = 1_500
@@ -191,6 +193,20 @@ def test_an_entry_that_has_left_the_store_can_be_read_after_its_dictionary_is_go
     assert {change.key: change.entry and change.entry.value for change in changes} == {
         f"a:{number}": record(number) for number in range(100)
     }
+
+
+async def test_a_snapshot_can_read_entries_that_are_removed_while_it_is_written(at: Fixture) -> None:
+    at.write("a", range(100))
+
+    async def values() -> set[bytes]:
+        return {value_of(Packed(row[1])) async for block in capture(at.shard, at.clock) for row in block.rows}
+
+    capturing = asyncio.create_task(values())
+    await asyncio.sleep(0)
+    for number in range(100):
+        at.store.drop(f"a:{number}")
+    at.compression._dictionaries.clear()
+    assert await capturing == set(map(record, range(100)))
 
 
 def test_namespaces_beyond_the_limit_share_a_dictionary(at: Fixture) -> None:

@@ -185,9 +185,22 @@ class SimNode:
         return await self._ask(node_id, timeout_ms, lambda node: versions(node.replica, keys))
 
     async def hand_over(
-        self, node_id: str, changes: Sequence[Change], *, if_room: bool, may_be_old: bool, timeout_ms: int
+        self,
+        node_id: str,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        may_be_old: bool,
+        sender_entries: int,
+        timeout_ms: int,
     ) -> list[int]:
-        take = partial(Replica.take_in, if_room=if_room, may_be_old=may_be_old, timeout_ms=timeout_ms)
+        take = partial(
+            Replica.take_in,
+            if_room=if_room,
+            may_be_old=may_be_old,
+            sender_entries=sender_entries,
+            timeout_ms=timeout_ms,
+        )
         return await self._ask(node_id, timeout_ms, lambda node: take(node.replica, changes))
 
     async def reading(self, node_id: str, *, timeout_ms: int) -> int:

@@ -79,12 +79,19 @@ class Transport(Protocol):
         ...
 
     async def hand_over(
-        self, node_id: str, changes: Sequence[Change], *, if_room: bool, may_be_old: bool, timeout_ms: int
+        self,
+        node_id: str,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        may_be_old: bool,
+        sender_entries: int,
+        timeout_ms: int,
     ) -> list[int]:
         """Like `replicate`, for background transfers.
 
         With `if_room`, the node stores only what evicts nothing. `may_be_old` tells that other nodes may have
-        later versions.
+        later versions, and `sender_entries` how many entries this node holds.
         """
         ...
 

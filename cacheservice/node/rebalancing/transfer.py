@@ -115,7 +115,12 @@ class Transfer:
             await self._pace(size)
             for some, may_be_old in self._by_certainty(batch):
                 versions = await self._transport.hand_over(
-                    node_id, some, if_room=if_room, may_be_old=may_be_old, timeout_ms=TIMEOUT_MS
+                    node_id,
+                    some,
+                    if_room=if_room,
+                    may_be_old=may_be_old,
+                    sender_entries=len(self._shard.store),
+                    timeout_ms=TIMEOUT_MS,
                 )
                 self.given += len(versions) - versions.count(0)
                 if 0 in versions:

@@ -83,13 +83,21 @@ class Replica:
         return self._once_on_disk(keys, self._shard.versions(keys), timeout_ms)
 
     def take_in(
-        self, changes: Sequence[Change], *, if_room: bool, may_be_old: bool, timeout_ms: int
+        self,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        may_be_old: bool,
+        sender_entries: int,
+        timeout_ms: int,
     ) -> MaybeDeferred[list[int]]:
         """Stores what another node handed over; returns versions like `take_copies`.
 
         With `if_room`, or if this node is not the first owner of a key, the entry replaces spare copies at
-        most, and evicts nothing else. `may_be_old` tells that other nodes may have later versions.
+        most, and evicts nothing else. `may_be_old` tells that other nodes may have later versions. This
+        node prepares to hold as many entries as the sender.
         """
+        self._shard.store.reserve(sender_entries)
         versions = self.put_back(changes, if_room=if_room, may_be_old=may_be_old)
         return self._once_on_disk([change.key for change in changes], versions, timeout_ms)
 

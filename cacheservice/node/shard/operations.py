@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, Protocol, TypeAlias
 
+from mypy_extensions import mypyc_attr
+
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.held import Held
@@ -380,6 +382,7 @@ Answer: TypeAlias = Result | CacheServiceError
 """Result of one operation in a batch, or its error."""
 
 
+@mypyc_attr(acyclic=True)  # Thousands wait during a handoff, and the garbage collector need not see them.
 @dataclass(slots=True, init=False)
 class Change:
     """A write as it is sent to replicas: the packed entry, or None if the key was deleted."""

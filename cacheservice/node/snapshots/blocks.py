@@ -58,16 +58,15 @@ class SnapshotBlock(NamedTuple):
 class Level:
     """Entries that are about equally warm, until there are enough for a block."""
 
-    def __init__(self, warmth: int, expand: Callable[[bytes], Packed]) -> None:
+    def __init__(self, warmth: int) -> None:
         self.warmth = warmth
-        self._expand = expand
         self.rows: list[SnapshotRow] = []
         self._size = 0
 
-    def add(self, found: list[SnapshotRow]) -> Iterator[SnapshotBlock]:
+    def add(self, found: list[SnapshotRow], expand: Callable[[bytes], Packed]) -> Iterator[SnapshotBlock]:
         """Takes entries as the store holds them, and yields the blocks that they complete."""
         for key, held in found:
-            packed = self._expand(held)
+            packed = expand(held)
             self.rows.append((key, packed))
             self._size += ROW_BYTES + len(key) + len(packed)
             if self._size >= BLOCK_BYTES:
@@ -98,6 +97,8 @@ def changes_from(kind: str, rows: Sequence[SnapshotRow], shift: int) -> list[Cha
     """Returns the entries or deletions that the rows stand for, with all times moved by `shift`."""
     if kind in (LET_GO, TOMBSTONES):
         return list(map(removal_from, rows))
+    if not shift:
+        return [Change(key, version_of(packed), Packed(packed)) for key, packed in rows]
     return [Change(key, version_of(packed), shifted(Packed(packed), shift)) for key, packed in rows]
 
 

@@ -35,20 +35,22 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
     Not more than a block of each level waits for its remaining rows, and only the rows of one segment are
     referred to besides.
     """
-    expand = shard.compression.expand
-    kept, *levels = (Level(KEPT + part, expand) for part in range(1 + LEVELS))
+    kept, *levels = (Level(KEPT + part) for part in range(1 + LEVELS))
     namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
     for _, found in shard.store.walk():
+        expand = shard.compression.expander()
+        # Finding the entries has taken as long as the rest will: hardly any is in the processor's caches.
+        await asyncio.sleep(0)
         alive = alive_in(found, clock.now_ms())
         if has_journal:
             with_one = [bool(namespaces.of(key).journal) for key, _ in alive]
-            for block in kept.add(list(compress(alive, with_one))):
+            for block in kept.add(list(compress(alive, with_one)), expand):
                 yield block
             alive = list(compress(alive, map(not_, with_one)))
         for part, level in enumerate(levels):
             begin, end = (len(alive) * each // LEVELS for each in (part, part + 1))
-            for block in level.add(alive[begin:end]):
+            for block in level.add(alive[begin:end], expand):
                 yield block
         await asyncio.sleep(0)
     for level in (kept, *levels):

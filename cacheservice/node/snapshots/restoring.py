@@ -33,6 +33,8 @@ from cacheservice.store import version_of
 
 LEARNING_SECONDS = 0.1
 """Time that it usually takes at most to learn a dictionary."""
+ROUNDING_MS = 2
+"""By how much two clocks may seem to differ because their readings are whole milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +53,8 @@ class SnapshotTime:
 
         The time in between is that of the wall clock. If that went back, no time has passed.
         """
-        return clock.now_ms() - self.now_ms - max(0, clock.wall_ms() - self.wall_ms)
+        shift = clock.now_ms() - self.now_ms - max(0, clock.wall_ms() - self.wall_ms)
+        return shift if abs(shift) > ROUNDING_MS else 0
 
 
 JournalBlock = tuple[SnapshotTime, SnapshotBlock]

@@ -172,13 +172,21 @@ class GrpcTransport:
         return await self._ask_or_give_up(node_id, request)
 
     async def hand_over(
-        self, node_id: str, changes: Sequence[Change], *, if_room: bool, may_be_old: bool, timeout_ms: int
+        self,
+        node_id: str,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        may_be_old: bool,
+        sender_entries: int,
+        timeout_ms: int,
     ) -> list[int]:
         def to_request(rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
             request = peer_pb2.PeerServiceExchangeRequest()
             self._headers.fill(request.hand_over.header, node_id)
             request.hand_over.if_room = if_room
             request.hand_over.may_be_old = may_be_old
+            request.hand_over.sender_entries = sender_entries
             copies.fill(request.hand_over.copies, rows, self._clock.now_ms())
             return request
 

@@ -250,6 +250,7 @@ class PeerExchange:
             self._node.replica.take_in,
             if_room=sent.if_room,
             may_be_old=sent.may_be_old,
+            sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
         return self._versions(request, self._take(sent.copies, take_in), _taken_in)

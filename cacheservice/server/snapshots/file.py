@@ -181,11 +181,6 @@ class _PackedRows(Sequence[SnapshotRow]):
     def __getitem__(self, index: Any) -> Any:
         return self._rows[index]
 
-    def __eq__(self, other: object) -> bool:
-        return self._rows == other
-
-    __hash__ = None  # type: ignore[assignment]
-
 
 class SnapshotReader:
     """Reads a file that is complete. Methods raise UnusableSnapshot if it is not sound, and OSError."""

@@ -41,7 +41,7 @@ def read(path: Path) -> list[SnapshotBlock]:
     reader = SnapshotReader(path)
     try:
         reader.verify()
-        return list(reader.blocks())
+        return [block._replace(rows=list(block.rows)) for block in reader.blocks()]
     finally:
         reader.close()
 

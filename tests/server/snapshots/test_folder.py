@@ -50,7 +50,8 @@ def latest(folder: SnapshotFolder) -> int | None:
     if found is None:
         return None
     found.verify()
-    assert sorted(found.blocks(), key=lambda block: block.warmth) == BLOCKS
+    blocks = [block._replace(rows=list(block.rows)) for block in found.blocks()]
+    assert sorted(blocks, key=lambda block: block.warmth) == BLOCKS
     found.close()
     return found.record.wall_ms
 
