@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from itertools import chain
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -15,18 +16,24 @@ from cacheservice.setting_names import ENV_PREFIX
 from tests.deploy.rendering import DOCKERFILE, image_variables
 
 ROOT = Path(__file__).resolve().parents[2]
+PINNED = dict(re.findall(r"^([\w.-]+)==([\w.]+)", (ROOT / "deploy/image/requirements.txt").read_text(), re.M))
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+EXTRAS = PROJECT["optional-dependencies"]
 
 
 def test_the_pinned_versions_are_those_that_the_project_takes() -> None:
     """Else run `make lock`."""
-    pinned = dict(
-        re.findall(r"^([\w.-]+)==([\w.]+)", (ROOT / "deploy/image/requirements.txt").read_text(), re.M)
-    )
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = project["optional-dependencies"]
-    needed = project["dependencies"] + extras["server"] + extras["import"]
-    for dependency in map(Requirement, needed):
-        assert pinned[dependency.name] in dependency.specifier, dependency
+    for dependency in map(Requirement, PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["import"]):
+        assert PINNED[dependency.name] in dependency.specifier, dependency
+
+
+def test_the_sdk_and_its_exporters_can_only_be_of_one_release() -> None:
+    """Others install and run together without a warning; see findings/otel-prometheus-pairing.sh."""
+    needed = map(Requirement, chain(PROJECT["dependencies"], *EXTRAS.values()))
+    parts = ("opentelemetry-sdk", "opentelemetry-exporter")
+    [(release,)] = {tuple(each.specifier) for each in needed if each.name.startswith(parts)}
+    assert re.fullmatch(r"~=\d+\.\d+\.\d+", str(release))
+    assert "opentelemetry-exporter-prometheus" not in PINNED
 
 
 def test_alone_the_image_listens_where_a_published_port_leads() -> None:
