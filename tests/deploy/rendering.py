@@ -61,6 +61,13 @@ def of_kind(objects: Sequence[Object], kind: str) -> list[Object]:
     return [found for found in objects if found["kind"] == kind]
 
 
+def rules(objects: Sequence[Object], direction: str, name: str = "") -> list[Object]:
+    """Those for "ingress" or "egress" of all network policies, or of the one with that name."""
+    policies = [each for each in of_kind(objects, "NetworkPolicy") if name in ("", each["metadata"]["name"])]
+    assert policies or not name, f"there is no policy {name}"
+    return [rule for policy in policies for rule in policy["spec"].get(direction, [])]
+
+
 def the_pod(objects: Sequence[Object]) -> tuple[Object, Object]:
     """The template of the pods, and its container."""
     [stateful_set] = of_kind(objects, "StatefulSet")

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -27,6 +26,7 @@ from tests.deploy.rendering import (
     kustomized,
     of_kind,
     overlaid,
+    rules,
     settings,
     the_pod,
     variables,
@@ -170,17 +170,13 @@ def test_only_changed_settings_replace_pods(tool: Tool, tmp_path: Path) -> None:
 
 
 def test_who_may_call_can_be_chosen_and_nobody_is_not_everybody(tool: Tool) -> None:
-    def rules(*arguments: str) -> Any:
-        policies = {
-            found["metadata"]["name"]: found for found in of_kind(charted(tool, *arguments), "NetworkPolicy")
-        }
-        return policies["cacheservice-clients"]["spec"]["ingress"]
+    def admitted(*arguments: str) -> list[Object]:
+        return rules(charted(tool, *arguments), "ingress", "cacheservice-clients")
 
-    assert rules()[0]["from"] == [{"podSelector": {}}]
-    assert rules("--set-json", 'networkPolicy.clients=[{"namespaceSelector": {}}]')[0]["from"] == [
-        {"namespaceSelector": {}}
-    ]
-    assert rules("--set-json", "networkPolicy.clients=[]") == []
+    assert admitted()[0]["from"] == [{"podSelector": {}}]
+    chosen = admitted("--set-json", 'networkPolicy.clients=[{"namespaceSelector": {}}]')
+    assert chosen[0]["from"] == [{"namespaceSelector": {}}]
+    assert admitted("--set-json", "networkPolicy.clients=[]") == []
 
 
 class _Cluster(BaseHTTPRequestHandler):

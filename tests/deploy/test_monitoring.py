@@ -11,8 +11,8 @@ from tests.deploy.rendering import (
     Tool,
     charted,
     kustomized,
-    of_kind,
     overlaid,
+    rules,
     settings,
     the_pod,
     variables,
@@ -26,12 +26,6 @@ PROMETHEUS = {
 MONITORING = {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}
 COLLECTOR = {"to": [{"namespaceSelector": MONITORING}], "ports": [{"port": 4318, "protocol": "TCP"}]}
 ENDPOINT = {"name": "OTEL_EXPORTER_OTLP_ENDPOINT", "value": "http://collector.monitoring:4318"}
-
-
-def rules(objects: list[Object], direction: str) -> list[Object]:
-    return [
-        rule for policy in of_kind(objects, "NetworkPolicy") for rule in policy["spec"].get(direction, [])
-    ]
 
 
 def scrapers(objects: list[Object]) -> list[Object]:
