@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import typer
 
@@ -54,7 +54,7 @@ async def ask_all(
         topology = await client.nodes.topology()
         found, silent = await AllNodes(client, topology).ask(topology, ask)
     if not found:
-        fail("no node gave a result: " + "; ".join(dict.fromkeys(silent.values())))
+        end_without_result(silent)
     return found, silent
 
 
@@ -121,6 +121,11 @@ class AllNodes:
 def _was_relayed(failure: CallFailed) -> bool:
     """Not if the target is down, or of an earlier version."""
     return not isinstance(failure, ConnectFailed) and type(from_call(*failure.status)) is not Unimplemented
+
+
+def end_without_result(silent: Mapping[str, str]) -> NoReturn:
+    """Says why no node gave a result, and exits with code 1."""
+    fail("no node gave a result: " + "; ".join(dict.fromkeys(silent.values())))
 
 
 def end_if_incomplete(silent: Mapping[str, str]) -> None:

@@ -6,11 +6,12 @@ import asyncio
 import json
 import sys
 from base64 import b64encode
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
+from operator import itemgetter
 from typing import Annotated, Any, NoReturn, TypeVar
 
 import typer
-from rich.console import Console
+from rich.console import Console, ConsoleOptions
 from rich.table import Table
 from rich.text import Text
 
@@ -30,6 +31,7 @@ Target = Annotated[
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 KeysLimit = Annotated[int, typer.Option("--limit", min=1, max=1_000, help="Maximum number of keys.")]
 
+_ANY_WIDTH = 10_000
 _OTHER_TARGETS = "If that node is down, name another one, or several separated by commas, with"
 
 Result = TypeVar("Result")
@@ -86,7 +88,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 def console_for_tables() -> Console:
     """Returns a console that cuts long lines only at the edge of a terminal."""
     console = Console()
-    return console if console.is_terminal else Console(width=10_000)
+    return console if console.is_terminal else Console(width=_ANY_WIDTH)
 
 
 def table_of(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
@@ -100,6 +102,28 @@ def table_of(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
     for row in kept:
         table.add_row(*(Text(f"{cell:,}" if isinstance(cell, int) else printable(str(cell))) for cell in row))
     return table
+
+
+class FoldedTable:
+    """A table whose columns go on below, again after the first one, where the terminal ends."""
+
+    def __init__(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+        self._columns = columns
+        self._rows = rows
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Table]:
+        unbounded = options.update_width(_ANY_WIDTH)
+        shown = [0, 1]
+        for column in range(2, len(self._columns)):
+            if console.measure(self._part([*shown, column]), options=unbounded).maximum > options.max_width:
+                yield self._part(shown)
+                shown = [0]
+            shown.append(column)
+        yield self._part(shown)
+
+    def _part(self, columns: Sequence[int]) -> Table:
+        of_row = itemgetter(*columns)
+        return table_of(of_row(self._columns), map(of_row, self._rows))
 
 
 def printable(text: str) -> str:

@@ -15,7 +15,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
-from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, Admin, AllNodes
+from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, Admin, AllNodes, end_without_result
 from cacheservice.cli.bigkeys import SEARCH_SECONDS, largest_of
 from cacheservice.cli.connecting import connected, open_client
 from cacheservice.cli.hotkeys import merged, rates_of
@@ -23,6 +23,7 @@ from cacheservice.cli.members import state_of
 from cacheservice.cli.namespace_totals import NamespaceTotals, callers_of, shown_ratio
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
+    FoldedTable,
     Target,
     console_for_tables,
     counted,
@@ -31,6 +32,7 @@ from cacheservice.cli.output import (
     table_of,
 )
 from cacheservice.cli.slow_calls import SLOW_CALL_COLUMNS, slow_call_rows
+from cacheservice.client.cluster.placement import ring_of
 from cacheservice.config import MiB
 from cacheservice.errors import CacheServiceError
 from cacheservice.v1.admin_pb2 import (
@@ -50,9 +52,11 @@ _NODE_COLUMNS = (
     "entries",
     "reads/s",
     "hit ratio",
-    "with twice the memory",
+    "with half the memory",
+    "with twice",
     "writes/s",
     "evicted/s",
+    "ring",
     "to hand off",
 )
 _NAMESPACE_COLUMNS = ("namespace", "entries", "MiB", "reads/s", "hit ratio", "loads saved")
@@ -108,6 +112,9 @@ async def _show(targets: list[str], interval: float, count: int, limit: int) -> 
             screen = stack.enter_context(Live(console=console, screen=True, auto_refresh=False))
             show = partial(screen.update, refresh=True)
         async for report in reports(targets, interval, limit):
+            if before is None and not report.stats:
+                stack.close()  # The message would vanish with the screen.
+                end_without_result(report.silent)
             show(page(report, before, limit))
             before = report
             shown += 1
@@ -158,6 +165,7 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
     """Returns what is shown: rates since the report before, or since each node's start."""
     namespaces, callers = NamespaceTotals(), NamespaceTotals()
     nodes: list[tuple[Any, ...]] = []
+    shares = ring_of(now.topology).shares()
     for member in now.topology.members:
         answer = now.stats.get(member.node_id)
         if answer is None:
@@ -176,9 +184,11 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
                 answer.entries,
                 round((hits + misses) / seconds),
                 shown_ratio(hits, misses),
-                _gain(answer),
+                _gain(answer, 0.5),
+                _gain(answer, 2.0),
                 round((answer.sets - earlier.sets) / seconds),
                 round((answer.evictions - earlier.evictions) / seconds),
+                f"{shares.get(member.node_id, 0):.1%}",
                 answer.left_to_hand_off,
             )
         )
@@ -204,7 +214,7 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
     title = f"{now.topology.cluster_id} at {time.strftime('%H:%M:%S')}: {counted(len(now.stats), 'node')}"
     return Group(
         Text(f"{title}; without the cache, {namespaces.saved_seconds:,.1f} more loads would run at any time"),
-        table_of(_NODE_COLUMNS, nodes),
+        FoldedTable(_NODE_COLUMNS, nodes),
         *(Text(f"{node_id} did not answer: {why}") for node_id, why in now.silent.items()),
         Text(),
         table_of(_NAMESPACE_COLUMNS, used),
@@ -213,7 +223,7 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
         table_of(("key", "operations/s"), hot),
         Text(),
         *((table_of(("big key", "bytes"), now.big), Text()) if now.big else ()),
-        *((table_of(SLOW_CALL_COLUMNS, slow), Text()) if slow else ()),
+        *((FoldedTable(SLOW_CALL_COLUMNS, slow), Text()) if slow else ()),
     )
 
 
@@ -227,11 +237,13 @@ def _since(
     return earlier, now.at - before.at
 
 
-def _gain(answer: StatsResponse) -> str:
-    """Returns by how much the hit ratio since the start would be higher with twice the memory."""
+def _gain(answer: StatsResponse, factor: float) -> str:
+    """Returns by how much the hit ratio since the start would change with `factor` times the memory."""
     reads = gained = 0.0
     for part in answer.parts:
         expected = {estimate.factor: estimate.hit_ratio for estimate in part.estimates}
         reads += part.hits + part.misses
-        gained += expected.get(2.0, 0.0) * (part.hits + part.misses) - part.hits
-    return f"{max(0.0, gained / reads):+.1%}" if reads else "-"
+        gained += expected.get(factor, 0.0) * (part.hits + part.misses) - part.hits
+    # The other sign can only be an error of the sample.
+    gained = max(0.0, gained) if factor > 1 else min(0.0, gained)
+    return f"{gained / reads:+z.1%}" if reads else "-"

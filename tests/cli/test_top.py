@@ -13,9 +13,11 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner, Result
 
+from cacheservice.cli.all_nodes import AllNodes
 from cacheservice.cli.main import app
 from cacheservice.cli.top import ClusterReport, page, reports
 from cacheservice.client import Client, SyncClient
+from cacheservice.client.cluster.placement import ring_of
 from cacheservice.v1.admin_pb2 import (
     HotKey,
     HotKeysResponse,
@@ -26,7 +28,13 @@ from cacheservice.v1.admin_pb2 import (
     StorePart,
     TimeSpent,
 )
-from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE, MEMBER_STATE_DEAD, Member, Topology
+from cacheservice.v1.cluster_pb2 import (
+    MEMBER_PHASE_SERVING,
+    MEMBER_STATE_ALIVE,
+    MEMBER_STATE_DEAD,
+    Member,
+    Topology,
+)
 from tests.integration.processes import ClusterProcesses, PatientCluster
 
 MIB = 1024 * 1024
@@ -52,26 +60,33 @@ def told(node_id: str, uptime: float, reads: int, **others: Any) -> StatsRespons
 
 def report(at: float, *answers: StatsResponse, silent: Mapping[str, str] | None = None) -> ClusterReport:
     silent = silent or {}
-    members = [Member(node_id=answer.node_id, state=MEMBER_STATE_ALIVE) for answer in answers]
+    serving: dict[str, Any] = {"state": MEMBER_STATE_ALIVE, "phase": MEMBER_PHASE_SERVING, "weight": 1}
+    members = [Member(node_id=answer.node_id, **serving) for answer in answers]
     members += [Member(node_id=node_id, state=MEMBER_STATE_DEAD) for node_id in silent]
     hot = {
         answer.node_id: HotKeysResponse(keys=[HotKey(key="k", operations_per_second=3)]) for answer in answers
     }
-    topology = Topology(cluster_id="shop", members=members)
+    topology = Topology(cluster_id="shop", members=members, virtual_nodes=1_000, replication_factor=2)
     return ClusterReport(at, topology, {answer.node_id: answer for answer in answers}, hot, silent)
 
 
 def lines(now: ClusterReport, before: ClusterReport | None = None) -> dict[str, list[str]]:
     """The lines shown, by their first word."""
+    return {line.split()[0]: line.split()[1:] for line in text(now, before).splitlines() if line.strip()}
+
+
+def text(now: ClusterReport, before: ClusterReport | None = None, width: int = 200) -> str:
     output = io.StringIO()
-    Console(file=output, width=200).print(page(now, before, limit=10))
-    return {line.split()[0]: line.split()[1:] for line in output.getvalue().splitlines() if line.strip()}
+    Console(file=output, width=width).print(page(now, before, limit=10))
+    return output.getvalue()
 
 
 def test_the_first_report_has_averages_since_the_start() -> None:
-    shown = lines(report(1_000, told("n1", 10, 1_000, sets=500), told("n2", 20, 1_000)))
-    assert shown["n1"] == ["alive", "64", "25%", "0", "100", "50.0%", "-", "50", "0", "0"]
-    assert shown["n2"] == ["alive", "64", "25%", "0", "50", "50.0%", "-", "0", "0", "0"]
+    now = report(1_000, told("n1", 10, 1_000, sets=500), told("n2", 20, 1_000))
+    shown = lines(now)
+    one, two = (f"{share:.1%}" for share in ring_of(now.topology).shares().values())
+    assert shown["n1"] == ["alive", "64", "25%", "0", "100", "50.0%", "-", "-", "50", "0", one, "0"]
+    assert shown["n2"] == ["alive", "64", "25%", "0", "50", "50.0%", "-", "-", "0", "0", two, "0"]
     assert shown["user"] == ["14", "0", "150", "50.0%", "7.5"]
     assert shown["k"] == ["6"]
     assert shown["shop"][:1] == ["at"]
@@ -87,11 +102,20 @@ def test_later_ones_have_what_has_happened_in_between() -> None:
 
 
 def test_it_says_what_more_memory_would_bring_and_who_is_silent() -> None:
-    part = StorePart(hits=50, misses=50, estimates=[MemoryEstimate(factor=2, hit_ratio=0.625)])
+    estimates = [MemoryEstimate(factor=0.5, hit_ratio=0.3), MemoryEstimate(factor=2, hit_ratio=0.625)]
+    part = StorePart(hits=50, misses=50, estimates=estimates)
     shown = lines(report(1_000, told("n1", 10, 100, parts=[part]), silent={"n2": "it is dead"}))
-    assert shown["n1"][6] == "+12.5%"
+    assert shown["n1"][6:8] == ["-20.0%", "+12.5%"]
     # Of the two lines that begin with its name, this is the later one.
     assert shown["n2"] == ["did", "not", "answer:", "it", "is", "dead"]
+
+
+def test_a_narrow_terminal_has_all_figures_in_full() -> None:
+    spent = [TimeSpent(reason=reason, seconds=1) for reason in ("replicas", "event loop", "queue")]
+    slow = SlowCall(method="cacheservice.v1.CacheService/Exchange operations", seconds=3, spent=spent)
+    now = report(1_000, told("cacheservice-0", 10, 1_000_000, entries=1_234_567, slow_calls=[slow]))
+    wide, narrow = (text(now, width=width).partition("\n")[2] for width in (200, 80))
+    assert set(wide.split()) <= set(narrow.split())
 
 
 def test_it_lists_calling_services() -> None:
@@ -144,6 +168,20 @@ async def test_big_keys_appear_once_they_are_found(cluster: ClusterProcesses) ->
 
 def cli(*arguments: str) -> Result:
     return CliRunner().invoke(app, arguments)
+
+
+def test_it_ends_if_no_node_reports_at_first(
+    cluster: ClusterProcesses, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As for an application, which may ask for the members, but not for their statistics."""
+
+    async def refused(*_: object) -> tuple[dict[str, Any], dict[str, str]]:
+        return {}, dict.fromkeys(("n1", "n2"), "only operators may call this")
+
+    monkeypatch.setattr(AllNodes, "ask", refused)
+    done = cli("top", "--count", "1", "--target", cluster.nodes[0].address)
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.stderr == "error: no node gave a result: only operators may call this\n"
 
 
 def test_it_goes_on_without_a_node_that_hangs(cluster: ClusterProcesses) -> None:
