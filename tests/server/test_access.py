@@ -311,7 +311,9 @@ def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_refill")
-async def test_an_application_has_its_rate(start: Start, identity: Callable[[str], Tls], rules: Path) -> None:
+async def test_an_application_has_its_rate(
+    start: Start, identity: Callable[[str], Tls], rules: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     write(rules, RULES + "requests_per_second = 10\n")
     server = await start()
     async with Client(address_of(server), tls=identity("token of web"), timeout=20) as cache:
@@ -319,6 +321,17 @@ async def test_an_application_has_its_rate(start: Start, identity: Callable[[str
         with pytest.raises(Overloaded, match="web may make 10 requests a second") as refused:
             await cache.get("product:1")
         assert int(refused.value.metadata["retry_after_ms"]) == 1_001
+    await until(lambda: "of web" in caplog.text)
+    assert "of web, which has reached its requests_per_second" in caplog.text
+
+
+async def test_counters_of_callers_begin_at_zero(start: Start) -> None:
+    """Prometheus sees no increase in the first value of a series, so it would miss the first refusals."""
+    samples = await samples_of((await start(http_listen="127.0.0.1:0")).http_port)
+    for name, callers in (("refused", ("anna", "shop", "web", "unknown callers")), ("evictions", ("shop",))):
+        for caller in callers:
+            labels = frozenset({("cacheservice_caller", caller)})
+            assert samples[f"cacheservice_caller_{name}_total", labels] == 0
 
 
 async def test_an_application_has_its_memory(

@@ -47,6 +47,7 @@ LOG_SECONDS = 60.0
 """Interval at which refused calls are logged."""
 
 _BEARER = "bearer "
+_UNKNOWN = "unknown callers"
 
 BeginRequest = Callable[[PeerServiceExchangeRequest], MaybePending]
 
@@ -102,13 +103,18 @@ class Access:
         """Number of refused calls and operations, by caller."""
         self.evicted: Counter[str] = Counter()
         """Number of entries that were evicted because of an application's max_memory, by application."""
-        self._unlogged: Counter[str] = Counter()
+        self._unlogged: Counter[tuple[str, str]] = Counter()
         self._logs_at = 0.0
 
     @property
     def is_limited(self) -> bool:
         """Whether there is an access file."""
         return self._file is not None
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names under which operators, applications and unknown callers are counted."""
+        return () if self._file is None else (*self._file.rules.names, _UNKNOWN)
 
     @property
     def _ties_ids(self) -> bool:
@@ -189,7 +195,7 @@ class Access:
         token = authorization[len(_BEARER) :] if authorization.lower().startswith(_BEARER) else ""
         found = None if authorization and not token else self._file.rules.caller(call.peer_names, token)
         if found is None:
-            self.refuse("unknown callers")
+            self.refuse(_UNKNOWN, why="whose token or certificate the access file does not name")
             if authorization:
                 raise Unauthenticated("the node does not know this token")
             names = ", ".join(call.peer_names)
@@ -220,7 +226,7 @@ class Access:
             try:
                 rate.take(caller.name, count)
             except Overloaded:
-                self.refuse(caller.name, count)
+                self.refuse(caller.name, count, "which has reached its requests_per_second")
                 raise
         return caller
 
@@ -290,7 +296,7 @@ class Access:
         kind = caller.name, does
         most = MAX_WATCHERS_OF_ONE if most is None else most
         if self._watchers[kind] >= most:
-            self.refuse(caller.name)
+            self.refuse(caller.name, why=f"which {does} this node {most} times already")
             raise Overloaded(f"{caller.name} {does} this node {most} times already")
         self._watchers[kind] += 1
         try:
@@ -335,10 +341,10 @@ class Access:
             self.refuse(caller.name)
             raise
 
-    def refuse(self, caller: str, count: int = 1) -> None:
-        """Counts refused operations."""
+    def refuse(self, caller: str, count: int = 1, why: str = "which has no right to them") -> None:
+        """Counts refused operations. `why` follows the caller's name in the log."""
         self.refused[caller] += count
-        self._unlogged[caller] += count
+        self._unlogged[caller, why] += count
 
     def _denied(self, caller: Caller, others: str) -> PermissionDenied:
         self.refuse(caller.name)
@@ -348,8 +354,8 @@ class Access:
         now = time.monotonic()
         if self._unlogged and now >= self._logs_at:
             self._logs_at = now + LOG_SECONDS
-            for caller, count in self._unlogged.items():
-                _log.warning("refused %d operations of %s, which has no right to them", count, caller)
+            for (caller, why), count in self._unlogged.items():
+                _log.warning("refused %d operations of %s, %s", count, caller, why)
             self._unlogged.clear()
 
 

@@ -195,6 +195,8 @@ class Rules:
             for name, each in contents.applications.items()
             if each.max_memory
         ]
+        self.names = [name for name, _ in contents.identities()]
+        """Those of operators and applications."""
         self._by_token: dict[str, Caller] = {}
         self._others: Caller | None = None
         for name, identity in contents.identities():

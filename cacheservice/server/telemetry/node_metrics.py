@@ -186,17 +186,19 @@ class NodeMetrics:
         )
 
     def _callers(self, series: Series) -> None:
+        # Prometheus sees no increase in the first value of a series.
+        zeros = dict.fromkeys(self._access.names, 0)
         series.counter(
             "cacheservice.caller.refused",
             "{operation}",
             "Calls and operations that the access file does not allow.",
-            by(CALLER_LABEL, self._access.refused),
+            by(CALLER_LABEL, zeros | self._access.refused),
         )
         series.counter(
             "cacheservice.caller.evictions",
             "{entry}",
             "Entries removed because an application held more than its max_memory.",
-            by(CALLER_LABEL, self._access.evicted),
+            by(CALLER_LABEL, zeros | self._access.evicted),
         )
         series.counter(
             "cacheservice.slow_calls",
