@@ -167,7 +167,7 @@ class StatsResponse(_message.Message):
     hints: _builtins.int
     """Writes that replicas missed and have yet to be told of."""
     handed_off: _builtins.int
-    """Entries given to other nodes because the ring changed."""
+    """Entries given to other nodes because the ring changed, and hot ones to replicas that had evicted them."""
     let_go: _builtins.int
     """Entries dropped because other nodes own them since the ring changed, and have them."""
     left_to_hand_off: _builtins.int

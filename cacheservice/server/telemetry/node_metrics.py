@@ -330,7 +330,10 @@ class NodeMetrics:
             int(not handoff.is_complete),
         )
         series.counter(
-            "cacheservice.handoff.sent", "{entry}", "Entries sent to new owners.", handoff.handed_off
+            "cacheservice.handoff.sent",
+            "{entry}",
+            "Entries sent to new owners, and hot ones to replicas that had evicted them.",
+            handoff.handed_off,
         )
         series.counter(
             "cacheservice.handoff.dropped",
