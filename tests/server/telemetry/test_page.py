@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
@@ -14,17 +13,16 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from playwright.async_api import Page, async_playwright, expect
+from playwright.async_api import Page, expect
 
 from cacheservice.client import Client
 from cacheservice.node.deferred import CallWaits
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
-from tests.programs import installed
 from tests.server.serving import address_of, settled, started
+from tests.server.telemetry.conftest import WAIT_MS
 from tests.server.telemetry.fetching import fetch
 
-WAIT_MS = 30_000
 HOSTILE = "<img src=x onerror=document.title='hurt'>"
 
 
@@ -79,18 +77,6 @@ async def test_keys_are_listed_if_that_is_set(stack: AsyncExitStack) -> None:
         big = (await report_of(first))["big_keys"]
     assert {each["key"] for each in big[:3]} == {"shop:1", "shop:2", HOSTILE + ":1"}
     assert [each["bytes"] for each in big] == [5_000, 5_000, 5_000, *range(1_900, 1_200, -100)]
-
-
-@pytest.fixture
-async def browser_page() -> AsyncIterator[Page]:
-    chromium = installed("chromium")
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
-        page = await browser.new_page()
-        page.set_default_timeout(WAIT_MS)
-        expect.set_options(timeout=WAIT_MS)
-        yield page
-        await browser.close()
 
 
 async def test_a_browser_shows_it_and_sorts_by_any_column(stack: AsyncExitStack, browser_page: Page) -> None:

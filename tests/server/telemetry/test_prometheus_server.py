@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import count
+from functools import partial
+from itertools import count, product
 from math import isnan
 from pathlib import Path
+from random import Random
 from threading import Event, Thread
 from typing import Any
 from urllib.error import HTTPError
@@ -19,13 +23,17 @@ from urllib.request import urlopen
 import grpc
 import pytest
 import yaml
+from playwright.async_api import Page
 
-from cacheservice import SyncClient
-from cacheservice.errors import Unavailable
-from cacheservice.v1.cache_pb2 import GetRequest
+from cacheservice import SyncClient, Tls
+from cacheservice.certificates import Certificates
+from cacheservice.errors import PermissionDenied, Unavailable
+from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.certificates import NAME, Authority
 from tests.integration.processes import DEADLINE_SECONDS, NodeProcess, free_port, wait_until
 from tests.programs import installed
+from tests.server.telemetry.drawing import drawn, lines_of
 
 pytestmark = pytest.mark.slow
 
@@ -35,6 +43,11 @@ MONITORING = ROOT / "deploy" / "monitoring"
 ALERTS = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"][0]["rules"]
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = {panel["title"]: [target["expr"] for target in panel["targets"]] for panel in DASHBOARD["panels"]}
+RULES = f"""
+nodes.certificates = ["{NAME}"]
+applications.shop = {{ certificates = ["shop.test"], read = [""], write = [""] }}
+applications.login = {{ certificates = ["login.test"], read = ["user:"], write = ["user:"] }}
+"""
 
 
 class Prometheus:
@@ -65,10 +78,11 @@ class Prometheus:
         with urlopen(f"http://{self._address}/api/v1/{path}?{urlencode(arguments)}", timeout=20) as answer:
             return json.load(answer)["data"]
 
-    def ask(self, expression: str) -> list[Any]:
-        """The values of an expression. Fails with Prometheus' message if it is wrong."""
+    def ask(self, expression: str, **period: str) -> list[Any]:
+        """The values of an expression, now or in a period. Fails with Prometheus' message if it is wrong."""
+        here = expression.replace("$job", "cacheservice").replace("$__rate_interval", "10s")
         try:
-            found: list[Any] = self.get("query", query=expression)["result"]
+            found: list[Any] = self.get("query_range" if period else "query", query=here, **period)["result"]
         except HTTPError as error:
             pytest.fail(f"{expression}: {error.read().decode()}")
         return found
@@ -81,15 +95,23 @@ class Prometheus:
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, NodeProcess]]:
-    """Three nodes by their HTTP port."""
+def authority() -> Authority:
+    return Authority()
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[dict[int, NodeProcess]]:
+    """Three nodes with an access file, by their HTTP port."""
     folder = tmp_path_factory.mktemp("nodes")
+    (folder / "access.toml").write_text(RULES)
+    tls = authority.issue(folder)
+    common = ("--access-file", str(folder / "access.toml"), "--max-memory", "4MiB", *PATIENT)
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     made = {}
     for number, address in enumerate(addresses):
         port = free_port()
         flags = ("--seeds", ",".join(addresses), "--http-listen", f"127.0.0.1:{port}")
-        made[port] = NodeProcess(folder, f"n{number}", *flags, *PATIENT, listen=address)
+        made[port] = NodeProcess(folder, f"n{number}", *flags, *common, listen=address, tls=tls)
     for node in made.values():
         node.wait_ready()
     yield made
@@ -99,13 +121,15 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, NodePr
 
 @pytest.fixture(scope="module")
 def prometheus(
-    nodes: dict[int, NodeProcess], tmp_path_factory: pytest.TempPathFactory
+    nodes: dict[int, NodeProcess], tmp_path_factory: pytest.TempPathFactory, authority: Authority
 ) -> Iterator[Prometheus]:
     """With a cluster that is in use all the time."""
-    made = Prometheus(tmp_path_factory.mktemp("prometheus"), list(nodes))
+    folder = tmp_path_factory.mktemp("prometheus")
+    made = Prometheus(folder, list(nodes))
+    shop, login = (authority.issue(folder / name, f"{name}.test") for name in ("shop", "login"))
     is_over = Event()
     address = next(iter(nodes.values())).address
-    load = Thread(target=use, args=(address, is_over))
+    load = Thread(target=use, args=(address, shop, login, is_over))
     load.start()
     try:
         wait_until(made.is_up, "Prometheus reaches all nodes")
@@ -117,15 +141,26 @@ def prometheus(
         made.process.wait(DEADLINE_SECONDS)
 
 
-def use(address: str, is_over: Event) -> None:
-    """Does a bit of everything until it is over."""
-    with SyncClient(address, timeout=DEADLINE_SECONDS) as cache, grpc.insecure_channel(address) as channel:
+def use(address: str, shop: Tls, login: Tls, is_over: Event) -> None:
+    """Does a bit of everything until it is over, as two services."""
+    pems, random = Certificates(login).current(), Random(0)
+    with (
+        SyncClient(address, tls=shop, timeout=DEADLINE_SECONDS) as cache,
+        grpc.secure_channel(address, grpc.ssl_channel_credentials(pems.ca, pems.key, pems.cert)) as channel,
+    ):
+        calls = CacheServiceStub(channel)
         for number in count():
-            with suppress(Unavailable):  # Nodes that stood still refuse writes for a moment.
-                cache.get_or_load(f"user:{number % 50}", lambda key: key.encode(), ttl=60)
-                cache.set_many({f"page:{number}": b"v", f"page:{number + 1}": b"v"})
-                cache.get(f"page:{number}")
-                CacheServiceStub(channel).Get(GetRequest(key=f"user:{number}"), timeout=DEADLINE_SECONDS)
+            user, other = (f"user:{int(500 * random.random() ** 4)}" for _ in range(2))
+            # Nodes that stood still refuse writes for a moment.
+            with suppress(Unavailable, PermissionDenied, grpc.RpcError):
+                if calls.Get(GetRequest(key=user), timeout=DEADLINE_SECONDS).outcome == GET_OUTCOME_MISS:
+                    loaded = SetRequest(key=user, value=random.randbytes(2_000), load_seconds=0.05)
+                    calls.Set(loaded, timeout=DEADLINE_SECONDS)
+                cache.get_or_load(other.replace("user", "product"), lambda key: key.encode(), ttl=5)
+                cache.set_many({f"page:{number}": random.randbytes(8_000), "banner": b"v"})
+                cache.get_many([other, f"page:{random.randint(0, number)}", "banner"])
+                if number % 20 == 0:
+                    cache.invalidate_tag("not allowed")
             if is_over.wait(0.01):
                 return
 
@@ -137,8 +172,41 @@ def has_numbers(prometheus: Prometheus, expression: str) -> bool:
 @pytest.mark.parametrize("title", PANELS)
 def test_each_panel_has_data(prometheus: Prometheus, title: str) -> None:
     for expression in PANELS[title]:
-        here = expression.replace("$job", "cacheservice").replace("$__rate_interval", "10s")
-        wait_until(lambda here=here: has_numbers(prometheus, here), here)  # type: ignore[misc]
+        wait_until(partial(has_numbers, prometheus, expression.removesuffix(" or vector(0)")), expression)
+
+
+def test_the_panels_fill_the_grid_once() -> None:
+    places = [panel["gridPos"] for panel in DASHBOARD["panels"]]
+    cells = [(at["x"] + x, at["y"] + y) for at in places for x, y in product(range(at["w"]), range(at["h"]))]
+    assert sorted(cells) == list(product(range(24), range(len(cells) // 24)))
+
+
+async def test_the_picture_has_a_named_line_for_each_query(
+    prometheus: Prometheus, browser_page: Page, tmp_path: Path
+) -> None:
+    """For the picture in the documentation, it waits for the data of a minute."""
+    seconds = 60 if "SCREENSHOT" in os.environ else 2
+    for target in (target for panel in DASHBOARD["panels"] for target in panel["targets"]):
+        wait_until(partial(has_line, prometheus, target, seconds), target["expr"], DEADLINE_SECONDS + seconds)
+    end = int(time.time())
+    start = min(int(each["values"][0][0]) for each in last_minutes(prometheus, end, "up"))
+    await browser_page.set_viewport_size({"width": 1_300, "height": 700})
+    await browser_page.set_content(drawn(DASHBOARD, partial(last_minutes, prometheus, end), start, end))
+    assert await browser_page.locator("h2").all_text_contents() == list(PANELS)
+    for legend in await browser_page.locator("ul").all():
+        names = await legend.locator("li").all_text_contents()
+        assert all(names)
+        assert len(set(names)) == len(names)
+    await browser_page.screenshot(path=os.environ.get("SCREENSHOT", tmp_path / "all.png"), full_page=True)
+
+
+def last_minutes(prometheus: Prometheus, end: int, expression: str) -> list[Any]:
+    return prometheus.ask(expression, start=str(end - 600), end=str(end), step="1")
+
+
+def has_line(prometheus: Prometheus, target: dict[str, Any], seconds: int) -> bool:
+    lines = lines_of(target, partial(last_minutes, prometheus, int(time.time())))
+    return any(len(line.values) >= seconds for line in lines)
 
 
 @pytest.mark.parametrize("rule", ALERTS, ids=lambda rule: str(rule["alert"]))
@@ -150,6 +218,36 @@ def test_each_alert_is_silent_and_asks_for_what_there_is(
     # On a busy machine, event loops are late, and now and then a scrape fails or a node is suspected.
     may_hold = rule["alert"] == "CacheserviceEventLoopLate"
     wait_until(lambda: prometheus.ask(rule["expr"]) == [] or may_hold, "the alert is silent")
+
+
+def test_each_alert_fires_for_its_trouble(tmp_path: Path) -> None:
+    """Prometheus evaluates them for half an hour of made-up values, in which everything goes wrong."""
+    troubles = [
+        ("up", 'instance="a"', "0x30"),
+        ("up", 'instance="b"', "0x30"),
+        ("cacheservice_node_ready", "", "0x30"),
+        ("cacheservice_cluster_members", 'instance="a", cacheservice_member_state="alive"', "1x30"),
+        ("cacheservice_cluster_members", 'instance="b", cacheservice_member_state="alive"', "2x30"),
+        ("cacheservice_request_refused_total", "", "0+1x30"),
+        ("cacheservice_event_loop_delay_seconds_bucket", 'le="0.25"', "0+540x30"),
+        ("cacheservice_event_loop_delay_seconds_bucket", 'le="+Inf"', "0+600x30"),
+        ("cacheservice_replication_failures_total", "", "0+120x30"),
+        ("cacheservice_load_failed_total", "", "0+120x30"),
+        ("cacheservice_journal_failing", "", "1x30"),
+        ("cacheservice_clock_jumps_total", "", "0x28 1 1"),
+    ]
+    series = [
+        {"series": f'{name}{{job="cacheservice", {at}}}', "values": values} for name, at, values in troubles
+    ]
+    firing = {
+        "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "30m",
+        "exp_samples": [{"labels": f'{{alertname="{rule["alert"]}"}}', "value": 1} for rule in ALERTS],
+    }
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}
+    file = tmp_path / "test.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yaml")], "tests": [test]}))
+    subprocess.run([installed("promtool", "prometheus"), "test", "rules", file], check=True)
 
 
 def test_promtool_accepts_alerts_and_metrics(nodes: dict[int, NodeProcess]) -> None:
