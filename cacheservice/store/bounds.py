@@ -30,6 +30,8 @@ ROOM_BYTES = 1_024
 """Estimate for the overhead of a new entry; more than an entry without a value costs."""
 LEAST_ENTRY_BYTES = 200
 """About the least that an entry costs."""
+MOVED_PER_WRITE = 4
+"""Number of entries that early splits may move for each write; growing alone moves two."""
 RETRY_MS = 100
 EXPIRED_AT_A_TIME = 40
 LOOKED_AT_AT_A_TIME = 512

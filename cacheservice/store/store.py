@@ -20,6 +20,7 @@ from cacheservice.store.bounds import (
     MAX_EVICTIONS,
     MAX_OVERDRAFT,
     MOST_SPARE,
+    MOVED_PER_WRITE,
     REMOVALS_AT_A_TIME,
     RETRY_MS,
     ROOM_BYTES,
@@ -92,7 +93,8 @@ class Store:
         self._native_shift: i64 = HASH_BITS - 1
         """The same for an i64, which is faster, but cannot be shifted by 64. A shift by 63 leaves the sign,
         and 0 and -1 both select the only segment."""
-        self._least_depth = 0
+        self._least_depth = self._splits_at = 0
+        """The depth that `reserve` asks for, and `stats.sets` from which the next split for it is due."""
         self._rotor = 0
         self._looked_at = 0
         """Number of segments that `upkeep` has found nothing to do for in its current round."""
@@ -217,7 +219,9 @@ class Store:
         stats.written += cost
         if position < self.curve.below:
             self.curve.set(key, packed, is_new=replaced is None)
-        if segment.count > MAX_ENTRIES or segment.depth < self._least_depth:
+        if segment.count > MAX_ENTRIES or (
+            segment.depth < self._least_depth and stats.sets >= self._splits_at
+        ):
             self._split(segment, _position(key))
 
     def delete(self, key: str) -> bool:
@@ -249,7 +253,7 @@ class Store:
     def reserve(self, count: int) -> None:
         """Prepares for `count` entries in all, so that they need not be moved as the table grows.
 
-        Segments are then split while they are still small, one for each write.
+        Writes then split segments early: each of them a small one, or many of them a large one.
         """
         segments = ceil(min(count, self.limit // LEAST_ENTRY_BYTES) / MAX_ENTRIES)
         self._least_depth = max(self._least_depth, max(0, segments - 1).bit_length())
@@ -464,6 +468,7 @@ class Store:
 
     def _split(self, segment: Segment, position: int) -> None:
         """Splits the segment that contains the position."""
+        self._splits_at = self.stats.sets + segment.count // MOVED_PER_WRITE
         if HASH_BITS - segment.depth == self._shift:
             self._segments = [each for each in self._segments for _ in range(2)]
             self._shift -= 1

@@ -459,6 +459,15 @@ def test_a_store_that_has_reserved_for_its_entries_is_split_by_the_first_of_them
     check_books(store)
 
 
+def test_a_batch_does_not_split_all_large_segments_of_a_store_that_has_reserved_for_more() -> None:
+    store = Store(1 << 30, now=0)
+    store.set_many([(f"old:{number}", PLAIN) for number in range(6 * MAX_ENTRIES)])
+    before = len(list(store.counts()))
+    store.reserve(100 * MAX_ENTRIES)
+    store.set_many([(f"new:{number}", PLAIN) for number in range(100)])
+    assert len(list(store.counts())) <= before + 1
+
+
 def test_a_store_does_not_reserve_for_more_entries_than_fit() -> None:
     store = Store(1_000, now=0)
     store.reserve(1_000_000)
