@@ -69,7 +69,7 @@ class MemoryBudget:
         self.wanted = 0
         """Bytes that waiting messages need."""
         self.of_calls = 0
-        """Estimate for the open calls themselves, which may take half of the limit.
+        """Estimate for the open calls beyond the first few of each connection; they may take half the limit.
 
         Not part of `used`: large messages must not keep small calls out, nor these them.
         """
@@ -130,7 +130,8 @@ class ConnectionBudget:
         self.held = 0
         self.unsent = 0
         self.parked = 0
-        self._of_calls = 0
+        self._of_calls = -FEW_CALLS_BYTES
+        """Estimate for its open calls. Only what is above 0 counts for all connections."""
         self._is_bounded = is_bounded
         self._wanted: dict[Stream, int] = {}
         """Bytes that each stream is waiting for."""
@@ -149,24 +150,26 @@ class ConnectionBudget:
         self.buffers.free(self.held)
         buffers.unsent += self.unsent
         buffers.used += self.held
-        self.buffers.of_calls -= self._of_calls
-        buffers.of_calls += self._of_calls
+        self.buffers.of_calls -= max(0, self._of_calls)
+        buffers.of_calls += max(0, self._of_calls)
         self.buffers = buffers
 
     def open_call(self, header_bytes: int) -> int:
         """Counts a new call; returns what `close_call` needs, or 0 if there is no room for it."""
         size = CALL_BYTES + HEADER_COPIES * header_bytes
-        buffers = self.buffers
-        is_full = buffers.of_calls + size > buffers.limit // 2 and bool(buffers.refusal)
-        if is_full and self._of_calls + size > FEW_CALLS_BYTES:
-            return 0
-        self._of_calls += size
-        buffers.of_calls += size
+        after = self._of_calls + size
+        if after > 0:
+            buffers = self.buffers
+            if buffers.of_calls >= buffers.limit // 2 and buffers.refusal:
+                return 0
+            buffers.of_calls += min(size, after)
+        self._of_calls = after
         return size
 
     def close_call(self, size: int) -> None:
+        if self._of_calls > 0:
+            self.buffers.of_calls -= min(size, self._of_calls)
         self._of_calls -= size
-        self.buffers.of_calls -= size
 
     def hold(self, size: int) -> None:
         self.held += size

@@ -357,3 +357,27 @@ def test_open_calls_have_a_limit_for_all_connections_together(share: Callable[..
         stream.cancel()
     shared.deliver_all()
     assert shared.buffers.of_calls == 0
+
+
+def test_many_connections_with_few_calls_leave_room_for_a_busy_one(share: Callable[..., Shared]) -> None:
+    """Such as the streams of Python clients, which stay open for days."""
+    shared = share(21)
+    *quiet, busy = shared.ends
+    calls = [ends.open() for ends in quiet for _ in range(3)]
+    shared.deliver_all()
+    calls += [busy.open() for _ in range(30)]
+    shared.deliver_all()
+    assert not any(heard.ends for _, heard in calls)
+
+
+def test_open_calls_move_with_their_connection_and_end_with_it(share: Callable[..., Shared]) -> None:
+    shared, other = share(1), MemoryBudget()
+    [ends] = shared.ends
+    for _ in range(30):
+        ends.open()
+    shared.deliver_all()
+    counted = shared.buffers.of_calls
+    ends.server.share.move(other)
+    assert other.of_calls == counted > shared.buffers.of_calls == 0
+    ends.server.lost("gone")
+    assert other.of_calls == 0
