@@ -6,7 +6,7 @@ Everything at or below node/ takes a Clock, so that a whole cluster can run in v
 from __future__ import annotations
 
 from time import monotonic_ns, time_ns
-from typing import Protocol
+from typing import Final, Protocol
 
 LOGICAL_BITS = 16
 """Number of bits below the milliseconds in a version.
@@ -22,6 +22,9 @@ MAX_FOLLOWED_MS = 10 * 365 * 86_400_000
 
 Accepting it could soon leave no room for later versions.
 """
+
+_ORIGIN_NS: Final = time_ns() - monotonic_ns()
+"""Read once, so that all clocks of a process agree."""
 
 
 class Clock(Protocol):
@@ -49,11 +52,8 @@ class SystemClock:
     even on another machine, unless the wall clock was set while the earlier one ran.
     """
 
-    def __init__(self) -> None:
-        self._origin_ns = time_ns() - monotonic_ns()
-
     def now_ms(self) -> int:
-        return (monotonic_ns() + self._origin_ns) // 1_000_000
+        return (monotonic_ns() + _ORIGIN_NS) // 1_000_000
 
     def wall_ms(self) -> int:
         return time_ns() // 1_000_000

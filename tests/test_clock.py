@@ -55,6 +55,15 @@ def test_both_system_clocks_begin_alike() -> None:
     assert before - 60_000 <= now <= after + 60_000
 
 
+def test_the_system_clocks_of_a_process_agree_although_the_wall_clock_is_set(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """An import reads times to live by one, and writes them by another."""
+    first = SystemClock()
+    monkeypatch.setattr("cacheservice.clock.time_ns", lambda: 0)
+    assert first.now_ms() <= SystemClock().now_ms() <= first.now_ms()
+
+
 def test_system_clock_moves() -> None:
     clock = SystemClock()
     earlier = clock.now_ms()
