@@ -3,27 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Self
+from typing import Final, Self
 
-from cacheservice.store.ghosts import FINGERPRINT, Ghosts
+from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
 from cacheservice.store.s3fifo import S3FIFO
 
-LEAST_SHARE = 0.05
-LARGEST_SHARE = 0.9
-LONGEST_STEP = 2.0
-"""Maximum number of entries by which one ghost hit moves the boundary between the queues.
+LEAST_SHARE: Final = 0.01
+LARGEST_SHARE: Final = 0.99
+MARGIN: Final = 0.1
+"""By how much a queue would have had to be longer, as a share of all entries, for a miss to count against it.
 
-ARC has no such bound, and is misled when the working set moves on steadily: the few keys that return after
-the main queue evicted them then outweigh the many that return after the small queue did.
+Half or twice as much makes hardly a difference; see docs/hit-ratio.md.
 """
 
 
 class Adaptive(S3FIFO):
-    """S3-FIFO whose small queue grows and shrinks by the rule of ARC (Megiddo and Modha, "ARC", FAST 2003).
+    """S3-FIFO that gives room to the queue in which it brings more hits.
 
-    A key that returns soon after the small queue evicted it would still be here if that queue were longer, so
-    the queue grows; a key that returns after the main queue evicted it makes the small queue shrink. The step
-    is larger for the rarer of the two cases.
+    A key that returns soon after a queue evicted it would still be here if that queue were a little longer,
+    so the queue grows by one entry. "Soon" is the same number of evictions for both queues, so they settle
+    where more room is worth the same to both (Cidon et al., "Cliffhanger", NSDI 2016).
+
+    As in ARC (Megiddo and Modha, FAST 2003), one use is enough to enter the main queue. With two, a key that
+    is read again only once in a while would fare worse than under LRU, however long the small queue is.
 
     So the policy follows the load, from one that mostly uses new keys (where a small queue of a tenth is
     worse than LRU) to one where most keys are never read again.
@@ -33,6 +35,7 @@ class Adaptive(S3FIFO):
 
     def __init__(self) -> None:
         super().__init__()
+        self._enough_uses = 1
         self._main_ghosts = Ghosts()
 
     def split(self, goes: Callable[[str], bool]) -> Self:
@@ -41,20 +44,21 @@ class Adaptive(S3FIFO):
         return other
 
     def _comes_again(self, ghost: int) -> bool:
-        if self._ghosts.take(ghost, self._main):
-            step = _step(len(self._main_ghosts), len(self._ghosts))
-            self._share = min(LARGEST_SHARE, self._share + step / (len(self) or 1))
-            return True
-        if self._main_ghosts.take(ghost, self._small):
-            step = _step(len(self._ghosts), len(self._main_ghosts))
-            self._share = max(LEAST_SHARE, self._share - step / (len(self) or 1))
+        age = self._ghosts.take(ghost)
+        if age != UNKNOWN:
+            entries = len(self)
+            if age < MARGIN * entries:
+                self._share = min(LARGEST_SHARE, self._share + 1 / entries)
+            return age < entries
+        age = self._main_ghosts.take(ghost)
+        if age != UNKNOWN and age < MARGIN * len(self):
+            self._share = max(LEAST_SHARE, self._share - 1 / len(self))
             return True
         return False
 
-    def _left_main(self, key: str, in_small: int) -> None:
-        self._main_ghosts.add(hash(key) & FINGERPRINT, in_small)
+    def _left_small(self, key: str, in_small: int, in_main: int) -> None:
+        # A table for all of them would take twice the memory, and save a tenth of a point of misses.
+        self._ghosts.add(hash(key) & FINGERPRINT, (in_small + in_main) // 2)
 
-
-def _step(others: int, such: int) -> float:
-    """Step for a hit in a ghost list of `such` keys, while the other list has `others`, in entries."""
-    return min(LONGEST_STEP, max(1.0, others / (such + 1)))
+    def _left_main(self, key: str, entries: int) -> None:
+        self._main_ghosts.add(hash(key) & FINGERPRINT, int(MARGIN * entries))

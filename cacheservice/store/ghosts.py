@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sized
+from typing import Final
 
 _PLACES_PER_KEY = 2
 FINGERPRINT = (1 << 30) - 1
 """Mask for the bits of a key's hash that identify it here: 30, which Python stores in one digit of an int."""
 _UPPER = 0x3FFF0000
 _LOWER = 0xFFFF
+UNKNOWN: Final = 1 << 16
+"""The age of a key that is not remembered; greater than any other."""
 
 
 class Ghosts:
-    """Tells whether a key is among the last few thousand that were added.
+    """Tells how long ago a key was added, if it is among the last few thousand.
 
     It is a hash table without chaining. Each place holds 14 more bits of the key's hash, and a sequence
     number that tells the key's age; a later key with the same place overwrites the earlier one. At most one
@@ -21,17 +23,12 @@ class Ghosts:
     fifth of a point of hit ratio; a dict of the keys would cost ten times the memory.
     """
 
-    __slots__ = ("_count", "_mask", "_number", "_table")
+    __slots__ = ("_mask", "_number", "_table")
 
     def __init__(self) -> None:
         self._table = array("I", [0])
         self._mask = 0
         self._number = 0
-        self._count = 0
-
-    def __len__(self) -> int:
-        """Approximate number of keys remembered."""
-        return self._count
 
     def add(self, ghost: int, horizon: int) -> None:
         """Adds a key by its fingerprint, and makes the table large enough for `horizon` keys."""
@@ -39,19 +36,15 @@ class Ghosts:
             self._grow(horizon)
         self._number = number = self._number + 1 & _LOWER
         self._table[ghost & self._mask] = ghost & _UPPER | number
-        if self._count < horizon:
-            self._count += 1
 
-    def take(self, ghost: int, entries: Sized) -> bool:
-        """Whether the key is among the last `len(entries)` that were added. If so, forgets it."""
+    def take(self, ghost: int) -> int:
+        """Forgets the key; returns its age, which is the number of keys added after it, or UNKNOWN."""
         place = ghost & self._mask
         noted = self._table[place]
-        if (noted ^ ghost) & _UPPER or (self._number - noted & _LOWER) >= len(entries):
-            return False
+        if (noted ^ ghost) & _UPPER:
+            return UNKNOWN
         self._table[place] = 0
-        if self._count:
-            self._count -= 1
-        return True
+        return self._number - noted & _LOWER
 
     def _grow(self, horizon: int) -> None:
         """Enlarges the table for `horizon` keys.
@@ -68,5 +61,4 @@ class Ghosts:
         other._table = self._table[:]
         other._mask = self._mask
         other._number = self._number
-        other._count = self._count
         return other

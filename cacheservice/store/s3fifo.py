@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Self
 
 from cacheservice.store.generations import Generations
-from cacheservice.store.ghosts import FINGERPRINT, Ghosts
+from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
 from cacheservice.store.queue import EntryQueue
 
 SMALL_SHARE = 0.1
@@ -34,12 +34,13 @@ class S3FIFO:
     `Generations` achieves the same hit ratio with less memory.
     """
 
-    __slots__ = ("_ghosts", "_main", "_share", "_small", "_uses")
+    __slots__ = ("_enough_uses", "_ghosts", "_main", "_share", "_small", "_uses")
 
     def __init__(self) -> None:
         self._small = EntryQueue()
         self._uses: dict[str, int] = {}
         """Number of uses of those entries in the small queue that were used."""
+        self._enough_uses = ENOUGH_USES
         self._main = Generations()
         self._ghosts = Ghosts()
         self._share = SMALL_SHARE
@@ -90,16 +91,16 @@ class S3FIFO:
             if in_small and (in_small >= self._share * (in_small + in_main) or not in_main):
                 key, packed = (small.oldest or small.set_apart()).popitem()
                 in_small -= 1
-                if uses.pop(key, 0) >= ENOUGH_USES and turns < MAX_TURNS:
+                if uses.pop(key, 0) >= self._enough_uses and turns < MAX_TURNS:
                     main.once[key] = packed
                     in_main += 1
                     turns += 1
                     continue
-                self._ghosts.add(hash(key) & FINGERPRINT, in_main)
+                self._left_small(key, in_small, in_main)
             else:
                 key, packed = (main.due or main.set_apart()).popitem()
                 in_main -= 1
-                self._left_main(key, in_small)
+                self._left_main(key, in_small + in_main)
             turns = 0
             yield key, packed
 
@@ -140,13 +141,18 @@ class S3FIFO:
             if packed is None:
                 return None
         uses = self._uses.get(key, 0)
-        if uses < ENOUGH_USES:
+        if uses < self._enough_uses:
             self._uses[key] = uses + 1
         return packed
 
     def _comes_again(self, ghost: int) -> bool:
         """Whether a new key was evicted so recently that it belongs in the main queue."""
-        return self._ghosts.take(ghost, self._main)
+        age = self._ghosts.take(ghost)
+        return age != UNKNOWN and age < len(self._main)
 
-    def _left_main(self, key: str, in_small: int) -> None:
-        """Called when `key` was evicted from the main queue while the small one had `in_small` entries."""
+    def _left_small(self, key: str, in_small: int, in_main: int) -> None:  # noqa: ARG002
+        """Called when `key` was evicted from the small queue, with the numbers of entries that are left."""
+        self._ghosts.add(hash(key) & FINGERPRINT, in_main)
+
+    def _left_main(self, key: str, entries: int) -> None:
+        """Called when `key` was evicted from the main queue, with the number of entries left in both."""

@@ -9,7 +9,7 @@ from copy import deepcopy
 from xxhash import xxh64_intdigest
 
 from cacheservice.store import lfu
-from cacheservice.store.ghosts import FINGERPRINT, Ghosts
+from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
 
 ROOMY_PLACES = 1 << 16
 
@@ -39,23 +39,13 @@ class ExactGhosts:
     def __init__(self) -> None:
         self.noted: dict[str, int] = {}
         self.number = 0
-        self.count = 0
 
-    def __len__(self) -> int:
-        return self.count
-
-    def add(self, key: str, horizon: int) -> None:
+    def add(self, key: str) -> None:
         self.number += 1
         self.noted[key] = self.number
-        if self.count < horizon:
-            self.count += 1
 
-    def take(self, key: str, horizon: int) -> bool:
-        if key not in self.noted or self.number - self.noted[key] >= horizon:
-            return False
-        del self.noted[key]
-        self.count = max(0, self.count - 1)
-        return True
+    def take(self, key: str) -> int:
+        return self.number - self.noted.pop(key) if key in self.noted else UNKNOWN
 
 
 def make_room(ghosts: Ghosts) -> None:
@@ -208,6 +198,8 @@ class NaiveLFU(NaivePolicy):
 
 
 class NaiveS3FIFO(NaivePolicy):
+    enough_uses = 2
+
     def __init__(self) -> None:
         super().__init__()
         self.small: list[str] = []
@@ -248,8 +240,8 @@ class NaiveS3FIFO(NaivePolicy):
     def victim(self) -> str:
         while self.small and (not self.main or len(self.small) >= self.share * len(self)):
             key = self.small[0]
-            if self.uses[key] < 2:
-                self.ghosts.add(key, len(self.main))
+            if self.uses[key] < self.enough_uses:
+                self.ghosts.add(key)
                 return key
             self.left(key)
             self.goes_on(key)
@@ -260,32 +252,31 @@ class NaiveS3FIFO(NaivePolicy):
         return key
 
     def comes_again(self, key: str) -> bool:
-        return self.ghosts.take(key, len(self.main))
+        return self.ghosts.take(key) < len(self.main)
 
     def left_main(self, key: str) -> None:
         pass
 
 
 class NaiveAdaptive(NaiveS3FIFO):
+    enough_uses = 1
+
     def __init__(self) -> None:
         super().__init__()
         self.main_ghosts = ExactGhosts()
 
     def comes_again(self, key: str) -> bool:
         # The policy asks before it adds the key, here it is among the entries already.
-        others = len(self) - 1 or 1
-        if self.ghosts.take(key, len(self.main)):
-            step = min(2.0, max(1.0, len(self.main_ghosts) / (len(self.ghosts) + 1)))
-            self.share = min(0.9, self.share + step / others)
-            return True
-        if self.main_ghosts.take(key, len(self.small)):
-            step = min(2.0, max(1.0, len(self.ghosts) / (len(self.main_ghosts) + 1)))
-            self.share = max(0.05, self.share - step / others)
-            return True
-        return False
+        others = len(self) - 1
+        since_small, since_main = self.ghosts.take(key), self.main_ghosts.take(key)
+        if since_small < 0.1 * others:
+            self.share = min(0.99, self.share + 1 / others)
+        if since_main < 0.1 * others:
+            self.share = max(0.01, self.share - 1 / others)
+        return since_small < others or since_main < 0.1 * others
 
     def left_main(self, key: str) -> None:
-        self.main_ghosts.add(key, len(self.small))
+        self.main_ghosts.add(key)
 
 
 NAIVE: dict[str, Callable[[], NaivePolicy]] = {

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.store.ghosts import FINGERPRINT, Ghosts
+from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
 from cacheservice.store.segment import MAX_ENTRIES
 from tests.store.naive import ExactGhosts, Key, keys_that_do_not_collide, make_room
 
@@ -20,7 +20,7 @@ def fingerprint(key: str) -> int:
 
 
 def remembered(ghosts: Ghosts, keys: range, horizon: int) -> int:
-    return sum(ghosts.take(fingerprint(f"key{number}"), range(horizon)) for number in keys)
+    return sum(ghosts.take(fingerprint(f"key{number}")) < horizon for number in keys)
 
 
 def noted(keys: int, horizon: int) -> Ghosts:
@@ -50,7 +50,7 @@ def test_one_in_six_is_lost_on_average() -> None:
 
 def test_hardly_any_unknown_key_is_taken_for_one_that_was_noted() -> None:
     ghosts = noted(4_096, 4_096)
-    mistaken = sum(ghosts.take(fingerprint(f"unknown{number}"), range(4_096)) for number in range(200_000))
+    mistaken = sum(ghosts.take(fingerprint(f"unknown{number}")) < 4_096 for number in range(200_000))
     assert mistaken <= 200_000 / 16_000 * 2
 
 
@@ -65,7 +65,6 @@ def test_a_key_is_forgotten_once_it_was_found() -> None:
     ghosts = noted(1, 10)
     assert remembered(ghosts, range(1), 10) == 1
     assert remembered(ghosts, range(1), 10) == 0
-    assert len(ghosts) == 0
 
 
 @pytest.mark.parametrize("small", [1, 7, 100])
@@ -78,7 +77,6 @@ def test_what_was_noted_is_still_found_when_the_horizon_grows(small: int) -> Non
 
 def test_its_size_is_that_of_the_largest_horizon_however_much_was_noted() -> None:
     ghosts = noted(20_000, 100)
-    assert len(ghosts) == 100
     assert len(ghosts._table) == 256
     ghosts.add(1, 10)
     assert len(ghosts._table) == 256
@@ -89,7 +87,7 @@ def test_a_copy_goes_its_own_way() -> None:
     other = ghosts.copy()
     assert remembered(other, range(10), 100) == remembered(ghosts, range(10), 100)
     other.add(fingerprint("new"), 100)
-    assert not ghosts.take(fingerprint("new"), range(100))
+    assert ghosts.take(fingerprint("new")) == UNKNOWN
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 30), st.integers(0, 40)), max_size=200))
@@ -103,10 +101,8 @@ def test_it_never_remembers_what_an_exact_memory_would_not(steps: list[tuple[boo
         if noting:
             for ghosts in (roomy, small):
                 ghosts.add(ghost, horizon)
-            exact.add(key, horizon)
+            exact.add(key)
         else:
-            known = exact.take(key, horizon)
-            assert roomy.take(ghost, range(horizon)) is known
-            assert not small.take(ghost, range(horizon)) or known
-        assert len(roomy) == len(exact)
-        assert len(small) <= 40
+            age = exact.take(key)
+            assert roomy.take(ghost) == age
+            assert small.take(ghost) in (age, UNKNOWN)

@@ -178,9 +178,12 @@ def test_fifo_gives_up_the_oldest_whatever_its_use() -> None:
     assert order(FIFO, "abca", used="aab") == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("make", [S3FIFO, Adaptive])
-def test_s3fifo_gives_up_first_what_was_not_used_again_soon(make: Callable[[], S3FIFO]) -> None:
-    policy = filled(make, "abcdefghij")
+def test_to_adaptive_one_use_is_enough_for_the_main_queue() -> None:
+    assert order(Adaptive, "abcdefghij", used="aac") == list("bdefghijac")
+
+
+def test_s3fifo_gives_up_first_what_was_not_used_again_soon() -> None:
+    policy = filled(S3FIFO, "abcdefghij")
     for key in "aabbc":
         policy.get(key)
     # a and b were used enough to go on to the main queue, c was not.
@@ -226,6 +229,21 @@ def test_the_small_queue_becomes_as_long_as_the_load_wants_it() -> None:
     assert policy._share < 0.2
 
 
+@pytest.mark.parametrize(("age", "grows"), [(0, True), (9, True), (10, False), (99, False)])
+def test_a_key_that_returns_enters_the_main_queue_but_only_a_near_miss_moves_the_boundary(
+    age: int, grows: bool
+) -> None:
+    """The main queue is empty, as under a loop that does not fit."""
+    keys = keys_that_do_not_collide(101 + age)
+    policy = filled(Adaptive, keys)
+    with_room(policy)
+    share = policy._share
+    assert [key for key, _ in islice(policy.victims(), age + 1)] == keys[: age + 1]
+    policy.add(keys[0], b"-")
+    assert keys[0] in policy._main.once
+    assert (policy._share > share) == grows
+
+
 def test_lfu_forgets_what_was_used_much_and_then_no_more() -> None:
     old, new = ([f"{name}{number}" for number in range(1_000)] for name in ("old", "new"))
     random = Random(3)
@@ -241,7 +259,6 @@ def test_the_memory_of_what_was_given_up_is_bounded(name: str) -> None:
     policy = POLICIES[name]()
     hits_of(policy, [str(number % 7_000) for number in range(10_000)], 100)
     assert isinstance(policy, S3FIFO)
-    assert len(policy._ghosts) <= 100
     assert len(policy._ghosts._table) <= 256
     assert len(policy._uses) <= 100
 
