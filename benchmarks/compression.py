@@ -25,7 +25,7 @@ from struct import Struct
 from typing import Any
 
 from benchmarks.peer_servers import free_ports, running
-from benchmarks.redis_server import redis_server
+from benchmarks.redis_server import RedisCache, redis_server
 from cacheservice import Client, JsonCodec, MsgspecCodec
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
@@ -88,12 +88,17 @@ def values(source: str, codec: str) -> list[bytes]:
     return list(islice(cycle(encoded), ENTRIES))
 
 
-def measure(compressed: str) -> None:
-    """Stores the values that come from the standard input, and prints the bytes that an entry takes here."""
+def empty_shard(compressed: str, max_bytes: int = 1 << 30, policy: str = "lru") -> Shard:
+    """That of a node, in a process whose allocator is set as a node's is."""
     settle_allocator()
     clock = ManualClock()
     namespaces = Namespaces(NamespacePolicy(is_compressed=compressed == "dictionary"))
-    shard = Shard("n1", Store(1 << 30, now=clock.now_ms()), clock, namespaces, Random(1))
+    return Shard("n1", Store(max_bytes, policy, now=clock.now_ms()), clock, namespaces, Random(1))
+
+
+def measure(compressed: str) -> None:
+    """Stores the values that come from the standard input, and prints the bytes that an entry takes here."""
+    shard = empty_shard(compressed)
     gc.collect()
     before = resident_bytes()
     while size := sys.stdin.buffer.read(SIZE.size):
@@ -103,15 +108,19 @@ def measure(compressed: str) -> None:
     print((resident_bytes() - before) / len(shard.store))
 
 
+def redis_resident_bytes(server: RedisCache) -> int:
+    return int(server.client.info("memory")["used_memory_rss"])
+
+
 def measure_redis(written: list[bytes]) -> float:
     with redis_server("allkeys-lru") as server:
-        before = float(server.client.info("memory")["used_memory_rss"])
+        before = redis_resident_bytes(server)
         for start in range(0, len(written), 1_000):
             pipeline = server.client.pipeline(transaction=False)
             for number, value in enumerate(written[start : start + 1_000], start):
                 pipeline.set(key_of(number), value)
             pipeline.execute()
-        return (float(server.client.info("memory")["used_memory_rss"]) - before) / len(written)
+        return (redis_resident_bytes(server) - before) / len(written)
 
 
 def memory() -> None:

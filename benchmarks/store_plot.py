@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from argparse import ArgumentParser
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import matplotlib
@@ -17,7 +17,7 @@ matplotlib.use("Agg")
 
 from matplotlib import pyplot
 from matplotlib.axes import Axes
-from matplotlib.ticker import FuncFormatter, NullFormatter
+from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from benchmarks.store_hits import MOST_REQUESTS, memory, misses_in_bytes
 from benchmarks.workloads import TRACES, Workload, load
@@ -72,7 +72,13 @@ def _draw_panel(panel: Axes, workload: Workload) -> None:
         colour, marker = COLOURS[policy], MARKERS[policy]
         panel.plot(sizes, misses, label=policy, color=colour, marker=marker, linewidth=1.4, markersize=4)
     panel.set_title(workload.name, fontsize=11)
+    memory_axis(panel)
+
+
+def memory_axis(panel: Axes, steps: Sequence[int] = (1,)) -> None:
+    """Makes the horizontal axis one of bytes, with labels at `steps` times each power of ten."""
     panel.set_xscale("log")
+    panel.xaxis.set_major_locator(LogLocator(subs=steps))
     panel.xaxis.set_major_formatter(FuncFormatter(_bytes))
     panel.xaxis.set_minor_formatter(NullFormatter())
     panel.grid(which="major", color="#dddddd", linewidth=0.6)
