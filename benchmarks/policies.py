@@ -1,6 +1,6 @@
 """Miss ratios of `adaptive` beside LRU, S3-FIFO and ARC, on logs that it was built with and on others.
 
-    python -m benchmarks.policies [FAMILY ...]    # three minutes on one core
+    python -m benchmarks.policies [FAMILY ...]    # five minutes on one core
     python -m benchmarks.policies --reference     # computes policies.csv anew; needs the package libcachesim
 
 It wants the recorded logs of policy_logs.py in $TRACES_DIR, and leaves out those that are not there. Ours is
