@@ -30,8 +30,12 @@ KEPT: Final = 0
 """Warmth of entries that are restored first, and in any case."""
 ROWS_TOGETHER: Final = 500
 """Maximum number of rows in a block of a journal. While a thread packs them, the event loop has to wait."""
-BLOCK_BYTES: Final = 1 << 20
-"""Size from which a block of a snapshot is complete, in bytes."""
+BLOCK_BYTES: Final = 224 * 1024
+"""Size from which a block of a snapshot is complete, in bytes.
+
+Packing a block keeps the event loop waiting; for a MiB, that doubled the 99th percentile of reads. And this
+stays below the size for which the allocator maps fresh pages.
+"""
 ROW_BYTES: Final = 64
 """Approximate size of a row without its text and data, in bytes."""
 
