@@ -71,7 +71,7 @@ class Connection(FrameReader):
         window_bytes: int = 0,
     ) -> None:
         super().__init__(b"" if accept is None else frames.PREFACE)
-        self._headers = HeaderReader()
+        self.headers = HeaderReader()
         self.write = write
         self.write_many = write_many
         self.write_soon = write
@@ -331,7 +331,7 @@ class Connection(FrameReader):
     def _continue(self, number: int, flags: int, part: bytes) -> None:
         is_last = bool(flags & Flag.END_HEADERS)
         self._open_block = 0 if is_last else number
-        block = self._headers.read(part, is_last=is_last)
+        block = self.headers.read(part, is_last=is_last)
         self.floods.count(is_paused=self.is_paused)
         if block is None:
             return
@@ -349,7 +349,7 @@ class Connection(FrameReader):
 
     def _skip_refused(self, data: bytes, position: int) -> int:
         if not (self.is_going_away or self._open_block):
-            known = self._headers.known
+            known = self.headers.known
             position, self._last_theirs, size = self.refusals.skip(data, position, self._last_theirs, known)
             self._count_received(size)
         return position

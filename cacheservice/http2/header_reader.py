@@ -99,6 +99,8 @@ class HeaderReader:
         self._decoder = Decoder(max_header_list_size=MAX_BLOCK_BYTES)
         self.known: dict[bytes, HeaderBlock] = {}
         """Headers by their encoded form."""
+        self.decoded = 0
+        """Number of bytes that had to be decoded so far, because they were not known."""
         self._fields: dict[bytes, tuple[str, str]] = {}
         """Single fields by their encoded form, while there is no table."""
         self._fields_bytes = 0
@@ -172,6 +174,7 @@ class HeaderReader:
         return fields
 
     def _decoded(self, block: bytes) -> list[tuple[str, str]]:
+        self.decoded += len(block)
         try:
             decoded = self._decoder.decode(block, raw=True)
         except HPACKError as error:

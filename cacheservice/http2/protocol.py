@@ -39,6 +39,8 @@ READ_BYTES = 250_000
 
 uvloop would read up to 32 times as much from one socket before it looks at the others.
 """
+DECODED_BYTES: Final = 4_096
+"""Size of new headers in received data from which they have taken about as long as a full buffer."""
 REFUSED_SECONDS: Final = 0.01
 """Time for which a socket is not read after calls were refused, so that the next are refused together."""
 
@@ -186,7 +188,7 @@ class Http2Protocol(asyncio.Protocol):
         if self._is_closing:
             return
         self._heard = True
-        refusals = self.connection.refusals.writes
+        refusals, decoded = self.connection.refusals.writes, self.connection.headers.decoded
         try:
             self._receive(data)
         except ProtocolError as error:
@@ -196,7 +198,8 @@ class Http2Protocol(asyncio.Protocol):
             self._give_up("internal error; the log has the details")
         if self.connection.is_ready and not self.ready.done():
             self.ready.set_result(None)
-        if len(data) >= READ_BYTES and self._accept is not None:
+        was_much = len(data) >= READ_BYTES or self.connection.headers.decoded - decoded >= DECODED_BYTES
+        if was_much and self._accept is not None:
             self._let_others_read()
         elif self.connection.refusals.writes != refusals:
             self._read_later()

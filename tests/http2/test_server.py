@@ -19,7 +19,7 @@ from cacheservice.http2 import frames, protocol, server
 from cacheservice.http2.deadlines import MAX_TICKS
 from cacheservice.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.http2.frames import PREFACE, ErrorCode, Flag, FrameKind, frame
-from cacheservice.http2.headers import CallStatus, trailers
+from cacheservice.http2.headers import CallStatus, block, request_headers, trailers
 from tests.http2.echo import MAX_MESSAGE_BYTES, METHOD, Echoes
 from tests.http2.raw_client import (
     HELLO,
@@ -405,6 +405,21 @@ async def test_who_never_finishes_its_headers_is_closed(
         await let_pass(protocol.KEEPALIVE_SECONDS)
     assert await client.is_closed()
     assert echoes.calls[0].ends[0].why == "the other side does not finish its headers"
+
+
+@pytest.mark.parametrize("size", [10, protocol.DECODED_BYTES])
+async def test_who_sends_many_new_headers_lets_others_be_read_first(
+    echoes: Echoes, port: int, stack: AsyncExitStack, size: int
+) -> None:
+    client = await connected(stack, port)
+    client.call()
+    assert await client.echoes()
+    [busy] = echoes._open
+    assert busy._transport is not None
+    head = block([*request_headers(METHOD, "node", is_tls=False), ("padding", "x" * size)])
+    busy.data_received(frame(FrameKind.HEADERS, Flag.END_HEADERS, 3, head))
+    assert busy._transport.is_reading() is (size < protocol.DECODED_BYTES)
+    assert await client.echoes()
 
 
 async def test_who_is_still_sending_reads_the_last_word(

@@ -72,4 +72,4 @@ class Victim:
 def held(connection: Connection) -> int:
     """Bytes that the connection keeps for what may come, about."""
     parts = [part for stream in connection.streams for part in stream._parts]
-    return len(connection._buffer) + len(connection._headers._block) + sum(map(sys.getsizeof, parts))
+    return len(connection._buffer) + len(connection.headers._block) + sum(map(sys.getsizeof, parts))
