@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from enum import IntEnum, auto
 from itertools import repeat
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, Final, cast
 
 from google.rpc.status_pb2 import Status
 
@@ -29,6 +29,8 @@ _NO_ANSWER = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
 """Errors that leave the result open: another node may have an answer."""
 NO_VALUE = (pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_ABSENT)
 """Outcomes of reads that return no value."""
+_new_tuple: Final[Any] = tuple.__new__
+"""Makes a named tuple in half the time of its class, whose constructor is interpreted."""
 
 Times = tuple[float, float]
 """When the callers time out, and when to try another node if the first one has not answered by then."""
@@ -260,7 +262,9 @@ class WriteBatch(Batch):
         return self.keys
 
     def results(self, response: pb.ExchangeResponse) -> list[SetResult]:
-        return list(map(SetResult, repeat(True), response.set.versions, response.set.replicas))
+        columns = response.set
+        rows = zip(repeat(True), columns.versions[:], columns.replicas[:], strict=False)
+        return list(map(_new_tuple, repeat(SetResult), rows))
 
     def _columns(self, rows: Sequence[int], waiting: ResultReceiver) -> Batch:
         return WriteBatch(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import Future
+from asyncio import Future, InvalidStateError
 from collections.abc import Sequence
 from typing import Any, Protocol, Self
 
@@ -51,8 +51,10 @@ class SingleKeyCallers:
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
         del keys
         for future, result in zip(self.futures, results, strict=True):
-            if not future.done():
+            try:  # noqa: SIM105
                 future.set_result(result)
+            except InvalidStateError:
+                pass  # Cancelled. That is too rare to ask each one first.
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
         del key
