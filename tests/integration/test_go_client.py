@@ -263,6 +263,11 @@ def example(tool: Callable[[str], str], tmp_path_factory: pytest.TempPathFactory
     return built(tmp_path_factory.mktemp("go") / "example", Path(tool("protoc-gen-go")).parent, EXAMPLE)
 
 
+def test_the_client_in_go_has_300_lines_at_most() -> None:
+    files = [file for file in (EXAMPLE / "cache").glob("*.go") if not file.name.endswith("_test.go")]
+    assert 0 < sum(len(file.read_text().splitlines()) for file in files) <= 300
+
+
 def test_the_example_in_go_passes_its_own_tests(example: Path) -> None:
     assert run(["go", "test", "./cache"], example.parent, None, BUILD_SECONDS).startswith("ok")
 

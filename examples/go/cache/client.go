@@ -3,15 +3,20 @@
 package cache
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"io"
+	"maps"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
+	"github.com/zeebo/xxh3"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
@@ -64,38 +69,31 @@ type batch struct {
 	response atomic.Pointer[pb.ExchangeResponse]
 }
 
-// call is a read or a write. Both can be repeated on another node.
-type call struct {
-	key     string
-	value   []byte
-	ttlMs   uint64
-	isWrite bool
+// ring tells which node owns a key (cacheservice/ring.py has the rules). It never changes once it is in use.
+type ring struct {
+	addresses []string       // Of all nodes in the ring.
+	nodes     []*node        // One for each address.
+	owners    map[uint64]int // The index of a node, by the positions of its virtual nodes.
+	positions []uint64       // The same positions in order; at least one.
 }
 
 // New returns a client that learns of all nodes from these (HOST:PORT). It needs transport credentials.
 func New(addresses []string, options ...grpc.DialOption) *Client {
-	pauses := backoff.DefaultConfig
-	pauses.MaxDelay = time.Second // By default, a node that is back may be left alone for two minutes.
-	defaults := []grpc.DialOption{
+	pauses := backoff.Config{BaseDelay: time.Second, MaxDelay: time.Second, Multiplier: 1, Jitter: 0.2} // The default grows to two minutes.
+	c := &Client{nodes: map[string]*node{}, options: append([]grpc.DialOption{
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: pauses, MinConnectTimeout: 5 * time.Second}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 		grpc.WithInitialWindowSize(maxAnswer), // Spares a PING a batch.
-	}
-	c := &Client{options: append(defaults, options...), nodes: map[string]*node{}}
+	}, options...)}
 	c.life, c.Close = context.WithCancel(context.Background())
-	c.follow(&ring{addresses: addresses}, nil)
+	c.follow(&ring{addresses: addresses, positions: []uint64{0}}, nil) // For now, the first one owns all keys.
 	go c.watch(c.ring.Load().nodes)
 	return c
 }
 
 // Get returns the value of the key, and whether there is one.
 func (c *Client) Get(ctx context.Context, key string) ([]byte, bool, error) {
-	read, row, err := c.do(ctx, call{key: key})
-	if err != nil {
-		return nil, false, err
-	}
-	found := read.Outcomes[row] == pb.GetOutcome_GET_OUTCOME_HIT || read.Outcomes[row] == pb.GetOutcome_GET_OUTCOME_STALE
-	return read.Values[row], found, nil
+	return c.do(ctx, key, func(n *node) (*batch, int) { return n.reads.add(n.life, key, nil, 0) })
 }
 
 // Set writes a copy of the value. It expires after ttl, rounded up to milliseconds; 0 is the namespace's default.
@@ -103,47 +101,75 @@ func (c *Client) Set(ctx context.Context, key string, value []byte, ttl time.Dur
 	if ttl < 0 {
 		return status.Errorf(codes.InvalidArgument, "ttl must be at least 0, got %v", ttl)
 	}
-	_, _, err := c.do(ctx, call{key, slices.Clone(value), uint64((ttl + time.Millisecond - 1).Milliseconds()), true})
+	value, ttlMs := append([]byte{}, value...), uint64((ttl + time.Millisecond - 1).Milliseconds())
+	_, _, err := c.do(ctx, key, func(n *node) (*batch, int) { return n.writes.add(n.life, key, value, ttlMs) })
 	return err
 }
 
-// do asks the owner of the key, and then the other nodes, until one answers.
-func (c *Client) do(ctx context.Context, asked call) (read *pb.GetResultColumns, row int, err error) {
-	if !utf8.ValidString(asked.key) {
-		return nil, 0, status.Error(codes.InvalidArgument, "key must be UTF-8")
+// do lets a call join a batch for the owner of the key, and then for the other nodes, until one answers.
+// Reads and writes can both be repeated.
+func (c *Client) do(ctx context.Context, key string, join func(*node) (*batch, int)) (value []byte, found bool, err error) {
+	if !utf8.ValidString(key) {
+		return nil, false, status.Error(codes.InvalidArgument, "key must be UTF-8")
 	}
-	r, err := c.ring.Load(), errNoAnswer
+	r, err := c.ring.Load(), cmp.Or(ctx.Err(), errNoAnswer)
 	for turn := 0; turn < len(r.nodes) && slices.Contains(failuresOfNode, status.Code(err)); turn++ {
-		read, row, err = r.nodes[(r.owner(asked.key)+turn)%len(r.nodes)].ask(ctx, asked)
+		value, found, err = r.nodes[(r.owner(key)+turn)%len(r.nodes)].ask(ctx, join)
 	}
-	return read, row, err
+	return value, found, err
 }
 
-func (n *node) ask(ctx context.Context, asked call) (*pb.GetResultColumns, int, error) {
-	if ctx.Err() != nil {
-		return nil, 0, ctx.Err()
-	}
-	b, row := n.add(asked)
+func (n *node) ask(ctx context.Context, join func(*node) (*batch, int)) ([]byte, bool, error) {
+	b, row := join(n)
 	select {
 	case <-b.Done():
 	case <-ctx.Done():
-		return nil, 0, ctx.Err()
+		return nil, false, ctx.Err()
 	}
 	response := b.response.Load()
 	if response == nil {
-		return nil, 0, context.Cause(b)
+		return nil, false, context.Cause(b)
 	}
-	for _, e := range response.Errors {
-		if int(e.Index) == row {
-			for _, detail := range status.FromProto(e.Status).Details() {
-				if info, _ := detail.(*errdetails.ErrorInfo); info.GetReason() == "ANSWER_TOO_LARGE" && len(b.columns.Keys) > 1 {
-					return n.ask(ctx, asked) // The values of other callers have filled the answer.
-				}
+	if at := slices.IndexFunc(response.Errors, func(e *pb.ExchangeError) bool { return int(e.Index) == row }); at >= 0 {
+		for _, detail := range status.FromProto(response.Errors[at].Status).Details() {
+			if info, _ := detail.(*errdetails.ErrorInfo); info.GetReason() == "ANSWER_TOO_LARGE" && len(b.columns.Keys) > 1 {
+				return n.ask(ctx, join) // The values of other callers have filled the answer.
 			}
-			return nil, 0, status.ErrorProto(e.Status)
+		}
+		return nil, false, status.ErrorProto(response.Errors[at].Status)
+	}
+	if read := response.GetGet(); read != nil {
+		outcome := read.Outcomes[row]
+		return read.Values[row], outcome == pb.GetOutcome_GET_OUTCOME_HIT || outcome == pb.GetOutcome_GET_OUTCOME_STALE, nil
+	}
+	return nil, false, status.ErrorProto(response.Refused)
+}
+
+func newRing(view *pb.Topology) *ring {
+	made := &ring{owners: map[uint64]int{}}
+	for _, member := range view.GetMembers() {
+		isThere := member.State == pb.MemberState_MEMBER_STATE_ALIVE || member.State == pb.MemberState_MEMBER_STATE_WARMING ||
+			member.State == pb.MemberState_MEMBER_STATE_SUSPECT
+		hasKeys := member.Phase == pb.MemberPhase_MEMBER_PHASE_WARMING || member.Phase == pb.MemberPhase_MEMBER_PHASE_SERVING
+		if isThere && hasKeys {
+			for number := range cmp.Or(member.VirtualNodes, view.VirtualNodes) * member.Weight {
+				made.owners[xxh3.HashString(fmt.Sprintf("%s#%d", member.NodeId, number))] = len(made.addresses)
+			}
+			made.addresses = append(made.addresses, member.Address)
 		}
 	}
-	return response.GetGet(), row, status.ErrorProto(response.Refused)
+	made.positions = slices.Sorted(maps.Keys(made.owners))
+	return made
+}
+
+// owner returns the index of the node that has the first position after that of the key.
+func (r *ring) owner(key string) int {
+	_, rest, _ := strings.Cut(key, "{")
+	if tag, _, closed := strings.Cut(rest, "}"); closed && tag != "" {
+		key = tag // Keys with the same hash tag, in {...}, have the same owner.
+	}
+	next, _ := slices.BinarySearch(r.positions, xxh3.HashString(key)+1)
+	return r.owners[r.positions[next%len(r.positions)]]
 }
 
 // follow lets calls go by the ring. It gives up all other nodes but the seeds, after a time for their last batches.
@@ -188,7 +214,7 @@ func (c *Client) watch(seeds []*node) {
 				views, err := pb.NewClusterServiceClient(n.connection).WatchTopology(ctx, &pb.WatchTopologyRequest{})
 				for view := new(pb.WatchTopologyResponse); err == nil; {
 					view, err = views.Recv()
-					if next := newRing(view.GetTopology()); len(next.addresses) > 0 {
+					if next := newRing(view.GetTopology()); len(next.positions) > 0 {
 						c.follow(next, seeds)
 					}
 				}
@@ -198,18 +224,14 @@ func (c *Client) watch(seeds []*node) {
 	}
 }
 
-// add returns the batch that the call has joined, and its row there.
-func (n *node) add(asked call) (*batch, int) {
-	q, size := &n.reads, len(asked.key)+len(asked.value)
-	if asked.isWrite {
-		q = &n.writes
-	}
+// add returns the batch that a call has joined, and its row there. The value of a read is nil.
+func (q *queue) add(life context.Context, key string, value []byte, ttlMs uint64) (*batch, int) {
 	q.mutex.Lock()
 	defer q.mutex.Unlock()
-	b := q.open
+	b, size := q.open, len(key)+len(value)
 	if b == nil || len(b.columns.Keys) == keysInBatch || b.bytes+size > bytesInBatch {
 		b = &batch{}
-		b.Context, b.finish = context.WithCancelCause(n.life)
+		b.Context, b.finish = context.WithCancelCause(life)
 		select {
 		case q.waiting <- b:
 			q.open = b
@@ -218,8 +240,8 @@ func (n *node) add(asked call) (*batch, int) {
 		}
 	}
 	b.bytes += size
-	if b.columns.Keys = append(b.columns.Keys, asked.key); asked.isWrite {
-		b.columns.Values, b.columns.TtlMs = append(b.columns.Values, asked.value), append(b.columns.TtlMs, asked.ttlMs)
+	if b.columns.Keys = append(b.columns.Keys, key); value != nil {
+		b.columns.Values, b.columns.TtlMs = append(b.columns.Values, value), append(b.columns.TtlMs, ttlMs)
 	}
 	return b, len(b.columns.Keys) - 1
 }
@@ -271,9 +293,7 @@ func (b *batch) send(stream pb.CacheService_ExchangeClient) error {
 	if request.Batch = (&pb.ExchangeRequest_Set{Set: &b.columns}); b.columns.Values == nil {
 		request.Batch = &pb.ExchangeRequest_Get{Get: &pb.GetColumns{Keys: b.columns.Keys, ValuesOnly: true}}
 	}
-	if err := stream.Send(request); err != nil && err != io.EOF { // After EOF, Recv tells why.
-		return err
-	}
+	_ = stream.Send(request) // If it fails, the stream ends, and Recv tells why.
 	response, err := stream.Recv()
 	b.response.Store(response)
 	return err

@@ -63,16 +63,27 @@ func (f *fake) WatchTopology(_ *pb.WatchTopologyRequest, stream pb.ClusterServic
 	for {
 		select {
 		case address := <-f.members:
-			member := &pb.Member{Address: address, State: pb.MemberState_MEMBER_STATE_ALIVE, Phase: pb.MemberPhase_MEMBER_PHASE_SERVING}
-			_ = stream.Send(&pb.WatchTopologyResponse{Topology: &pb.Topology{Members: []*pb.Member{member}}})
+			_ = stream.Send(&pb.WatchTopologyResponse{Topology: viewOf(address)})
 		case <-stream.Context().Done():
 			return nil
 		}
 	}
 }
 
+// viewOf returns a cluster of members whose ids are their addresses.
+func viewOf(addresses ...string) *pb.Topology {
+	view := &pb.Topology{VirtualNodes: 4}
+	for _, address := range addresses {
+		view.Members = append(view.Members, &pb.Member{
+			NodeId: address, Address: address, Weight: 1,
+			State: pb.MemberState_MEMBER_STATE_ALIVE, Phase: pb.MemberPhase_MEMBER_PHASE_SERVING,
+		})
+	}
+	return view
+}
+
 // simulate runs a test in virtual time, where sleeping takes none.
-func simulate(t *testing.T, name string, f *fake, test func(*testing.T, *Client, *fake)) {
+func simulate(t *testing.T, name string, f *fake, test func(*testing.T, *Client, *fake), options ...grpc.DialOption) {
 	t.Run(name, func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			f.members = make(chan string)
@@ -86,7 +97,7 @@ func simulate(t *testing.T, name string, f *fake, test func(*testing.T, *Client,
 				}
 				return listener.Dial()
 			})
-			c := New([]string{"passthrough:///seed"}, dial, grpc.WithTransportCredentials(insecure.NewCredentials()))
+			c := New([]string{"passthrough:///seed"}, append(options, dial, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 			defer time.Sleep(time.Minute) // Any goroutine that is left then fails the test.
 			defer server.Stop()
 			defer c.Close()
@@ -99,6 +110,20 @@ func expect(t *testing.T, c *Client, key string, code codes.Code) {
 	value, _, err := c.Get(t.Context(), key)
 	if status.Code(err) != code || err == nil && string(value) != key {
 		t.Errorf("%s: got %q and %v, expected %v", key, value, err, code)
+	}
+}
+
+// The owners are those that cacheservice/ring.py computes.
+func TestRing(t *testing.T) {
+	r := newRing(viewOf("a", "b", "c"))
+	for key, owner := range map[string]string{
+		"k0": "b", "k1": "a", "k2": "c", "k3": "c", "k4": "c", "k5": "a", "k6": "b", "k7": "c",
+		"a#0": "a", "b#1": "c", "c#2": "a", // At the very position of a virtual node.
+		"x{k1}": "a", "x{k2}y": "c", "{}k1": "b",
+	} {
+		if got := r.addresses[r.owner(key)]; got != owner {
+			t.Errorf("%s: got %s, expected %s", key, got, owner)
+		}
 	}
 }
 
@@ -120,6 +145,10 @@ func TestClient(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 	})
+	simulate(t, "a batch that cannot be sent says why", &fake{}, func(t *testing.T, c *Client, _ *fake) {
+		expect(t, c, string(make([]byte, 200)), codes.ResourceExhausted)
+		expect(t, c, "next", codes.OK)
+	}, grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(100)))
 	simulate(t, "a cancelled call is not sent", &fake{}, func(t *testing.T, c *Client, f *fake) {
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
