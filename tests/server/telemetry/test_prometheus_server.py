@@ -8,7 +8,7 @@ import re
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, product
 from math import isnan
@@ -151,8 +151,7 @@ def use(address: str, shop: Tls, login: Tls, is_over: Event) -> None:
         calls = CacheServiceStub(channel)
         for number in count():
             user, other = (f"user:{int(500 * random.random() ** 4)}" for _ in range(2))
-            # Nodes that stood still refuse writes for a moment.
-            with suppress(Unavailable, PermissionDenied, grpc.RpcError):
+            with maybe_unavailable():
                 if calls.Get(GetRequest(key=user), timeout=DEADLINE_SECONDS).outcome == GET_OUTCOME_MISS:
                     loaded = SetRequest(key=user, value=random.randbytes(2_000), load_seconds=0.05)
                     calls.Set(loaded, timeout=DEADLINE_SECONDS)
@@ -160,9 +159,21 @@ def use(address: str, shop: Tls, login: Tls, is_over: Event) -> None:
                 cache.set_many({f"page:{number}": random.randbytes(8_000), "banner": b"v"})
                 cache.get_many([other, f"page:{random.randint(0, number)}", "banner"])
                 if number % 20 == 0:
-                    cache.invalidate_tag("not allowed")
+                    with suppress(PermissionDenied):
+                        cache.invalidate_tag("not allowed")
             if is_over.wait(0.01):
                 return
+
+
+@contextmanager
+def maybe_unavailable() -> Iterator[None]:
+    """Nodes that stood still refuse writes for a moment, and the last test kills an owner."""
+    try:
+        with suppress(Unavailable):
+            yield
+    except grpc.RpcError as error:
+        if error.code() != grpc.StatusCode.UNAVAILABLE:
+            raise
 
 
 def has_numbers(prometheus: Prometheus, expression: str) -> bool:
