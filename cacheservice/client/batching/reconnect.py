@@ -6,10 +6,10 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
+from cacheservice.client.cluster.nodes import error_of
 from cacheservice.errors import CacheServiceError, NotReady, Unavailable
 from cacheservice.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.http2.channel import CONNECT_SECONDS
-from cacheservice.wire import from_call
 
 if TYPE_CHECKING:
     from cacheservice.client.batching.node_stream import NodeStream
@@ -22,11 +22,10 @@ async def keep_open(node: NodeStream, stubs: NodeStubs) -> None:
     """Opens one stream after another for the node, until it is cancelled."""
     backoff = Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
     while True:
-        maybe_done = False
         try:
             stream = await stubs.exchange(node.receive, node.wake, CONNECT_SECONDS)
         except ConnectFailed as error:
-            failure = from_call(*error.status)
+            failure, maybe_done = error_of(error)
         else:
             failure, maybe_done = await _use(node, stream, backoff)
         node.failed(failure, maybe_done=maybe_done)
@@ -42,10 +41,10 @@ async def _use(node: NodeStream, stream: ClientCall, backoff: Backoff) -> tuple[
     try:
         await stream.finished()
     except CallFailed as failure:
-        error = from_call(*failure.status)
-        if type(error) is Unavailable and not failure.maybe_done:
+        error, maybe_done = error_of(failure)
+        if type(error) is Unavailable and not maybe_done:
             error = NotReady(error.message)
-        return error, failure.maybe_done and type(error) is not NotReady
+        return error, maybe_done
     else:
         return NotReady(f"{node.address} is about to stop"), False
     finally:

@@ -121,12 +121,11 @@ class Nodes:
                 await node.connect(left / 2 if untried else left)
                 return await rpc(node, min(attempt, deadline - loop.time()))
             except CallFailed as failure:
-                error = from_call(*failure.status)
+                error, maybe_done = error_of(failure)
                 if type(error) is DeadlineExceeded:
                     error = DeadlineExceeded(f"{address} did not answer within {attempt:.2g} s")
                     self.probe()
-                maybe_done = failure.maybe_done and type(error) is not NotReady
-                if not untried and rounds < _most_rounds(failure, error):
+                if not untried and rounds < _most_rounds(failure, error, maybe_done=maybe_done):
                     rounds += 1
                     untried = self._in_turn(loop.time(), first)
             no_answer = type(error) in NO_ANSWER
@@ -185,11 +184,17 @@ class Nodes:
         )
 
 
-def _most_rounds(failure: CallFailed, error: CacheServiceError) -> int:
+def error_of(failure: CallFailed) -> tuple[CacheServiceError, bool]:
+    """Returns the error of a call, and whether the node may have executed it: never if it says NotReady."""
+    error = from_call(*failure.status)
+    return error, failure.maybe_done and type(error) is not NotReady
+
+
+def _most_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_done: bool) -> int:
     """Returns how often all addresses are tried again if the last one has failed in this way."""
     if isinstance(failure, ConnectFailed):
         return 1
-    if not failure.maybe_done or type(error) is NotReady:
+    if not maybe_done:
         return MAX_REFUSALS  # Its node is not ready, or about to stop.
     was_cut = type(error) is Unavailable
     return 1 if was_cut else 0
