@@ -276,6 +276,8 @@ def _is_integer(data: bytes) -> bool:
 
 
 def _set(key: str, data: bytes, ttl: float) -> Work[None]:
+    """As `_set_many` for one key, by the client's much shorter path for single writes."""
+
     async def work(cache: Client) -> None:
         if not ttl:
             await cache.delete(key)

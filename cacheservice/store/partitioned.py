@@ -43,7 +43,11 @@ class PartitionedStore:
         return [refused for entry in entries for refused in self._part(entry[0]).set_many([entry])]
 
     def reserve(self, count: int) -> None:
-        """Does nothing: it is not known to which parts the entries belong."""
+        """Does nothing: handoffs and snapshots tell how many entries come, but not to which parts.
+
+        A guess would leave a part of few large values with many empty segments, for good. So the parts grow
+        as their entries arrive, which only takes longer.
+        """
 
     def delete(self, key: str) -> bool:
         return self._part(key).delete(key)
