@@ -36,7 +36,7 @@ def cache(node: NodeProcess) -> Iterator[SyncClient]:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[RedisProcess]:
-    made = RedisProcess(tmp_path, "redis-server", "--repl-diskless-sync-delay", "0")
+    made = RedisProcess(tmp_path, "redis-server")
     yield made
     made.stop()
 

@@ -103,7 +103,8 @@ class RedisProcess(ServerProcess):
     """redis-server or valkey-server, which keeps its files in `folder`."""
 
     def __init__(self, folder: Path, name: str, *options: str) -> None:
-        super().__init__(name, "--port", "PORT", "--dir", str(folder), "--save", "", *options)
+        at_once = ("--repl-diskless-sync-delay", "0")  # Otherwise a mirror waits five seconds for its copy.
+        super().__init__(name, "--port", "PORT", "--dir", str(folder), "--save", "", *at_once, *options)
         self.url = f"redis://127.0.0.1:{self.port}"
         self.client: Any = redis.Redis(port=self.port)
 

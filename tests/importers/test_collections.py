@@ -27,7 +27,7 @@ from cacheservice.importers.writer import EntryWriter
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS
 from tests.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.importers.servers import RedisProcess
-from tests.integration.processes import NodeProcess, emptied_client
+from tests.integration.processes import NodeProcess
 
 NUMBERS = [
     sign * 2**bits + by for bits in (0, 4, 7, 12, 15, 23, 31, 62) for sign in (1, -1) for by in (-1, 0)
@@ -48,18 +48,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     made.wait_ready()
     yield made
     assert made.stop() == 0
-
-
-@pytest.fixture
-def cache(node: NodeProcess) -> Iterator[SyncClient]:
-    yield from emptied_client(node)
-
-
-@pytest.fixture(params=["redis-server", "valkey-server"])
-def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisProcess]:
-    made = RedisProcess(tmp_path, request.param)
-    yield made
-    made.stop()
 
 
 class Importing:

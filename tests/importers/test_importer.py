@@ -23,7 +23,7 @@ from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.importers.tally import KeyTally, Named
 from cacheservice.importers.writer import ABOVE_MESSAGE, EntryWriter
-from tests.integration.processes import NodeProcess, emptied_client, free_port, short_leases, wait_until
+from tests.integration.processes import NodeProcess, free_port, short_leases, wait_until
 
 MAX_VALUE_BYTES = 100_000
 
@@ -38,12 +38,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     made.wait_ready()
     yield made
     assert made.stop() == 0
-
-
-@pytest.fixture
-def cache(node: NodeProcess) -> Iterator[SyncClient]:
-    """A service that uses the same cache."""
-    yield from emptied_client(node)
 
 
 class Pairs:

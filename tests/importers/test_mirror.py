@@ -21,11 +21,10 @@ from cacheservice.importers.redis_stream import ReplicationStream
 from cacheservice.importers.source import SourceFailed
 from tests.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.importers.servers import RedisProcess
-from tests.integration.processes import DEADLINE_SECONDS, NodeProcess, emptied_client, free_port
+from tests.integration.processes import DEADLINE_SECONDS, NodeProcess, free_port
 from tests.waiting import until
 
 MAX_VALUE_BYTES = 100_000
-SERVERS = ("redis-server", "valkey-server")
 
 pytestmark = pytest.mark.usefixtures("patient_connections")
 
@@ -36,23 +35,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     made.wait_ready()
     yield made
     assert made.stop() == 0
-
-
-@pytest.fixture
-def cache(node: NodeProcess) -> Iterator[SyncClient]:
-    """A service that uses the cluster."""
-    yield from emptied_client(node)
-
-
-@pytest.fixture(params=SERVERS)
-def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisProcess]:
-    made = started(tmp_path, request.param)
-    yield made
-    made.stop()
-
-
-def started(folder: Path, name: str = "redis-server", *options: str) -> RedisProcess:
-    return RedisProcess(folder, name, "--repl-diskless-sync-delay", "0", *options)
 
 
 class Followed:
@@ -397,12 +379,14 @@ async def test_servers_that_cannot_be_followed(node: NodeProcess, tmp_path: Path
         return str(caught.value)
 
     assert "Connection refused" in await error_of("redis://127.0.0.1:1")
-    server = started(tmp_path, "redis-server", "--cluster-enabled", "yes", "--cluster-port", str(free_port()))
+    server = RedisProcess(
+        tmp_path, "redis-server", "--cluster-enabled", "yes", "--cluster-port", str(free_port())
+    )
     try:
         assert "only imported" in await error_of(server.url)
     finally:
         server.stop()
-    server = started(tmp_path)
+    server = RedisProcess(tmp_path, "redis-server")
     try:
         rights = {"keys": ["*"], "passwords": ["+pw"], "enabled": True}
         server.client.acl_setuser("reader", commands=["+@all", "-psync"], **rights)

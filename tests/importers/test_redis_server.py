@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
@@ -30,15 +29,6 @@ from tests.importers.servers import (
     fill,
 )
 from tests.integration.processes import free_port, wait_until
-
-SERVERS = ("redis-server", "valkey-server")
-
-
-@pytest.fixture(params=SERVERS)
-def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisProcess]:
-    made = RedisProcess(tmp_path, request.param)
-    yield made
-    made.stop()
 
 
 def read(
