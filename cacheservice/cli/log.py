@@ -10,6 +10,7 @@ from opentelemetry.trace import format_trace_id, get_current_span
 
 from cacheservice.cli.stderr import detach_stderr
 from cacheservice.config import Settings
+from cacheservice.server.rpc.traces import TRACES
 
 TEXT = "%(asctime)s %(levelname)s {} %(name)s: %(message)s"
 
@@ -58,6 +59,8 @@ def settle_logging(settings: Settings) -> None:
 
 
 def _trace_id() -> str:
-    """The id of the trace of the call that is being served, if its caller sent one."""
+    """The id of the trace of the call that is being served, or of the first traced call in the batch."""
+    if traces := TRACES.get():
+        return traces[0].split("-")[1]
     context = get_current_span().get_span_context()
     return format_trace_id(context.trace_id) if context.is_valid else ""

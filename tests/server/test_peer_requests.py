@@ -16,6 +16,7 @@ from cacheservice.server.peers import requests as requests
 from cacheservice.server.peers import stream as peer_stream
 from cacheservice.server.peers.requests import PeerRequest, StreamEnded
 from cacheservice.server.peers.stream import PeerStream
+from cacheservice.server.rpc.traces import TRACES
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
 from tests.loop_time import let_pass
@@ -99,6 +100,23 @@ async def test_what_waits_together_leaves_as_one_and_comes_back_apart() -> None:
     for request in reversed(sent):
         (await calls.last()).answer(request)
     assert await asyncio.gather(*tasks) == [[1, 2], [3], [4], [5]]
+    await stream.close()
+
+
+async def test_a_stream_is_not_part_of_the_trace_that_opens_it() -> None:
+    calls = Calls()
+    seen = []
+
+    async def opened(*callbacks: Any) -> Any:
+        seen.append(TRACES.get())
+        return await calls(*callbacks)
+
+    TRACES.set(("a trace",))
+    stream = PeerStream(opened)
+    await asking(stream, copies(1))
+    request = await (await calls.last()).sent.get()
+    assert seen == [()]
+    assert list(request.traceparents) == ["a trace"]
     await stream.close()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 
 from cacheservice.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.server.peers.requests import RequestBatcher
@@ -26,7 +27,8 @@ class PeerStream:
         self._task: asyncio.Task[None] | None = None
 
     def _start(self) -> None:
-        self._task = asyncio.create_task(self._run())
+        # The stream outlasts the call that opens it, whose trace must not appear in what it logs.
+        self._task = asyncio.create_task(self._run(), context=Context())
 
     async def finish(self, seconds: float) -> None:
         """Closes the stream once all requests are answered, or after `seconds`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -12,8 +13,11 @@ from typing import Any
 import grpc
 import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
+from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from cacheservice.cli.log import TextFormatter
 from cacheservice.client import Client
 from cacheservice.limits import MAX_TRACES
 from cacheservice.otel import apart, traceparent_of_call
@@ -76,6 +80,52 @@ async def test_a_forwarded_write_is_one_trace_from_the_caller_to_the_replica(col
         assert forward.parent_span_id == served.span_id
         copy = only(spans[replica], "PeerService/Exchange replicate", trace)
         assert copy.parent_span_id == forward.span_id
+
+
+async def test_a_forwarded_write_of_the_python_client_is_one_trace_too(
+    collector: Collector, application: Application
+) -> None:
+    application.set_up_traces()
+    async with AsyncExitStack() as stack:
+        addresses = await three_nodes(stack)
+        async with Client(addresses[0], timeout=20, routing="proxy") as cache:
+            for number in range(30):
+                await cache.set(f"k{number}", b"v")
+    children = {
+        span.parent_span_id: (node, span) for node, spans in collector.spans().items() for span in spans
+    }
+    chains = set()
+    for call in application.spans():
+        nodes, names, parent = set(), [], identity(call).to_bytes(8)
+        while parent in children:
+            node, span = children[parent]
+            assert span.trace_id.hex() in traceparent_of(call)
+            nodes.add(node)
+            names.append(span.name.removeprefix("cacheservice.v1."))
+            parent = span.span_id
+        if len(nodes) == 3:
+            chains.add(tuple(names))
+    assert chains == {
+        ("CacheService/Exchange set", "PeerService/Exchange owned", "PeerService/Exchange replicate")
+    }
+
+
+async def test_what_a_batch_logs_has_its_first_trace(caplog: pytest.LogCaptureFixture) -> None:
+    """And what the next one logs has none."""
+
+    def begin(_: ExchangeRequest) -> bytes:
+        logging.getLogger(__name__).warning("at work")
+        return b""
+
+    caplog.handler.setFormatter(TextFormatter("n1"))
+    spans = tracing.Tracing(InMemorySpanExporter(), Resource.get_empty())
+    traced = spans.batches("Exchange", "batch", begin)
+    traced(ExchangeRequest(traceparents=[value for number in (7, 8) for _, value in traceparent(number)]))
+    traced(ExchangeRequest())
+    await spans.close()
+    first, second = caplog.text.splitlines()
+    assert first.endswith(f"at work trace_id={7:032x}")
+    assert second.endswith("at work")
 
 
 async def test_batches_belong_to_the_calls_in_them(
