@@ -214,7 +214,7 @@ def test_stats_tell_of_what_moves(cache: SyncClient, target: tuple[str, str]) ->
 
 def test_stats_tell_what_the_cache_has_saved(cache: SyncClient, target: tuple[str, str]) -> None:
     """For the whole cluster, whichever node has the key."""
-    with grpc.insecure_channel(target[1]) as channel:
+    with grpc.insecure_channel(target[1], [("grpc.primary_user_agent", "billing")]) as channel:
         stub = CacheServiceStub(channel)
         stub.Set(SetRequest(key="slow:k", value=b"v", load_seconds=90), timeout=10)
         for _ in range(3):
@@ -223,7 +223,10 @@ def test_stats_tell_what_the_cache_has_saved(cache: SyncClient, target: tuple[st
     told = [each for node in figures_of(*target).values() for each in node["namespaces"]]  # type: ignore[attr-defined]
     slow = [each for each in told if each["namespace"] == "slow"]
     assert [sum(each[name] for each in slow) for name in ("hits", "misses", "saved_seconds")] == [3, 1, 270]
-    line = next(line for line in cli("stats", *target).stdout.splitlines() if line.startswith("slow "))
+    printed = cli("stats", *target).stdout
+    assert "with twice" in printed
+    assert ["billing", "3", "0", "100.0%", "4.5", "min"] in map(str.split, printed.splitlines())
+    line = next(line for line in printed.splitlines() if line.startswith("slow "))
     assert line.split()[1] == "2"
     assert line.split()[-3:] == ["75.0%", "4.5", "min"]
     cache.delete("slow:k")
