@@ -182,6 +182,8 @@ def compare(told: Mapping[str, float], counted: Mapping[str, float], seconds: fl
     worst = max((abs(told[name] / counted[name] - 1) for name in names), default=1.0)
     verdict = "PASS" if worst <= TOLERANCE else "FAIL"
     print(f"{verdict}  the last {seconds:.0f} s differ by at most {worst:.2%}; the goal is {TOLERANCE:.0%}")
+    if worst > TOLERANCE:
+        sys.exit(1)
 
 
 if __name__ == "__main__":

@@ -91,6 +91,16 @@ def test_selectors_find_the_pods(objects: list[Object]) -> None:
         assert selector.items() <= labels
 
 
+def test_pods_are_spread_over_machines_and_zones(objects: list[Object]) -> None:
+    pod = the_pod(objects)[0]
+    constraints = pod["spec"]["topologySpreadConstraints"]
+    over = {constraint["topologyKey"] for constraint in constraints}
+    assert over == {"kubernetes.io/hostname", "topology.kubernetes.io/zone"}
+    for constraint in constraints:
+        assert constraint["maxSkew"] == 1
+        assert constraint["labelSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+
+
 def test_a_pod_knows_who_and_where_it_is(objects: list[Object]) -> None:
     zone = {"metadata.labels['topology.kubernetes.io/zone']": "zone-1"}
     found = settings(objects, **zone)
