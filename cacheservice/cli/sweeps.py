@@ -134,6 +134,7 @@ def _as_dict(entry: EntryInfo) -> dict[str, Any]:
     return {
         "key": entry.key,
         "bytes": entry.size,
+        "held_bytes": entry.held_size,
         "ttl_seconds": entry.ttl,
         "version": str(entry.version),
         "age_seconds": entry.age,

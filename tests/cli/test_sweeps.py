@@ -96,7 +96,7 @@ def test_scan_with_values(cache: SyncClient, target: tuple[str, str]) -> None:
     assert found["cli:binary"]["value_base64"] == "/wA="
     assert found["cli:binary"]["tags"] == ["t"]
     assert found["cli:lines\n"]["value"] == "one\ntwo"
-    assert found["cli:ключ"]["bytes"] == 16
+    assert found["cli:ключ"]["bytes"] == found["cli:ключ"]["held_bytes"] == 16
     assert isinstance(found["cli:ключ"]["version"], str)
 
 

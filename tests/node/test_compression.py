@@ -150,6 +150,23 @@ def test_similar_values_take_less_memory_and_others_as_much(at: Fixture) -> None
     assert not at.is_pressed("plain:99")
 
 
+def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Twice the memory would hold all of these values, but only if they are compressed."""
+    monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 1.0)
+    estimates = []
+    for namespaces in (COMPRESSED, Namespaces()):
+        at = Fixture(namespaces, max_bytes=60_000)
+        at.write("a", range(100))  # To learn from.
+        at.shard.delete_many([f"a:{number}" for number in range(100)])
+        for number in [*range(400)] * 4:
+            if not at.shard.get(Get(f"a:{number}")).value:
+                at.shard.apply(Set(f"a:{number}", record(number) * 3))
+        stats = at.store.stats
+        assert stats.hits < stats.reads / 4
+        estimates.append(at.store.curve.estimate(2.0, stats.hits / stats.reads))
+    assert estimates[0] > 0.5 > estimates[1]
+
+
 def test_what_clients_have_compressed_is_left_alone(at: Fixture) -> None:
     random = Random(1)
     for number in range(1_000):

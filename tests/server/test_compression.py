@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+from typer.testing import CliRunner
+
+from cacheservice.cli.main import app
 from cacheservice.client import Client
 from cacheservice.server.app import NodeServer
 from cacheservice.v1.admin_pb2 import NamespaceUsage, StatsRequest
-from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.server.serving import address_of, started
 from tests.waiting import until
 
@@ -53,7 +56,9 @@ async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path:
     async with AsyncExitStack() as stack:
         server, client = await node(stack, tmp_path)
         assert await client.get_many(VALUES) == VALUES
-        request = ScanRequest(prefix="order:0")
-        [entry] = (await client.nodes.at(address_of(server)).cache.Scan(request)).entries
-        assert entry.held_bytes < entry.value_bytes / 2
-        assert entry.value_bytes == len(VALUES["order:0"])
+        [entry] = [entry async for entry in client.scan("order:0")]
+        assert 0 < entry.held_size < entry.size / 2
+        assert entry.size == len(VALUES["order:0"])
+        command = ["scan", "order:0", "--json", "--target", address_of(server)]
+        printed = json.loads((await asyncio.to_thread(CliRunner().invoke, app, command)).stdout)
+        assert (printed["bytes"], printed["held_bytes"]) == (entry.size, entry.held_size)

@@ -94,7 +94,7 @@ class EntryInfo(Generic[Value]):
 
     key: str
     size: int
-    """Size of the value as it is stored, in bytes."""
+    """Size of the value as it was sent to the node, in bytes."""
     version: int
     ttl: float
     """Remaining time to live; 0 if the entry never expires, or is already stale."""
@@ -111,3 +111,5 @@ class EntryInfo(Generic[Value]):
     """None without `values`, if the entry is absent or a collection, and if it cannot be decoded."""
     collection: str = ""
     """sorted_set, hash, list or set if the entry is such a collection."""
+    held_size: int = 0
+    """What the value takes in a node's memory, in bytes: less than `size` if that has compressed it."""
