@@ -24,6 +24,7 @@ type fake struct {
 	pb.UnimplementedClusterServiceServer
 	members          chan string // The address of the only member, whenever it changes.
 	streams, batches atomic.Int32
+	isShared         atomic.Bool // Whether a batch had the keys of several calls.
 	isDown           atomic.Bool
 }
 
@@ -51,6 +52,7 @@ func (f *fake) Exchange(stream pb.CacheService_ExchangeServer) error {
 		read := &pb.GetResultColumns{Outcomes: []pb.GetOutcome{pb.GetOutcome_GET_OUTCOME_HIT}, Values: [][]byte{[]byte(keys[0])}}
 		response := &pb.ExchangeResponse{Batch: &pb.ExchangeResponse_Get{Get: read}}
 		for row := 1; row < len(keys); row++ {
+			f.isShared.Store(true)
 			response.Errors = append(response.Errors, &pb.ExchangeError{Index: uint32(row), Status: full.Proto()})
 		}
 		if err := stream.Send(response); err != nil || keys[0] == "last" {
@@ -113,12 +115,14 @@ func TestClient(t *testing.T) {
 			}
 		})
 	}
-	simulate(t, "values that did not fit are read again", &fake{}, func(t *testing.T, c *Client, _ *fake) {
+	simulate(t, "values that did not fit are read again", &fake{}, func(t *testing.T, c *Client, f *fake) {
 		for range streams + 2 { // The last two share a batch.
 			go expect(t, c, "slow", codes.OK)
 			synctest.Wait()
 		}
-		time.Sleep(time.Minute)
+		if time.Sleep(time.Minute); !f.isShared.Load() {
+			t.Error("no calls shared a batch")
+		}
 	})
 	simulate(t, "a cancelled call is not sent", &fake{}, func(t *testing.T, c *Client, f *fake) {
 		ctx, cancel := context.WithCancel(t.Context())
