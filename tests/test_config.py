@@ -42,6 +42,20 @@ def test_flags_come_before_variables_before_the_file_before_defaults(
     assert settings.vnodes == 256
 
 
+@pytest.mark.parametrize(
+    ("chosen", "of_node", "of_connection"),
+    [
+        ({"max_memory": "8MiB"}, 64, 32),
+        ({"max_memory": "8GiB"}, 1_024, 512),
+        ({"max_memory": "8GiB", "max_buffer_memory": "16MiB"}, 16, 8),
+        ({"max_connection_memory": "4MiB"}, 64, 4),
+    ],
+)
+def test_buffers_follow_from_the_memory(chosen: dict[str, Any], of_node: int, of_connection: int) -> None:
+    settings = Settings(**chosen)
+    assert (settings.buffer_bytes, settings.connection_bytes) == (of_node * MiB, of_connection * MiB)
+
+
 def test_the_file_can_be_named_by_a_flag(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text("vnodes = 17\n")

@@ -79,5 +79,7 @@ def test_what_a_call_is(method: str, content_type: str, expected: bool) -> None:
 
 
 @pytest.mark.parametrize("details", [2_048, 2_049, 4_096])
-def test_an_error_fits_into_the_buffer_of_nginx(details: int) -> None:
-    assert len(RESPONSE + trailers(CallStatus(3, "m" * 1_024, bytes(details)))) < 4_000
+@pytest.mark.parametrize("character", ["m", "%", "\N{KEY}"])
+def test_an_error_fits_into_the_buffer_of_nginx(details: int, character: str) -> None:
+    """Messages name keys, and a character of those may take twelve bytes in a header."""
+    assert len(RESPONSE + trailers(CallStatus(3, character * 1_024, bytes(details)))) < 4_000

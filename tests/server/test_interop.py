@@ -90,6 +90,15 @@ async def test_responses_are_compressed_for_callers_that_accept_it(
     assert (client.received < 1_000) == is_compressed
 
 
+async def test_compressed_requests_of_a_stream() -> None:
+    """client_compressed_streaming, but with all requests compressed: grpcio cannot leave out one."""
+    name = "StreamingInputCall"
+    requests = [message(f"{name}Request")(payload={"body": bytes(size)}) for size in (27_182, 45_904)]
+    async with serving(interop_methods(), compression=grpc.Compression.Gzip) as channel:
+        ask = method(channel, "stream_unary", name, f"{name}Request", f"{name}Response")
+        assert (await ask(iter(requests))).aggregated_payload_size == 73_086
+
+
 async def test_some_compressed_messages_of_a_stream() -> None:
     """server_compressed_streaming."""
     sizes = [(31_415, True), (92_653, False), (1, True)]

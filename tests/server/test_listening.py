@@ -22,14 +22,14 @@ from cacheservice.config import Settings
 from cacheservice.errors import Overloaded
 from cacheservice.server.app import NodeServer
 from cacheservice.server.rpc.methods import START_SECONDS
-from cacheservice.v1.cache_pb2 import GetRequest
+from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import Authority, settings_of
 from tests.grpcio import from_rpc_error
 from tests.http2.raw_client import connected
 from tests.loop_time import let_pass
 from tests.server.methods import failure
-from tests.server.serving import address_of, channel_to, started
+from tests.server.serving import address_of, channel_to, settled, started
 from tests.waiting import until
 
 Start = Callable[..., Awaitable[NodeServer]]
@@ -95,6 +95,22 @@ async def test_health_is_answered_while_other_calls_wait(start: Start, stack: As
     assert queue._queues
     queue.release()
     await waiting
+
+
+async def test_other_nodes_are_served_while_clients_wait(stack: AsyncExitStack) -> None:
+    """Else a node with too many calls would be suspected, and hold up the writes of others."""
+    busy = await started(stack)
+    queue = busy._methods._queue
+    await let_pass(START_SECONDS)
+    await until(lambda: not queue._is_scheduled)
+    queue.hold()
+    stack.callback(queue.release)
+    async with asyncio.timeout(60):
+        other = await started(stack, node_id="n2", seeds=(address_of(busy),))
+        await settled(busy, other)
+    cache: Any = CacheServiceStub(await channel_to(stack, other))
+    assert (await cache.Set(SetRequest(key="k"), timeout=20)).replicas == 2
+    assert queue._is_held
 
 
 async def test_a_node_stops_without_an_error_to_who_is_there(

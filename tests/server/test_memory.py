@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import asyncio
 import gc
 import resource
 from functools import partial
@@ -14,9 +15,11 @@ from cacheservice.server.process.memory import (
     SLACK_BYTES,
     SMALLEST_SHARE,
     MemoryKeeper,
+    NodeBuffers,
     resident_bytes,
     settle_collector,
 )
+from cacheservice.server.process.upkeep import keep_memory
 from cacheservice.store import Entry, Store, pack
 
 MiB = 1 << 20
@@ -62,6 +65,19 @@ def test_what_the_process_has_too_much_the_entries_give_back(filled: Filled) -> 
     assert 0.85 < share < 0.9
     filled.write()
     assert filled.store.bytes <= filled.store.limit == int(MAX_BYTES * share)
+
+
+@pytest.mark.parametrize("in_buffers", [True, False])
+async def test_no_entry_goes_for_memory_that_buffers_take(
+    filled: Filled, monkeypatch: pytest.MonkeyPatch, in_buffers: bool
+) -> None:
+    monkeypatch.setattr("cacheservice.server.process.upkeep.resident_bytes", lambda: int(TARGET) + 3 * MiB)
+    buffers = NodeBuffers(64 * MiB, 32 * MiB)
+    buffers.of_clients.used = buffers.of_peers.used = 2 * MiB if in_buffers else 0
+    keeping = asyncio.create_task(keep_memory(filled.store, buffers))
+    await asyncio.sleep(0)
+    keeping.cancel()
+    assert (filled.store.limit == MAX_BYTES) is in_buffers
 
 
 def test_no_entry_goes_for_holes_that_the_system_can_have_back(filled: Filled) -> None:
