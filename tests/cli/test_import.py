@@ -110,6 +110,29 @@ def test_memcached(node: NodeProcess, cache: SyncClient) -> None:
     assert {entry.key: 400 < entry.ttl <= 500 for entry in cache.scan()} == {"k0": True, "k1": True}
 
 
+def test_every_entry_of_memcached(node: NodeProcess, cache: SyncClient) -> None:
+    chosen = random.Random(7)
+    ttls = [chosen.choice([0, chosen.randrange(600, 10**6)]) for _ in range(500)]
+    items = {f"m{number}": (chosen.randbytes(chosen.randrange(300)), ttl) for number, ttl in enumerate(ttls)}
+    server = MemcachedProcess()
+    try:
+        server.send(
+            b"".join(
+                b"set %s 0 %d %d noreply\r\n%s\r\n" % (key.encode(), ttl, len(value), value)
+                for key, (value, ttl) in items.items()
+            )
+        )
+        done = cli(node, server.url, "--json")
+    finally:
+        server.stop()
+    assert (done.exit_code, json.loads(done.stdout)["imported"]) == (0, len(items))
+    entries = {entry.key: entry for entry in cache.scan(values=True)}
+    assert entries.keys() == items.keys()
+    for key, (value, ttl) in items.items():
+        assert entries[key].value == value
+        assert entries[key].ttl == pytest.approx(ttl, abs=120 if ttl else 0)
+
+
 def test_a_django_site_finds_its_entries(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
     params = {"KEY_PREFIX": "shop", "OPTIONS": {}}
     values = {"user:7": {"name": "Ada"}, "visits": 5, "text": "hello", "none": None}

@@ -9,12 +9,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from typer.testing import CliRunner, Result
 
 from cacheservice.cli.main import app
 from cacheservice.client import JsonCodec, SyncClient
+from cacheservice.client.loading.warming import Warming
 from tests.integration.processes import ClusterProcesses, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -91,6 +93,15 @@ def test_the_keys_that_are_read_most_come_first(address: str, module: str) -> No
     again = warm(address, "access.csv", f"{module}:plain", "--limit", "2", "--ttl", "60")
     assert (again.exit_code, again.stderr) == (0, "")
     assert "cached already: 1" in again.stdout
+
+
+def test_the_format_and_the_rate_can_be_named(address: str, module: str) -> None:
+    Path("log").write_text("7 3 0 0\n")
+    assert warm(address, "log", f"{module}:plain", "--format", "redis").exit_code == 1
+    with patch.object(Warming, "__init__", autospec=True, side_effect=Warming.__init__) as created:
+        assert warm(address, "log", f"{module}:plain", "--format", "arc", "--rate", "500").exit_code == 0
+    assert created.call_args.args[1] == 500
+    assert sorted(key for key, _ in __import__(module).calls) == ["7", "8", "9"]
 
 
 def test_errors_of_the_loader_are_named_and_end_nothing(address: str, module: str) -> None:

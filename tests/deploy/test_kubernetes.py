@@ -171,6 +171,21 @@ def test_applying_the_manifests_again_does_not_reset_the_number_of_pods(tool: To
         assert "replicas" not in stateful_set["spec"], name
 
 
+def test_a_pod_has_a_volume_of_its_own_only_for_snapshots(
+    objects: list[Object], request: pytest.FixtureRequest
+) -> None:
+    [stateful_set] = of_kind(objects, "StatefulSet")
+    claims = [claim["metadata"]["name"] for claim in stateful_set["spec"].get("volumeClaimTemplates", ())]
+    template, container = the_pod(objects)
+    folder = settings(objects).data_dir
+    if "snapshots" not in request.node.callspec.params["objects"]:
+        assert (claims, folder) == ([], None)
+        return
+    mounts = {mount["name"]: Path(mount["mountPath"]) for mount in container["volumeMounts"]}
+    assert [mounts[name] for name in claims] == [folder]
+    assert template["spec"]["securityContext"]["fsGroup"] > 0  # Else only root may write there.
+
+
 def test_a_changed_setting_replaces_the_pods(tool: Tool, tmp_path: Path) -> None:
     """Their template names the ConfigMap, whose name follows from its content."""
     change = "{name: cacheservice, behavior: merge, literals: [CACHESERVICE_POLICY=lfu]}"

@@ -368,6 +368,7 @@ def test_commands(shared_cluster: ClusterProcesses) -> None:
         (["get", b"\xff".decode(errors="surrogateescape")], 1, "UTF-8"),
         (["replay", "--trace", "TRACE", "--origin", "sqlite:/"], 1, "sqlite:/"),
         (["replay", "--trace", "TRACE", "--origin", f"sqlite:{__file__}"], 1, "not a database"),
+        (["replay", "--trace", "TRACE", "--origin", "sqlite:/", "--format", "arc"], 1, "line 1"),
         (["simulate", "--trace", __file__, "--max-entries", "5"], 1, "line 1"),
     ],
 )
