@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from random import Random
+from sys import getsizeof
 
 import pytest
 from hypothesis import given
@@ -44,6 +45,15 @@ def read(path: Path) -> list[SnapshotBlock]:
         return [block._replace(rows=list(block.rows)) for block in reader.blocks()]
     finally:
         reader.close()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_keys_do_not_grow_by_being_written(tmp_path: Path, count: int) -> None:
+    """Python keeps the UTF-8 form of a str inside it, if a library asks for that."""
+    keys = [f"größe:{number}" for number in range(count)]
+    sizes = list(map(getsizeof, keys))
+    written(tmp_path / "file", [SnapshotBlock("entries", 1, [(key, b"") for key in keys])])
+    assert list(map(getsizeof, keys)) == sizes
 
 
 @given(rows)

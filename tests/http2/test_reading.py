@@ -1,0 +1,73 @@
+"""When a server stops reading a socket for a while."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+import pytest
+
+from cacheservice.http2 import frames
+from cacheservice.http2.frames import Flag, FrameKind
+from cacheservice.http2.headers import CallStatus, request_head, timeout_header, trailers
+from cacheservice.http2.memory_budget import MemoryBudget
+from cacheservice.http2.protocol import READ_BYTES, Http2Protocol
+from tests.http2.echo import MAX_MESSAGE_BYTES
+from tests.waiting import until
+
+HEAD = request_head("/service/Method", "localhost", is_tls=False) + timeout_header(0.5)
+
+
+class Socket(asyncio.Transport):
+    """Discards what is written."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_read = True
+        buffers = MemoryBudget(soon=asyncio.get_running_loop().call_soon)
+        self.protocol = Http2Protocol(MAX_MESSAGE_BYTES, lambda *_: None, buffers)
+        self.protocol.connection_made(self)
+        self.protocol.data_received(frames.PREFACE + frames.settings({}))
+
+    def call(self, stream: int) -> None:
+        self.protocol.data_received(frames.frame(FrameKind.HEADERS, Flag.END_HEADERS, stream, HEAD))
+
+    def pause_reading(self) -> None:
+        self.is_read = False
+
+    def resume_reading(self) -> None:
+        self.is_read = True
+
+    def is_closing(self) -> bool:
+        return False
+
+    def write(self, data: Any) -> None: ...
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None: ...
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
+
+
+@pytest.fixture
+async def socket() -> AsyncIterator[Socket]:
+    made = Socket()
+    made.call(1)
+    assert made.is_read
+    yield made
+    made.protocol.connection_lost(None)
+
+
+async def test_after_a_refusal_calls_wait_in_the_socket(socket: Socket) -> None:
+    [stream] = socket.protocol.connection.streams
+    stream.refuse_others(1.0, trailers(CallStatus(8, "full")))
+    socket.call(3)
+    assert not socket.is_read
+    await until(lambda: socket.is_read)
+
+
+async def test_after_a_full_buffer_other_sockets_are_read_first(socket: Socket) -> None:
+    start = b"\0" + (2 * READ_BYTES).to_bytes(4) + bytes(READ_BYTES)
+    socket.protocol.data_received(frames.frame(FrameKind.DATA, 0, 1, start))
+    assert not socket.is_read
+    await until(lambda: socket.is_read)
