@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any, TypeAlias, cast
 
 import grpc
 
 from cacheservice.http2.stream import Stream
 from cacheservice.server.rpc.call import ServedCall
 
-Context = grpc.aio.ServicerContext[Any, Any]
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 """What is available of it are the public methods of ServedCall that have the same names."""
 
 
