@@ -65,6 +65,8 @@ class SnapshotFolder:
         self._share = share
         self._making_room = Lock()
         """Whoever finds no room must not do so while another thread is still removing files."""
+        self._fits = 0
+        """Size in bytes up to which the snapshot that is being written is known to stay within the share."""
         path.mkdir(parents=True, exist_ok=True)
         for file in path.glob(f"*{UNFINISHED}"):
             # Of a process that was killed.
@@ -122,6 +124,7 @@ class SnapshotFolder:
 
     def begin(self, taken: SnapshotTime) -> SnapshotWriter:
         """Creates the file of a new snapshot. Raises OSError."""
+        self._fits = 0
         complete = self._complete()
         if complete:
             self._make_room(complete[-1].stat().st_size)
@@ -193,8 +196,11 @@ class SnapshotFolder:
     def add(self, writer: SnapshotWriter, block: SnapshotBlock) -> None:
         """Writes the block. Raises OSError, also if the snapshots would exceed their share of the volume."""
         writer.add(block)
+        if writer.size <= self._fits:
+            return
         self._make_room(0)
-        if self._used() > self._allowed():
+        self._fits = writer.size + self._allowed() - self._used()
+        if writer.size > self._fits:
             raise OSError(errno.ENOSPC, f"snapshots may use {self._allowed() >> 20:,} MiB of the volume")
 
     def complete(
