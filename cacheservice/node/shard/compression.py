@@ -169,13 +169,6 @@ class Compression:
             return Packed(held)
         return self._dictionaries[number_in(held)].expand(held)
 
-    def expander(self) -> Callable[[bytes], Packed]:
-        """Returns an `expand` for what the store holds now, which works even after that was removed."""
-        dictionaries = self._dictionaries.copy()
-        return lambda held: (
-            dictionaries[number_in(held)].expand(held) if is_compressed(held) else Packed(held)
-        )
-
     def expand_all(self, found: list[bytes | None]) -> list[Packed | None]:
         """Calls `expand` for each entry."""
         if not self.is_on:

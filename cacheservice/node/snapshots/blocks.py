@@ -6,7 +6,7 @@ the pattern of a fence with its kind and version.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice, starmap
 from struct import Struct
 from typing import Final, NamedTuple
@@ -15,7 +15,7 @@ from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.store import Packed, dead_before, shifted, version_of
+from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of
 
 FENCES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
@@ -42,6 +42,9 @@ ROW_BYTES: Final = 64
 _VERSION: Final = Struct(">Q")
 _FENCE: Final = Struct(">BQ")
 
+HeldRow = tuple[str, Packed | HeldEntry]
+"""A key with its entry, which can be expanded even after the store has dropped its dictionary."""
+
 
 class SnapshotBlock(NamedTuple):
     """Some rows of a snapshot."""
@@ -67,10 +70,10 @@ class Level:
         self.rows: list[SnapshotRow] = []
         self._size = 0
 
-    def add(self, found: list[SnapshotRow], expand: Callable[[bytes], Packed]) -> Iterator[SnapshotBlock]:
-        """Takes entries as the store holds them, and yields the blocks that they complete."""
+    def add(self, found: list[HeldRow]) -> Iterator[SnapshotBlock]:
+        """Takes entries, and yields the blocks that they complete."""
         for key, held in found:
-            packed = expand(held)
+            packed = held.expanded() if isinstance(held, HeldEntry) else held
             self.rows.append((key, packed))
             self._size += ROW_BYTES + len(key) + len(packed)
             if self._size >= BLOCK_BYTES:
@@ -78,10 +81,10 @@ class Level:
                 self.rows, self._size = [], 0
 
 
-def alive_in(found: list[SnapshotRow], now: int) -> list[SnapshotRow]:
-    """Leaves out the rows of entries that are dead."""
+def alive_in(found: list[SnapshotRow], entries: list[Packed | HeldEntry], now: int) -> list[HeldRow]:
+    """Returns the keys of the store's rows with their `entries`, without those that are dead."""
     dead = dead_before(now + 1)
-    return [row for row in found if row[1] >= dead]
+    return [(row[0], entries[place]) for place, row in enumerate(found) if row[1] >= dead]
 
 
 def blocks_of(notes: Notes) -> Iterator[SnapshotBlock]:

@@ -39,18 +39,18 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
     namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
     for _, found in shard.store.walk():
-        expand = shard.compression.expander()
+        entries = shard.compression.expand_all_later([held for _, held in found])
         # Finding the entries has taken as long as the rest will: hardly any is in the processor's caches.
         await asyncio.sleep(0)
-        alive = alive_in(found, clock.now_ms())
+        alive = alive_in(found, entries, clock.now_ms())
         if has_journal:
             with_one = [bool(namespaces.of(key).journal) for key, _ in alive]
-            for block in kept.add(list(compress(alive, with_one)), expand):
+            for block in kept.add(list(compress(alive, with_one))):
                 yield block
             alive = list(compress(alive, map(not_, with_one)))
         for part, level in enumerate(levels):
             begin, end = (len(alive) * each // LEVELS for each in (part, part + 1))
-            for block in level.add(alive[begin:end], expand):
+            for block in level.add(alive[begin:end]):
                 yield block
         await asyncio.sleep(0)
     for level in (kept, *levels):
