@@ -122,12 +122,12 @@ async def watched(pid: int, total: int, get: Get, put: Put) -> AsyncIterator[Wat
         is_over = True
 
 
-def report(name: str, quiet: Watched, saving: Watched, size: int, start: float) -> None:
+def report(name: str, quiet: Watched, saving: Watched, size: int, serves: float, whole: float) -> None:
     extra = saving.memory / quiet.memory - 1
     print(
         f"{name}: written in {saving.seconds:.1f} s, {size >> 20:,} MiB; memory +{extra:.1%}; "
         f"p99 of reads {quiet.p99_ms:.1f} ms before, {saving.p99_ms:.1f} ms meanwhile; "
-        f"ready {start:.1f} s after the start",
+        f"serves {serves:.1f} s after the start, and has all entries after {whole:.1f} s",
         flush=True,
     )
 
@@ -148,9 +148,17 @@ async def measure_node(folder: Path, size: int) -> None:
     began = time.perf_counter()
     node = NodeProcess(folder / "data", "n1", *flags)
     node.wait_ready()
-    report("cacheservice", quiet, saving, written.bytes, time.perf_counter() - began)
-    print(next(line for line in node.log.read_text().splitlines() if "restored" in line))
+    serves = time.perf_counter() - began
+    await until(lambda: has_restored(node))
+    report("cacheservice", quiet, saving, written.bytes, serves, time.perf_counter() - began)
+    told = next(line for line in node.log.read_text().splitlines() if "restored" in line)
+    print(told)
     node.kill()
+    assert f"restored {size} entries" in told
+
+
+async def has_restored(node: NodeProcess) -> bool:
+    return "restored" in node.log.read_text()
 
 
 def redis_in(folder: Path) -> tuple[subprocess.Popen[bytes], redis.Redis]:
@@ -199,7 +207,8 @@ async def measure_redis(folder: Path, size: int) -> None:
     began = time.perf_counter()
     server, again = redis_in(folder)
     await until(lambda: is_up(again))
-    report("redis", quiet, saving, (folder / "dump.rdb").stat().st_size, time.perf_counter() - began)
+    seconds = time.perf_counter() - began
+    report("redis", quiet, saving, (folder / "dump.rdb").stat().st_size, seconds, seconds)
     await again.aclose()
     server.kill()
     server.wait()

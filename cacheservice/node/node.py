@@ -115,6 +115,11 @@ class Node:
             transfer,
             lambda node_id: self.invalidations.tell(node_id, config.forward_timeout_ms),
         )
+        self.handoff.on_complete = self._has_handed_over
+        self.on_view: Callable[[ClusterView], None] | None = None
+        """Called with each new view."""
+        self._restored_until = 0
+        """Version up to which the restored snapshot has the writes; 0 unless the node has restored one."""
         self.hot_copies = HotCopies(shard, self.peers, transfer)
         self.replicator = Replicator(transport, self.peers)
         self.invalidations = Invalidations(
@@ -245,6 +250,8 @@ class Node:
         self.routing.ring_changed(view.ring)
         self._warmup.view_changed(view)
         self.handoff.view_changed(view)
+        if self.on_view is not None:
+            self.on_view(view)
         self._see_whether_settled()
 
     def begin_restoring(self) -> None:
@@ -255,12 +262,23 @@ class Node:
         self._warmup.doubts_all = True
         self.handoff.is_held = True
         self.shard.fences.keeps_all = True
+        self._restored_until = 0
+        self._see_what_to_keep()
         asyncio.get_running_loop().call_later(TOMBSTONE_MS / 1_000, self._warmup.trust)
 
-    def end_restoring(self) -> None:
-        """Must be called after `begin_restoring`, whether there was a usable snapshot or not."""
-        self.handoff.is_held = False
+    def serve_restored(self, until: int, *, has_rest: bool) -> None:
+        """Must be called after `begin_restoring`, and before the node enters the ring.
+
+        The snapshot has the writes up to version `until`. With `has_rest`, more of it is restored later.
+        """
         self.shard.fences.keeps_all = False
+        self._restored_until = until
+        self._warmup.is_restoring = has_rest
+        self._see_what_to_keep()
+
+    def end_restoring(self) -> None:
+        """Must be called after `serve_restored`, once nothing more comes from the snapshot."""
+        self.handoff.is_held = False
         # It is not known which other nodes have the same entries.
         self.handoff.start_over()
 
@@ -420,7 +438,21 @@ class Node:
         self.routing.has_asked(node_id, size)
         return answer
 
+    def _has_handed_over(self) -> None:
+        if self._warmup.is_restoring and self.handoff.is_level and not self.handoff.is_held:
+            self._warmup.has_compared()
+            self._see_whether_settled()
+
+    def _see_what_to_keep(self) -> None:
+        """Has the shard remember what is written while this node or another may be reading a snapshot."""
+        warmup = self._warmup
+        if self._restored_until and (warmup.is_restoring or (warmup.doubts_all and not warmup.is_complete)):
+            self.shard.tombstones.keep(self._restored_until)
+        else:
+            self.shard.tombstones.release()
+
     def _see_whether_settled(self) -> None:
+        self._see_what_to_keep()
         if self._warmup.is_complete:
             self.handoff.has_settled()
             self._on_settled()

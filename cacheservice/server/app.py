@@ -423,6 +423,8 @@ class NodeServer:
 
     async def _drain(self) -> Drained:
         self._readiness.leaves()
+        left = 0.0 if self.name_taken.done() else self._drains_until - asyncio.get_running_loop().time()
+        await self._snapshots.end_restoring(left / 2)
         await self._gossip.leave(final=False)
         handoff = self._node.handoff
         await self._hand_over()
@@ -454,7 +456,8 @@ class NodeServer:
         return () if self._certificates is None else names_in(self._certificates.own())
 
     def _lacks_entries(self) -> str:
-        awaited = self._node.awaited()
+        # After the loss of all nodes, the others hand over only once they have read their snapshots, too.
+        awaited = [] if self._snapshots.serves_early else self._node.awaited()
         return f"{', '.join(awaited)} may have entries for this node" if awaited else ""
 
     def _give_way(self, address: str) -> None:

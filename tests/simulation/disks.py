@@ -21,6 +21,7 @@ from cacheservice.node.snapshots.blocks import (
     blocks_of,
 )
 from cacheservice.node.snapshots.capture import capture
+from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import (
     Companions,
     JournalBlock,
@@ -59,6 +60,12 @@ class Disks:
     def __init__(self, rng: Random) -> None:
         self.are_there = False
         """Whether nodes that are told to stop write a snapshot."""
+        self.restore_ms = inf
+        """As restore_timeout_seconds."""
+        self.read_seconds = BLOCK_SECONDS
+        """Time that it takes to read a block of entries."""
+        self.late: dict[str, LateRestore] = {}
+        """Of the last process of each node, if it serves before it has read everything."""
         self.snapshots: dict[str, SavedSnapshot] = {}
         self.journals: dict[str, list[SavedJournal]] = {}
         """Those that continue the snapshot."""
@@ -117,6 +124,7 @@ class Disks:
         before = self._companions.get(node.node_id, {})
         done = "starts without a snapshot"
         restored = False
+        self.late.pop(node.node_id, None)
         if times:
             latest = max(times, key=lambda time: time.wall_ms)
 
@@ -128,8 +136,9 @@ class Disks:
             else:
                 blocks, changes = self._blocks(node.node_id, outlived), self._changes(node.node_id)
                 taken = self.snapshots[node.node_id].taken if node.node_id in self.snapshots else latest
-                count = await restore(node, clock, taken, blocks, outlived, inf, changes)
-                done = f"restores {count} entries"
+                if late := await restore(node, clock, taken, blocks, outlived, self.restore_ms, changes):
+                    self.late[node.node_id] = late
+                done = f"restores {len(node.shard.store)} entries"
                 restored = not outlived()
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node.node_id, node.shard.namespaces)
@@ -157,7 +166,7 @@ class Disks:
         starts_over = bool(journals) and journals[0].starts_over
         is_outlived = bool(outlived(snapshot.taken))
         for _, kind, warmth, rows in snapshot.blocks:
-            await asyncio.sleep(BLOCK_SECONDS)
+            await asyncio.sleep(BLOCK_SECONDS if warmth == KEPT else self.read_seconds)
             block = SnapshotBlock(kind, warmth, unpack_rows(rows))
             if not is_left_out(block, is_outlived=is_outlived, starts_over=starts_over):
                 yield block

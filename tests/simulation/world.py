@@ -42,6 +42,7 @@ from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.operations import Answer, Change, Operation
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.ring import Ring
 from cacheservice.store import Store
 from tests.simulation.disks import Disks
@@ -110,6 +111,7 @@ class SimNode:
         self.is_open = False
         """Whether it serves clients."""
         self.tasks: set[asyncio.Task[Any]] = set()
+        self._reading: tuple[LateRestore, asyncio.Task[None]] | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self._alarm_at = 0
         world.network.hosts[address] = self
@@ -277,6 +279,10 @@ class SimNode:
 
     async def drain(self, seconds: float) -> None:
         """What server/app.py does when it is told to stop."""
+        if self._reading is not None:
+            late, reading = self._reading
+            await asyncio.wait((reading,), timeout=seconds / 2)
+            late.stop("the node stops")
         self.handle(Leave(final=False))
         try:
             async with asyncio.timeout(seconds):
@@ -299,6 +305,9 @@ class SimNode:
         done = await self.world.disks.restore(self.node, self.clock, lambda: self.core.members)
         self.world.note(f"{self.node_id} {done}")
         self.spawn(self.world.disks.keep_journal(self.node))
+        late = self.world.disks.late.get(self.node_id)
+        if late is not None:
+            self._reading = late, self.spawn(late.run())
         self.is_open = True
         self.handle(Enter())
 

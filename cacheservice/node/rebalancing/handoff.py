@@ -92,6 +92,8 @@ class Handoff:
         """Number of entries that none of their owners accepted in the current handoff, for lack of room."""
         self.is_held = False
         """Whether nothing may be handed over yet, because this node's entries may be out of date."""
+        self.on_complete: Callable[[], None] = lambda: None
+        """Called whenever the current owners have everything that this node holds."""
         self._node_id = node_id
         self._shard = shard
         self._transport = transport
@@ -252,6 +254,7 @@ class Handoff:
         self._has_begun = False
         self._level_with = view
         self._complete.set()
+        self.on_complete()
         if self._may_have_strays and not self._has_just_searched and self._lets_go(view):
             self._may_have_strays = False
             self._has_just_searched = True

@@ -39,6 +39,11 @@ class Warmup:
         self.is_complete = False
         self.doubts_all = False
         """Whether others may have later versions of any key, because this node has restored a snapshot."""
+        self.is_restoring = False
+        """Whether this node restores entries while it serves, or has yet to compare them with the others'.
+
+        Counts from the next change of the view.
+        """
         self.view_changed(view)
 
     def view_changed(self, view: ClusterView) -> None:
@@ -96,6 +101,11 @@ class Warmup:
         if not self.is_complete:
             self._rings = []
 
+    def has_compared(self) -> None:
+        """Ends `is_restoring`."""
+        self.is_restoring = False
+        self._judge()
+
     def awaited(self) -> list[str]:
         """Returns the nodes that have not completed their handoff for the current ring."""
         return [other for other in self._view.others(self._node_id) if not self._has_word_of(other)]
@@ -105,7 +115,8 @@ class Warmup:
         return epoch == self._view.ring.epoch and absences >= self._absences
 
     def _judge(self) -> None:
-        self.is_complete = all(map(self._has_word_of, self._view.others(self._node_id)))
+        others = self._view.others(self._node_id)
+        self.is_complete = all(map(self._has_word_of, others)) and not (others and self.is_restoring)
         if self.is_complete:
             self._rings = [self._view.ring]
             self._doubtful.clear()

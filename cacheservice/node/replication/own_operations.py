@@ -71,6 +71,8 @@ class OwnOperations:
                     if journal is not None and not isinstance(operation, NO_WRITES):
                         journal.check(operation.key)
                     answer, change = self._shard.apply(operation)
+                    if change is None and self._shard.tombstones.keeps:
+                        self._changed_nothing(operation)
                 else:
                     answer = self._read_alone(operation, refusal)
                 if isinstance(answer, CollectionRead):
@@ -104,6 +106,15 @@ class OwnOperations:
             return done
         left_ms = call.deadline - call.clock.now_ms()
         return journal.hold(done, left_ms, partial(_unsafe, journal, operations, positions))
+
+    def _changed_nothing(self, operation: Operation) -> None:
+        """If a write found no entry, one that is still in a snapshot must stay out: it lacks that write.
+
+        But what has a journal must not be lost because its node is not back yet.
+        """
+        shard, key = self._shard, operation.key
+        if not (isinstance(operation, NO_WRITES) or shard.holds(key) or shard.namespaces.of(key).journal):
+            shard.tombstones.outdate(key, shard.reading())
 
     def _check_replicas(self, operation: Operation) -> None:
         """Refuses a write that requires more copies than there are nodes, before it is applied."""

@@ -128,16 +128,29 @@ class Replica:
         if may_be_old:
             self._warmup.doubt([change.key for change in changes])
         self._look_for_strays(changes)
-        size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes)
-        store = self._shard.store
-        if len(store.parts) > 1 or not store.has_room("", size) or self._spare_copies.are_refused(""):
+        if not self._has_room(changes) or self._spare_copies.are_refused(""):
             return [self._take_in(change, if_room=if_room) for change in changes]
         return self._shard.merge_many(changes, cold=if_room)
+
+    def fill_up(self, changes: Sequence[Change]) -> list[int]:
+        """Like `put_back`, for a node that serves: new keys take only the room that is free."""
+        shard = self._shard
+        if self._has_room(changes):
+            return shard.merge_many(changes, cold=True)
+        return [shard.take_in(change, if_room=not shard.holds(change.key), cold=True) for change in changes]
+
+    def _has_room(self, changes: Sequence[Change]) -> bool:
+        """Whether it is certain that all of them fit."""
+        store = self._shard.store
+        size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes)
+        return len(store.parts) == 1 and store.has_room("", size)
 
     def _take_in(self, change: Change, *, if_room: bool) -> int:
         key, packed = change.key, change.packed
         if packed is None or self._shard.holds(key):
             return self._shard.take_in(change, if_room=if_room)
+        # It may be refused, but an earlier entry must not take its place.
+        self._shard.tombstones.written(key, change.version)
         is_first = self._peers.view.ring.owns(self._node_id, (key,))
         if not is_first and self._spare_copies.are_refused(key):
             return 0

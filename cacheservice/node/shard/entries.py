@@ -76,8 +76,10 @@ class VersionedEntries:
             if current is not None and version_of(current) < version:
                 # The entry here was overwritten before the newer one was invalidated.
                 self.remove(key, version)
+            self.tombstones.written(key, version)
             return 0
-        removed_at = self.tombstones.version(key) if self.tombstones.may_exist else 0
+        tombstones = self.tombstones
+        removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.keeps else 0
         if removed_at >= version:
             return removed_at
         if current is not None and not self._wins(version, packed, current):
@@ -95,6 +97,7 @@ class VersionedEntries:
         except ResourceExhausted:
             # The older entry must not be served once the newer one is acknowledged elsewhere.
             self.store.delete(key)
+            tombstones.written(key, version)
             if self.journal is not None:
                 self.journal.wrote(key, packed)
             if self.on_change is not None:
@@ -218,6 +221,8 @@ class VersionedEntries:
         # The key has a value again, so its tombstone and a lease to load it are obsolete.
         if self.tombstones.may_exist:
             self.tombstones.forget(key)
+        if self.tombstones.keeps:
+            self.tombstones.written(key, version)
         if self.leases.may_exist:
             self.leases.settle(key)
         if self.journal is not None:

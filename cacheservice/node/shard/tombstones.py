@@ -20,12 +20,19 @@ MAX_TOMBSTONE_BYTES = 16 << 20
 """Maximum size of all tombstones; beyond it, the least recently used are dropped."""
 TOMBSTONE_BYTES = 200
 """Approximate size of a tombstone without its key."""
+MAX_KEPT_BYTES = 32 << 20
+"""Maximum size of what `Tombstones.keep` remembers."""
+KEPT_BYTES = 100
+"""Approximate size of that for one key, without the key."""
 
 _NOTHING = (0, 0)
 
 
 class Tombstones:
-    """The tombstones of the last ten minutes."""
+    """The tombstones of the last ten minutes.
+
+    While entries may still come from snapshots, more is kept; see `keep`.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self.may_exist = False
@@ -37,6 +44,12 @@ class Tombstones:
             MAX_TOMBSTONE_BYTES, TOMBSTONE_MS, timer=clock.now_ms, getsizeof=_size
         )
         """Version of the removal, and length of the key."""
+        self.keeps = False
+        """Whether `keep` was called, and `release` not yet."""
+        self._kept: dict[str, int] = {}
+        """By key: the version up to which entries are out of date."""
+        self._kept_bytes = 0
+        self._since = 0
 
     def __len__(self) -> int:
         return len(self._found)
@@ -48,16 +61,46 @@ class Tombstones:
     def add(self, key: str, version: int) -> None:
         self._found[key] = version, len(key)
         self.may_exist = True
+        self.outdate(key, version)
 
     def version(self, key: str) -> int:
         """Returns the version of the key's removal; 0 if there is no tombstone."""
+        kept = self._kept.get(key, 0) if self.keeps else 0
         if not self.may_exist:
-            return 0
+            return kept
         self.may_exist = bool(self._found)
-        return self._found.get(key, _NOTHING)[0]
+        return max(kept, self._found.get(key, _NOTHING)[0])
 
     def forget(self, key: str) -> None:
         self._found.pop(key, None)
+
+    def keep(self, since: int) -> None:
+        """From now on no new tombstone is forgotten, and each write above version `since` leaves one for the
+        entries before it: its own may be evicted or expire before those are read from a snapshot."""
+        self.keeps = True
+        self._since = since
+
+    def release(self) -> None:
+        """Ends `keep`."""
+        self.keeps = False
+        self._kept, self._kept_bytes = {}, 0
+
+    @property
+    def has_kept_all(self) -> bool:
+        """Whether nothing was forgotten since `keep`."""
+        return self.keeps and self._kept_bytes <= MAX_KEPT_BYTES
+
+    def written(self, key: str, version: int) -> None:
+        """Must be called for each write while it `keeps`, whether that is stored or not."""
+        if version > self._since:
+            self.outdate(key, version - 1)
+
+    def outdate(self, key: str, version: int) -> None:
+        """Remembers until `release` that the key's entries up to that version are out of date."""
+        known = self._kept.get(key, 0)
+        if version > known and (known or self.has_kept_all):
+            self._kept[key] = version
+            self._kept_bytes += 0 if known else KEPT_BYTES + len(key)
 
 
 def _size(tombstone: tuple[int, int]) -> int:

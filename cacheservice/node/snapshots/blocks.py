@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import islice, starmap
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.operations import Change
@@ -42,7 +42,7 @@ ROW_BYTES: Final = 64
 _VERSION: Final = Struct(">Q")
 _FENCE: Final = Struct(">BQ")
 
-HeldRow = tuple[str, Packed | HeldEntry]
+HeldRow: TypeAlias = "tuple[str, Packed | HeldEntry]"
 """A key with its entry, which can be expanded even after the store has dropped its dictionary."""
 
 

@@ -2,22 +2,21 @@
 
 A snapshot is for the case that all nodes were gone at once. While the cluster lives on, its nodes know what
 was written, removed and evicted since, and hand over what a returning node owns; a snapshot could only add
-what is out of date. After the loss of all nodes, each restores its own snapshot before it enters the ring.
-From then on the usual rules apply: the nodes compare versions, and until they have compared everything, each
-asks the other owners before it answers.
+what is out of date. After the loss of all nodes, each restores its own snapshot: the first part before it
+enters the ring, and the rest while it serves (late.py). The usual rules apply: the nodes compare versions,
+and until they have compared everything, each asks the other owners before it answers.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 
-from cacheservice.clock import Clock
+from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.membership import Member, Phase
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.outgoing import KEYS_AT_A_TIME
-from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.node.snapshots.blocks import (
     ENTRIES,
@@ -29,10 +28,9 @@ from cacheservice.node.snapshots.blocks import (
     fence_from,
     without_dead,
 )
+from cacheservice.node.snapshots.late import LateRestore, Unread, slices
 from cacheservice.store import version_of
 
-LEARNING_SECONDS = 0.1
-"""Time that it usually takes at most to learn a dictionary."""
 ROUNDING_MS = 2
 """By how much two clocks may seem to differ because their readings are whole milliseconds."""
 
@@ -110,80 +108,82 @@ async def restore(
     outlived: Callable[[], str],
     timeout_ms: float,
     journal: AsyncIterable[JournalBlock] | None = None,
-) -> int:
-    """Stores what the blocks contain, in steps of a millisecond; returns the number of entries.
+) -> LateRestore | None:
+    """Stores what the blocks contain, in steps of a millisecond.
 
-    The blocks of the snapshot must come in the order of their places. After `timeout_ms`, the remaining ones
-    are left out, which have the coldest entries; but what has a journal is restored however long it takes.
+    The blocks of the snapshot must come in the order of their places. What has a journal is restored however
+    long it takes. The other entries that are left after `timeout_ms`, the coldest, are for the result to
+    restore, which must be run or stopped.
 
     The fences of the journal must be among the first of these blocks: what they cover is then left out, which
     is faster than to remove it. The node must not have entered the ring. If `outlived` names a member
-    meanwhile, everything is dropped again, and the result is 0.
+    meanwhile, everything is dropped again.
     """
     ends_at = clock.now_ms() + timeout_ms
+    shift, following = taken.shift_to(clock), aiter(blocks)
+    until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
+    unread = None
     node.begin_restoring()
     try:
-        await _store(node, clock, taken.shift_to(clock), blocks, outlived, ends_at)
-        if journal is not None:
-            await _replay(node, clock, journal, outlived)
+        first = await _store(node, clock, shift, following, outlived, ends_at)
+        has_replayed = journal is not None and await _replay(node, clock, journal, outlived)
         if outlived():
             await _drop_all(node)
+        elif first is not None:
+            unread = Unread(first, following, shift, until, has_replayed)
     finally:
-        node.end_restoring()
-    return len(node.shard.store)
+        node.serve_restored(until, has_rest=unread is not None)
+        if unread is None:
+            node.end_restoring()
+    return None if unread is None else LateRestore(node, clock, unread, outlived)
 
 
 async def _store(
     node: Node,
     clock: Clock,
     shift: int,
-    blocks: AsyncIterable[SnapshotBlock],
+    blocks: AsyncIterator[SnapshotBlock],
     outlived: Callable[[], str],
     ends_at: float,
-) -> None:
+) -> SnapshotBlock | None:
+    """Returns the first block for which there was no time."""
     async for block in blocks:
         if outlived():
             break
         if block.warmth != KEPT and clock.now_ms() >= ends_at:
-            break
-        for rows in _slices(block.rows):
+            return block
+        async for rows in slices(block.rows, KEYS_AT_A_TIME, node.shard):
             if block.kind == FENCES:
                 for row in rows:
                     node.shard.fence(fence_from(row))
             else:
                 changes = changes_from(block.kind, rows, shift)
                 node.replica.put_back(without_dead(changes, clock.now_ms()))
-            await asyncio.sleep(0)
-            if node.shard.compression.is_learning_first:
-                # Entries that fitted into memory compressed do not fit as they were written.
-                await asyncio.sleep(LEARNING_SECONDS)
+    return None
 
 
 async def _replay(
     node: Node, clock: Clock, journal: AsyncIterable[JournalBlock], outlived: Callable[[], str]
-) -> None:
-    """Stores what was written since the snapshot.
+) -> bool:
+    """Stores what was written since the snapshot; returns False if that is nothing.
 
     That includes entries that have died since: each replaces an earlier one, which may live longer.
     """
+    has_any = False
     async for taken, block in journal:
         if outlived():
             break
         if block.kind == FENCES:
             continue
-        for rows in _slices(block.rows):
+        has_any = True
+        async for rows in slices(block.rows, KEYS_AT_A_TIME, node.shard):
             changes = changes_from(block.kind, rows, taken.shift_to(clock))
             if block.kind == LET_GO:
                 for change in changes:
                     node.shard.drop(change.key, min(change.version, node.shard.version(change.key)))
             else:
                 node.replica.replay(changes)
-            await asyncio.sleep(0)
-
-
-def _slices(rows: Sequence[SnapshotRow]) -> Iterator[Sequence[SnapshotRow]]:
-    for start in range(0, len(rows), KEYS_AT_A_TIME):
-        yield rows[start : start + KEYS_AT_A_TIME]
+    return has_any
 
 
 async def _drop_all(node: Node) -> None:

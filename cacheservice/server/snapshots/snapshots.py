@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
@@ -19,6 +19,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.prefetch import prefetched
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.snapshots.capture import capture
+from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import (
     Companions,
     SnapshotTime,
@@ -96,6 +97,9 @@ class Snapshots:
         """Whether the node takes part in the cluster, and knows what happens."""
         self._is_whole = False
         """Whether the node has held everything that it owns, so that a snapshot may replace earlier ones."""
+        self._late: LateRestore | None = None
+        self._reading: asyncio.Task[None] | None = None
+        """Runs `_late`, and closes the files."""
         self._writing: asyncio.Task[WrittenSnapshot] | None = None
         self._is_needed = asyncio.Event()
         """Set if the next snapshot must not wait for its time."""
@@ -110,22 +114,31 @@ class Snapshots:
         since = None if self._found is None else self._found.whole_since
         return 0 if since is None else since.wall_ms
 
+    @property
+    def serves_early(self) -> bool:
+        """Whether this process has begun to serve before it had read all of its snapshot."""
+        return self._late is not None and self._late.has_begun
+
+    @property
+    def _is_reading(self) -> bool:
+        return self._late is not None and not self._late.is_over
+
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> None:
         """Restores the latest usable files, unless a member knows better; see `outlived_by`. Then begins the
         journal, if any namespace has one.
 
-        Must be called before the node enters the ring.
+        Must be called before the node enters the ring. What there is no time for is restored after that.
         """
         if self._folder is not None:
             node.invalidations.expect_returns()
         while self._found is not None:
             found, self._found = self._found, None
             try:
-                await self._restore(node, found, members)
+                async with AsyncExitStack() as files:
+                    files.callback(found.close)
+                    await self._restore(node, found, members, files)
             except (UnusableSnapshot, OSError) as error:
                 self._found = await in_thread(found.without_snapshot, error)
-            finally:
-                found.close()
         self._is_in_use = True
         namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():
@@ -148,8 +161,23 @@ class Snapshots:
         if self._journal is not None:
             await self._journal.run()
 
+    async def end_restoring(self, seconds: float) -> None:
+        """Must be called before the node leaves the ring. Restores for `seconds` what is still unread, so
+        that it is handed over and in the last snapshot."""
+        if self._late is None or self._reading is None:
+            return
+        if self._late.has_begun:
+            await asyncio.wait((self._reading,), timeout=seconds)
+        else:
+            # It has not served, so its snapshot lacks nothing.
+            self._is_whole = False
+        self._late.stop("the node stops")
+
     async def close(self) -> None:
         """Must be called when the node has stopped."""
+        if self._reading is not None:
+            self._reading.cancel()
+            await asyncio.wait((self._reading,), timeout=GIVE_UP_SECONDS)
         if self._journal is not None:
             await self._journal.close()
         if self._lock is not None:
@@ -180,8 +208,9 @@ class Snapshots:
     async def run(self, node: Node) -> None:
         """Writes snapshots on schedule; never returns.
 
-        Without a schedule, the snapshot of the last stop is removed once the node has all that it owns. After
-        a crash, it would bring back values from the time of that stop.
+        Without a schedule, the snapshot of the last stop is removed once the node has all that it owns, or
+        serves while it reads the open file. After a crash, it would bring back values from the time of that
+        stop.
         """
         pause = self._seconds
         while self._folder is not None:
@@ -189,9 +218,9 @@ class Snapshots:
                 async with asyncio.timeout(pause or UNSETTLED_PAUSE_SECONDS):
                     await self._is_needed.wait()
             self._is_needed.clear()
-            is_due = self._is_whole and node.is_settled
+            is_due = self._is_whole and node.is_settled and not self._is_reading
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
-            if is_due and not self._seconds:
+            if (is_due or (self.serves_early and self._is_in_use)) and not self._seconds:
                 await in_thread(self._folder.clear)
                 break
             if is_due:
@@ -206,7 +235,7 @@ class Snapshots:
         """
         if self._folder is None:
             raise FailedPrecondition("this node writes no snapshots, because it has no data_dir")
-        if not self._is_whole:
+        if not self._is_whole or self._is_reading:
             raise NotReady("this node has yet to receive entries; its earlier snapshot has more")
         if self._writing is None or self._writing.done():
             self._writing = asyncio.create_task(self._write(node, self._folder))
@@ -280,8 +309,9 @@ class Snapshots:
         return self.stats.latest
 
     async def _restore(
-        self, node: Node, found: FoundFiles, members: Callable[[], Collection[Member]]
+        self, node: Node, found: FoundFiles, members: Callable[[], Collection[Member]], files: AsyncExitStack
     ) -> None:
+        """Takes `files` over if it goes on reading."""
         if found.snapshot is not None:
             # What was read is of use even if others have later entries.
             hours = await in_thread(found.snapshot.hours)
@@ -294,27 +324,47 @@ class Snapshots:
         def outlived(since: SnapshotTime = latest) -> str:
             return outlived_by(since, self._before, members(), self._clock.wall_ms())
 
-        count = 0
         began = self._clock.now_ms()
+        late = None
+        journal_size = await in_thread(lambda: found.journal_size)
         if not outlived():
             taken = latest
             if found.snapshot is not None:
                 taken = found.snapshot.record.taken
                 await in_thread(found.snapshot.verify)
                 node.shard.store.reserve(found.snapshot.record.entries)
-            async with (
-                aclosing(prefetched(_read(found.blocks(outlived)))) as blocks,
-                aclosing(prefetched(_read(found.changes()))) as changes,
-            ):
-                count = await restore(node, self._clock, taken, blocks, outlived, self._restore_ms, changes)
-        if who := outlived():
+            blocks = await files.enter_async_context(aclosing(prefetched(_read(found.blocks(outlived)))))
+            changes = await files.enter_async_context(aclosing(prefetched(_read(found.changes()))))
+            late = await restore(node, self._clock, taken, blocks, outlived, self._restore_ms, changes)
+        if late is None and (who := outlived()):
             _log.info("starting without %s, because %s has later entries", found, who)
             return
         self._is_whole = True
-        self.stats.restored = count
-        self.stats.journal.size = await in_thread(lambda: found.journal_size)
+        self.stats.restored = len(node.shard.store)
+        self.stats.journal.size = journal_size
+        if late is None:
+            self._tell_restored(found, began)
+            return
+        _log.info("serving with %d entries of %s; the others follow", self.stats.restored, found)
+        self._late = late
+        self._reading = asyncio.create_task(self._restore_late(late, found, began, files.pop_all()))
+
+    async def _restore_late(
+        self, late: LateRestore, found: FoundFiles, began: int, files: AsyncExitStack
+    ) -> None:
+        async with files:
+            try:
+                await late.run()
+            except (UnusableSnapshot, OSError) as error:
+                late.stopped_because = f"it cannot be read: {error}"
+            if late.stopped_because:
+                _log.warning("the rest of %s is left out, because %s", found, late.stopped_because)
+            self.stats.restored += late.count
+            self._tell_restored(found, began)
+
+    def _tell_restored(self, found: FoundFiles, began: int) -> None:
         seconds = (self._clock.now_ms() - began) / 1_000
-        _log.info("restored %d entries from %s in %.1f s", count, found, seconds)
+        _log.info("restored %d entries from %s in %.1f s", self.stats.restored, found, seconds)
 
 
 async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:

@@ -6,7 +6,7 @@ import asyncio
 import resource
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -14,10 +14,12 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client
-from cacheservice.errors import CacheServiceError, ResourceExhausted
+from cacheservice.errors import CacheServiceError, NotReady, ResourceExhausted
 from cacheservice.http2.calls import CallFailed
+from cacheservice.node.snapshots.blocks import SnapshotBlock
 from cacheservice.server.app import NodeServer
 from cacheservice.server.snapshots import snapshots
+from cacheservice.server.snapshots.file import SnapshotReader
 from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.v1.admin_pb2 import HotKeysRequest, SnapshotRequest, SnapshotResponse
 from cacheservice.wire import from_call
@@ -64,6 +66,41 @@ async def snapshot(server: NodeServer, client: Client) -> SnapshotResponse:
 async def test_what_a_node_held_is_there_after_a_restart(tmp_path: Path) -> None:
     assert await use(tmp_path, fill) == {}
     assert await use(tmp_path) == VALUES
+
+
+async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest_before_they_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    go_on, blocks = threading.Event(), SnapshotReader.blocks
+
+    def slowly(reader: SnapshotReader) -> Iterator[SnapshotBlock]:
+        for block in blocks(reader):
+            yield block
+            go_on.wait()
+
+    async def beside_another(server: NodeServer, client: Client) -> None:
+        try:
+            async with AsyncExitStack() as stack:
+                # The first node hands nothing over yet.
+                await started(stack, node_id="n2", seeds=(address_of(server),), **early)
+                assert 0 < len(server._node.shard.store) < len(KEYS)
+                with pytest.raises(NotReady):
+                    await snapshot(server, client)
+                await client.set_many(dict.fromkeys(KEYS[:100], b"brief"), ttl=0.001)
+                stopping = asyncio.create_task(server.drain(60))
+                await asyncio.sleep(0)
+                go_on.set()
+                await stopping
+        finally:
+            go_on.set()
+
+    early: dict[str, Any] = {"data_dir": tmp_path, "restore_timeout_seconds": 0}
+    await use(tmp_path, fill)
+    await use(tmp_path, fill, node_id="n2")
+    monkeypatch.setattr(SnapshotReader, "blocks", slowly)
+    async with asyncio.timeout(60):
+        await use(tmp_path, beside_another, restore_timeout_seconds=0)
+    assert await use(tmp_path) == {key: VALUES[key] for key in KEYS[100:]}
 
 
 async def most_read(server: NodeServer, hour: int) -> dict[str, int]:

@@ -1,0 +1,268 @@
+"""Clusters that were all gone at once, and serve while they read their snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from random import Random
+
+import pytest
+
+from cacheservice.node.shard import tombstones
+from cacheservice.node.shard.operations import Delete, Increment, Operation, Set, Touch
+from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.server.codecs import collections as codec
+from cacheservice.v1.collections_pb2 import SetRemoveRequest
+from tests.simulation.test_snapshots import (
+    KEYS,
+    TIMEOUT_MS,
+    crash_all,
+    read,
+    simulate,
+    snapshot_all,
+    start_all,
+    stop_all,
+    write,
+)
+from tests.simulation.world import World
+
+OLD = b"7"
+HALF = len(KEYS) // 2
+
+
+async def restart(world: World, names: Sequence[str], read_seconds: float = 1) -> None:
+    """The nodes serve before they have read any entry. A snapshot has eight blocks of them."""
+    await asyncio.sleep(2)
+    world.disks.restore_ms, world.disks.read_seconds = 0, read_seconds
+    await start_all(world, names, pause=0)
+    while any(len(node.ring.members) < len(names) for node in world.nodes.values()):
+        await asyncio.sleep(0.01)
+
+
+async def cut_the_power(world: World, read_seconds: float = 1) -> None:
+    await write(world, KEYS, OLD)
+    await snapshot_all(world)
+    await restart(world, crash_all(world), read_seconds)
+
+
+def is_reading(world: World) -> bool:
+    return any(not world.disks.late[name].is_over for name in world.nodes if name in world.disks.late)
+
+
+async def do(world: World, operations: Sequence[Operation], via: str = "n1") -> None:
+    answers = await world.nodes[via].node.execute(operations, timeout_ms=TIMEOUT_MS)
+    assert not any(isinstance(answer, Exception) for answer in answers), answers
+
+
+def evict(world: World, keys: Sequence[str]) -> None:
+    for node in world.nodes.values():
+        for key in keys:
+            node.node.shard.store.drop(key)
+
+
+async def never_old(world: World, keys: Sequence[str]) -> None:
+    """Reads the keys until the nodes have restored and compared all that they will."""
+    for _ in range(300):
+        is_last = world.is_whole()
+        assert OLD not in await read(world.rng.choice(list(world.nodes.values())), keys)
+        if is_last:
+            return
+        await asyncio.sleep(0.3)
+    raise AssertionError(world.described())
+
+
+def owners_hold(world: World, key: str) -> set[bytes | None]:
+    owners = next(iter(world.nodes.values())).ring.owners(key, 2)
+    changes = [world.nodes[owner].node.shard.change(key) for owner in owners]
+    return {change.entry.value if change and change.entry else None for change in changes}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_nothing_comes_back_over_what_happens_meanwhile_and_all_else_does(seed: int) -> None:
+    async def story(world: World) -> None:
+        await cut_the_power(world)
+        random = Random(seed)
+        expected: dict[str, bytes | None] = {}
+        for key in random.sample(KEYS, HALF):
+            assert is_reading(world)
+            choices: list[tuple[Operation, bytes | None]] = [
+                (Set(key, b"new"), b"new"),
+                (Set(key, b"brief", ttl_ms=1), None),
+                (Set(key, b"red", tags=("red",)), None),
+                (Delete(key), None),
+            ]
+            operation, value = random.choice(choices)
+            await do(world, [operation], random.choice(list(world.nodes)))
+            expected[key] = value
+            if random.random() < 0.3:
+                evict(world, [key])
+                expected[key] = None
+            await asyncio.sleep(0.04)
+        invalidations = world.nodes["n1"].node.invalidations
+        await invalidations.invalidate(FenceKind.TAG, "red", TIMEOUT_MS)
+        await invalidations.invalidate(FenceKind.PREFIX, "key:2", TIMEOUT_MS)
+        expected |= {key: None for key in KEYS if key.startswith("key:2")}
+        assert is_reading(world)
+        await never_old(world, list(expected))
+        for key in KEYS:
+            assert owners_hold(world, key) == {expected.get(key, OLD)}, key
+        assert not any(node.node.shard.tombstones.keeps for node in world.nodes.values())
+
+    simulate(seed, 3, story)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Increment,
+        lambda key: Touch(key, 1),
+        lambda key: Set(key, b"new", if_present=True),
+        lambda key: Delete(key, if_version=1),
+        lambda key: codec.decode(SetRemoveRequest(key=key, members=["a"])),
+    ],
+    ids=["increment", "touch", "if_present", "if_version", "collection"],
+)
+def test_an_entry_stays_away_if_a_write_has_not_found_it(operation: Callable[[str], Operation]) -> None:
+    async def story(world: World) -> None:
+        await cut_the_power(world, read_seconds=2)
+        missing = [key for key in KEYS[:HALF] if owners_hold(world, key) == {None}]
+        assert len(missing) > HALF // 2
+        await do(world, list(map(operation, missing)))
+        evict(world, missing)
+        await never_old(world, missing)
+        assert await read(world.nodes["n1"], KEYS[HALF:]) == [OLD] * HALF
+
+    simulate(0, 2, story)
+
+
+@pytest.mark.parametrize("has_read_all", [False, True])
+def test_a_write_counts_that_one_owner_has_missed_and_the_other_evicted(
+    has_read_all: bool,
+) -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, OLD)
+        await snapshot_all(world)
+        crash_all(world)
+        if has_read_all:
+            await start_all(world, ["n1"], pause=0)
+        await restart(world, ["n2"] if has_read_all else ["n1", "n2"])
+        await asyncio.sleep(0.5)
+        owner = world.nodes["n1"].node
+        # As if the copies had been lost, and the hints dropped.
+        for key in KEYS[:HALF]:
+            owner.shard.apply(Set(key, b"new"))
+        evict(world, KEYS[:HALF])
+        await never_old(world, KEYS[:HALF])
+        assert await read(world.nodes["n2"], KEYS[HALF:]) == [OLD] * HALF
+
+    simulate(0, 2, story)
+
+
+def test_keys_that_others_own_now_stay_as_those_have_them() -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, OLD)
+        await snapshot_all(world)
+        await restart(world, [*crash_all(world), "n3", "n4", "n5"])
+        moved = [key for key in KEYS if {"n1", "n2"}.isdisjoint(world.nodes["n1"].ring.owners(key, 2))]
+        await write(world, moved, b"new")
+        evict(world, moved)
+        assert moved
+        await never_old(world, moved)
+
+    simulate(0, 2, story)
+
+
+def test_what_the_last_node_to_stop_has_written_for_the_others_outdates_their_entries() -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, OLD)
+        await asyncio.gather(*(world.drain(world.nodes[name]) for name in ("n2", "n3")))
+        await write(world, KEYS, b"new")
+        await stop_all(world, pause=0)
+        await restart(world, ["n1", "n2", "n3"])
+        await world.until_whole(60)
+        assert set(await read(world.nodes["n1"])) == {b"new", None}
+
+    simulate(0, 3, story)
+
+
+def test_owners_with_snapshots_of_different_times_agree_on_the_later_entries() -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, OLD)
+        await snapshot_all(world)
+        await write(world, KEYS, b"new")
+        await world.disks.write(world.nodes["n2"].node, world.nodes["n2"].clock)
+        await restart(world, crash_all(world))
+        while is_reading(world):
+            # What n2 has read counts. Of the rest, reads bring it the earlier entries of n1.
+            known = [key for key in KEYS if b"new" in owners_hold(world, key)]
+            assert set(await read(world.nodes["n1"], known)) <= {b"new"}
+            await read(world.nodes["n1"])
+            await asyncio.sleep(0.5)
+        await never_old(world, KEYS)
+        assert all(owners_hold(world, key) == {b"new"} for key in KEYS)
+
+    simulate(0, 2, story)
+
+
+def test_nodes_that_are_stopped_meanwhile_lose_nothing_and_bring_nothing_back() -> None:
+    async def story(world: World) -> None:
+        await cut_the_power(world)
+        await do(world, [Set(key, b"brief", ttl_ms=1) for key in KEYS[:HALF]])
+        names = list(world.nodes)
+        await stop_all(world, pause=0)
+        await restart(world, names)
+        await never_old(world, KEYS[:HALF])
+        assert await read(world.nodes["n1"], KEYS[HALF:]) == [OLD] * HALF
+
+    simulate(0, 3, story)
+
+
+def test_pods_that_are_deleted_together_and_return_one_by_one_lose_nothing() -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, OLD)
+        world.disks.restore_ms, world.disks.read_seconds = 0, 1
+
+        async def replace(name: str) -> None:
+            await world.drain(world.nodes[name])
+            await asyncio.sleep(world.rng.uniform(0.5, 3))
+            world.start(name)
+
+        await asyncio.gather(*map(replace, list(world.nodes)))
+        await world.until_whole(60)
+        assert all(owners_hold(world, key) == {OLD} for key in KEYS)
+
+    simulate(0, 3, story)
+
+
+async def write_too_much(world: World) -> None:
+    await write(world, KEYS, b"new")
+    evict(world, KEYS)
+
+
+async def invalidate_too_much(world: World) -> None:
+    for prefix in ("key:", "a", "b", "c"):
+        await world.nodes["n1"].node.invalidations.invalidate(FenceKind.PREFIX, prefix, TIMEOUT_MS)
+
+
+async def delete_too_much(world: World) -> None:
+    await do(world, [Delete(key) for key in KEYS])
+
+
+@pytest.mark.parametrize(
+    ("bound", "value", "exceed"),
+    [
+        ("MAX_KEPT_BYTES", 1_000, write_too_much),
+        ("MAX_FENCES", 2, invalidate_too_much),
+        ("MAX_TOMBSTONE_BYTES", 1_000, delete_too_much),
+    ],
+)
+def test_nothing_comes_back_if_more_happens_than_a_node_remembers(
+    bound: str, value: int, exceed: Callable[[World], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(world: World) -> None:
+        await cut_the_power(world)
+        await exceed(world)
+        await never_old(world, KEYS)
+
+    monkeypatch.setattr(tombstones, bound, value)
+    simulate(0, 2, story)
