@@ -293,8 +293,8 @@ class Settings(LoadSettings, BaseSettings):
     """When a write is on the disks of the nodes that hold it: write means before it is acknowledged, second
     within a second, and none with the next snapshot. Needs a data_dir."""
     restore_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 3.0
-    """How long a starting node restores its snapshot before it serves. The hottest entries come first, and
-    the others follow while it serves."""
+    """How long a starting node restores its snapshot before it serves, beside the entries of its last ten
+    minutes. The hottest entries come first, and the others follow while it serves."""
     snapshots_kept: Annotated[int, Field(ge=1, le=1_000)] = 2
     """Number of snapshots that are kept."""
     snapshot_share: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.8

@@ -16,7 +16,7 @@ from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Nam
 from cacheservice.node.shard.operations import TO_LOAD, Change, Delete, Get, Set
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.node.snapshots.blocks import ENTRIES, KEPT, TOMBSTONES, SnapshotBlock, tombstone_row
+from cacheservice.node.snapshots.blocks import ENTRIES, KEPT, OLDER, TOMBSTONES, SnapshotBlock, tombstone_row
 from cacheservice.node.snapshots.late import LONGEST_MS, LateRestore
 from cacheservice.node.snapshots.restoring import JournalBlock, SnapshotTime, restore
 from cacheservice.ring import Ring, RingMember
@@ -47,7 +47,7 @@ class Starting:
 
     def block(self, keys: list[str], version: int) -> SnapshotBlock:
         packed = pack(Entry(b"old", version, self.clock.now_ms()))
-        return SnapshotBlock(ENTRIES, 1, [(key, packed) for key in keys])
+        return SnapshotBlock(ENTRIES, OLDER, [(key, packed) for key in keys])
 
     async def serve(self) -> LateRestore:
         taken = SnapshotTime.of(self.clock)

@@ -17,6 +17,7 @@ from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.snapshots.blocks import (
     FENCES,
     KEPT,
+    OLDER,
     SnapshotBlock,
     blocks_of,
 )
@@ -28,6 +29,7 @@ from cacheservice.node.snapshots.restoring import (
     SnapshotTime,
     companions_of,
     is_left_out,
+    let_ahead,
     outlived_by,
     restore,
 )
@@ -63,7 +65,9 @@ class Disks:
         self.restore_ms = inf
         """As restore_timeout_seconds."""
         self.read_seconds = BLOCK_SECONDS
-        """Time that it takes to read a block of entries."""
+        """Time that it takes to read a block of entries that are not recent."""
+        self.recent_seconds = BLOCK_SECONDS
+        """The same for all other blocks."""
         self.late: dict[str, LateRestore] = {}
         """Of the last process of each node, if it serves before it has read everything."""
         self.snapshots: dict[str, SavedSnapshot] = {}
@@ -140,6 +144,8 @@ class Disks:
                     self.late[node.node_id] = late
                 done = f"restores {len(node.shard.store)} entries"
                 restored = not outlived()
+        if restored:
+            await let_ahead(self.found_ms(node.node_id), members)
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node.node_id, node.shard.namespaces)
             begun = SavedJournal(SnapshotTime.of(clock), starts_over=not restored)
@@ -166,7 +172,7 @@ class Disks:
         starts_over = bool(journals) and journals[0].starts_over
         is_outlived = bool(outlived(snapshot.taken))
         for _, kind, warmth, rows in snapshot.blocks:
-            await asyncio.sleep(BLOCK_SECONDS if warmth == KEPT else self.read_seconds)
+            await asyncio.sleep(self.read_seconds if warmth >= OLDER else self.recent_seconds)
             block = SnapshotBlock(kind, warmth, unpack_rows(rows))
             if not is_left_out(block, is_outlived=is_outlived, starts_over=starts_over):
                 yield block

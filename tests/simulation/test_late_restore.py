@@ -11,6 +11,7 @@ import pytest
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.operations import Delete, Increment, Operation, Set, Touch
 from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.snapshots import capture
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
 from tests.simulation.test_snapshots import (
@@ -28,6 +29,18 @@ from tests.simulation.world import World
 
 OLD = b"7"
 HALF = len(KEYS) // 2
+RECENT_SECONDS = 10
+
+
+@pytest.fixture(autouse=True)
+def soon_older(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spares each story ten minutes."""
+    monkeypatch.setattr(capture, "RECENT_MS", RECENT_SECONDS * 1_000)
+
+
+async def write_long_ago(world: World) -> None:
+    await write(world, KEYS, OLD)
+    await asyncio.sleep(RECENT_SECONDS + 1)
 
 
 async def restart(world: World, names: Sequence[str], read_seconds: float = 1) -> None:
@@ -40,7 +53,7 @@ async def restart(world: World, names: Sequence[str], read_seconds: float = 1) -
 
 
 async def cut_the_power(world: World, read_seconds: float = 1) -> None:
-    await write(world, KEYS, OLD)
+    await write_long_ago(world)
     await snapshot_all(world)
     await restart(world, crash_all(world), read_seconds)
 
@@ -60,11 +73,11 @@ def evict(world: World, keys: Sequence[str]) -> None:
             node.node.shard.store.drop(key)
 
 
-async def never_old(world: World, keys: Sequence[str]) -> None:
+async def never_old(world: World, keys: Sequence[str], via: str = "") -> None:
     """Reads the keys until the nodes have restored and compared all that they will."""
     for _ in range(300):
         is_last = world.is_whole()
-        assert OLD not in await read(world.rng.choice(list(world.nodes.values())), keys)
+        assert OLD not in await read(world.nodes[via or world.rng.choice(list(world.nodes))], keys)
         if is_last:
             return
         await asyncio.sleep(0.3)
@@ -140,7 +153,7 @@ def test_a_write_counts_that_one_owner_has_missed_and_the_other_evicted(
     has_read_all: bool,
 ) -> None:
     async def story(world: World) -> None:
-        await write(world, KEYS, OLD)
+        await write_long_ago(world)
         await snapshot_all(world)
         crash_all(world)
         if has_read_all:
@@ -160,7 +173,7 @@ def test_a_write_counts_that_one_owner_has_missed_and_the_other_evicted(
 
 def test_keys_that_others_own_now_stay_as_those_have_them() -> None:
     async def story(world: World) -> None:
-        await write(world, KEYS, OLD)
+        await write_long_ago(world)
         await snapshot_all(world)
         await restart(world, [*crash_all(world), "n3", "n4", "n5"])
         moved = [key for key in KEYS if {"n1", "n2"}.isdisjoint(world.nodes["n1"].ring.owners(key, 2))]
@@ -174,32 +187,46 @@ def test_keys_that_others_own_now_stay_as_those_have_them() -> None:
 
 def test_what_the_last_node_to_stop_has_written_for_the_others_outdates_their_entries() -> None:
     async def story(world: World) -> None:
-        await write(world, KEYS, OLD)
+        await write_long_ago(world)
         await asyncio.gather(*(world.drain(world.nodes[name]) for name in ("n2", "n3")))
         await write(world, KEYS, b"new")
         await stop_all(world, pause=0)
         await restart(world, ["n1", "n2", "n3"])
-        await world.until_whole(60)
-        assert set(await read(world.nodes["n1"])) == {b"new", None}
+        await never_old(world, KEYS)
+        assert set(await read(world.nodes["n1"])) == {b"new"}
 
     simulate(0, 3, story)
 
 
 def test_owners_with_snapshots_of_different_times_agree_on_the_later_entries() -> None:
     async def story(world: World) -> None:
-        await write(world, KEYS, OLD)
+        await write_long_ago(world)
         await snapshot_all(world)
-        await write(world, KEYS, b"new")
+        await write(world, KEYS[:HALF], b"new")
         await world.disks.write(world.nodes["n2"].node, world.nodes["n2"].clock)
         await restart(world, crash_all(world))
-        while is_reading(world):
-            # What n2 has read counts. Of the rest, reads bring it the earlier entries of n1.
-            known = [key for key in KEYS if b"new" in owners_hold(world, key)]
-            assert set(await read(world.nodes["n1"], known)) <= {b"new"}
-            await read(world.nodes["n1"])
-            await asyncio.sleep(0.5)
-        await never_old(world, KEYS)
-        assert all(owners_hold(world, key) == {b"new"} for key in KEYS)
+        assert is_reading(world)
+        assert await read(world.nodes["n1"], KEYS[:HALF]) == [b"new"] * HALF
+        await never_old(world, KEYS[:HALF])
+        assert [owners_hold(world, key) for key in KEYS] == [{b"new"}] * HALF + [{OLD}] * HALF
+
+    simulate(0, 2, story)
+
+
+def test_a_node_that_has_restored_first_waits_for_those_with_later_snapshots() -> None:
+    async def story(world: World) -> None:
+        await write_long_ago(world)
+        await snapshot_all(world)
+        await asyncio.sleep(2)
+        await write(world, KEYS, b"new")
+        await world.disks.write(world.nodes["n2"].node, world.nodes["n2"].clock)
+        names = crash_all(world)
+        await asyncio.sleep(2)
+        world.disks.restore_ms, world.disks.recent_seconds = 0, 1
+        first, _ = map(world.start, names)
+        while not first.is_open:
+            await asyncio.sleep(0.01)
+        await never_old(world, KEYS, via=first.node_id)
 
     simulate(0, 2, story)
 
@@ -219,7 +246,7 @@ def test_nodes_that_are_stopped_meanwhile_lose_nothing_and_bring_nothing_back() 
 
 def test_pods_that_are_deleted_together_and_return_one_by_one_lose_nothing() -> None:
     async def story(world: World) -> None:
-        await write(world, KEYS, OLD)
+        await write_long_ago(world)
         world.disks.restore_ms, world.disks.read_seconds = 0, 1
 
         async def replace(name: str) -> None:

@@ -15,7 +15,7 @@ from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of
+from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of, versions_of
 
 FENCES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
@@ -28,6 +28,14 @@ Snapshots have no rows of the kind LET_GO.
 """
 KEPT: Final = 0
 """Warmth of entries that are restored first, and in any case."""
+LEVELS: Final = 8
+"""Number of parts into which the other entries are sorted by how warm they are."""
+OLDER: Final = KEPT + 1 + LEVELS
+"""Least warmth of entries that may be restored while the node serves.
+
+The recent ones come before, in levels of their own. Another owner's snapshot may be from before they were
+written, and that node must hear of them when it asks.
+"""
 ROWS_TOGETHER: Final = 500
 """Maximum number of rows in a block of a journal. While a thread packs them, the event loop has to wait."""
 BLOCK_BYTES: Final = 224 * 1024
@@ -52,8 +60,8 @@ class SnapshotBlock(NamedTuple):
     kind: str
     """One of KINDS."""
     warmth: int
-    """For entries, KEPT if their namespace has a journal, or else 1 for the hottest and more for colder ones.
-    """
+    """For entries, KEPT if their namespace has a journal. Otherwise 1, or OLDER, for the hottest, and more
+    for colder ones."""
     rows: Sequence[SnapshotRow]
 
     @property
@@ -85,6 +93,15 @@ def alive_in(found: list[SnapshotRow], entries: list[Packed | HeldEntry], now: i
     """Returns the keys of the store's rows with their `entries`, without those that are dead."""
     dead = dead_before(now + 1)
     return [(row[0], entries[place]) for place, row in enumerate(found) if row[1] >= dead]
+
+
+def by_age(rows: list[SnapshotRow], since: int) -> tuple[list[SnapshotRow], list[SnapshotRow]]:
+    """Returns the rows of entries whose version is at least `since`, and the others."""
+    recent: list[SnapshotRow] = []
+    older: list[SnapshotRow] = []
+    for row, version in zip(rows, versions_of([packed for _, packed in rows]), strict=True):
+        (recent if version >= since else older).append(row)
+    return recent, older
 
 
 def blocks_of(notes: Notes) -> Iterator[SnapshotBlock]:

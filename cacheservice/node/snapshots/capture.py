@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from itertools import compress
+from itertools import chain, compress
 from operator import not_
 
-from cacheservice.clock import Clock
+from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.node.snapshots.blocks import (
     ENTRIES,
     FENCES,
     KEPT,
+    LEVELS,
+    OLDER,
     TOMBSTONES,
     Level,
     SnapshotBlock,
     alive_in,
+    by_age,
     fence_row,
     tombstone_row,
 )
 
-LEVELS = 8
-"""Number of parts into which the entries are sorted by how warm they are, beside those with a journal."""
+RECENT_MS = TOMBSTONE_MS
+"""Age up to which an entry is recent. Snapshots that are further apart are not restored together."""
 ROWS_AT_A_TIME = 1_000
 """Number of tombstones or fences in a block."""
 
@@ -35,7 +39,8 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
     Not more than a block of each level waits for its remaining rows, and only the rows of one segment are
     referred to besides.
     """
-    kept, *levels = (Level(KEPT + part) for part in range(1 + LEVELS))
+    levels = [Level(warmth) for warmth in range(OLDER + LEVELS)]
+    since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
     namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
     for _, found in shard.store.walk():
@@ -45,15 +50,16 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
         alive = alive_in(found, entries, clock.now_ms())
         if has_journal:
             with_one = [bool(namespaces.of(key).journal) for key, _ in alive]
-            for block in kept.add(list(compress(alive, with_one))):
+            for block in levels[KEPT].add(list(compress(alive, with_one))):
                 yield block
             alive = list(compress(alive, map(not_, with_one)))
-        for part, level in enumerate(levels):
+        for part in range(LEVELS):
             begin, end = (len(alive) * each // LEVELS for each in (part, part + 1))
-            for block in level.add(alive[begin:end]):
+            recent, older = by_age(alive[begin:end], since)
+            for block in chain(levels[KEPT + 1 + part].add(recent), levels[OLDER + part].add(older)):
                 yield block
         await asyncio.sleep(0)
-    for level in (kept, *levels):
+    for level in levels:
         if level.rows:
             yield SnapshotBlock(ENTRIES, level.warmth, level.rows)
     removed = shard.tombstones.keys()

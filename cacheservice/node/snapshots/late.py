@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
-from cacheservice.clock import LOGICAL_BITS, Clock
+from cacheservice.clock import Clock
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.ownership import MAX_RINGS
@@ -38,8 +38,6 @@ class Unread(NamedTuple):
     following: AsyncIterator[SnapshotBlock]
     shift: int
     """What to add to their times."""
-    until: int
-    """Version up to which the snapshot has the writes."""
     has_replayed: bool
     """Whether changes from a journal were restored."""
 
@@ -146,20 +144,10 @@ class LateRestore:
         return changes
 
     def _own(self, changes: list[Change]) -> list[Change]:
-        """Leaves out entries whose writes go to other nodes.
-
-        If they may be later than the snapshots of those, tombstones for the earlier entries take their place.
-        """
+        """Leaves out entries whose writes go to other nodes."""
         if self._has_owned([change.key for change in changes]):
             return changes
-        recent = self._unread.until - (TOMBSTONE_MS << LOGICAL_BITS)
-        own: list[Change] = []
-        for change in changes:
-            if self._has_owned([change.key]):
-                own.append(change)
-            elif change.version > recent:
-                own.append(Change(change.key, change.version - 1, None))
-        return own
+        return [change for change in changes if self._has_owned([change.key])]
 
     def _has_owned(self, keys: list[str]) -> bool:
         return all(ring.holds(self._node.node_id, keys, ring.replication_factor) for ring in self._rings)

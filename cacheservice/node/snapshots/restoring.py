@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.membership import Member, Phase
@@ -23,6 +25,7 @@ from cacheservice.node.snapshots.blocks import (
     FENCES,
     KEPT,
     LET_GO,
+    OLDER,
     SnapshotBlock,
     changes_from,
     fence_from,
@@ -31,6 +34,9 @@ from cacheservice.node.snapshots.blocks import (
 from cacheservice.node.snapshots.late import LateRestore, Unread, slices
 from cacheservice.store import version_of
 
+AHEAD_SECONDS = 120.0
+"""Maximum time that a node waits for others to restore their later snapshots."""
+LOOK_SECONDS = 0.02
 ROUNDING_MS = 2
 """By how much two clocks may seem to differ because their readings are whole milliseconds."""
 
@@ -91,6 +97,27 @@ def outlived_by(taken: SnapshotTime, before: Companions, members: Iterable[Membe
     return ""
 
 
+def ahead_of(own_ms: int, members: Iterable[Member]) -> list[str]:
+    """Returns the members that have yet to enter the ring with a later snapshot than that of `own_ms`."""
+    return [
+        member.node_id
+        for member in members
+        if member.is_reachable and member.phase is Phase.JOINING and member.snapshot > own_ms
+    ]
+
+
+async def let_ahead(own_ms: int, members: Callable[[], Iterable[Member]]) -> list[str]:
+    """Waits until the members of `ahead_of` are in the ring; returns those that took too long.
+
+    Before that, this node could not ask them, and would serve what they know to be out of date.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(AHEAD_SECONDS):
+            while ahead_of(own_ms, members()):  # noqa: ASYNC110
+                await asyncio.sleep(LOOK_SECONDS)
+    return ahead_of(own_ms, members())
+
+
 def is_left_out(block: SnapshotBlock, *, is_outlived: bool, starts_over: bool) -> bool:
     """Whether a block of a snapshot must not be restored beside a later journal.
 
@@ -111,26 +138,25 @@ async def restore(
 ) -> LateRestore | None:
     """Stores what the blocks contain, in steps of a millisecond.
 
-    The blocks of the snapshot must come in the order of their places. What has a journal is restored however
-    long it takes. The other entries that are left after `timeout_ms`, the coldest, are for the result to
-    restore, which must be run or stopped.
+    The blocks of the snapshot must come in the order of their places. What has a journal, and what is recent
+    (see OLDER), is restored however long it takes. The other entries that are left after `timeout_ms` more,
+    the coldest, are for the result to restore, which must be run or stopped.
 
     The fences of the journal must be among the first of these blocks: what they cover is then left out, which
     is faster than to remove it. The node must not have entered the ring. If `outlived` names a member
     meanwhile, everything is dropped again.
     """
-    ends_at = clock.now_ms() + timeout_ms
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
     unread = None
     node.begin_restoring()
     try:
-        first = await _store(node, clock, shift, following, outlived, ends_at)
+        first = await _store(node, clock, shift, following, outlived, timeout_ms)
         has_replayed = journal is not None and await _replay(node, clock, journal, outlived)
         if outlived():
             await _drop_all(node)
         elif first is not None:
-            unread = Unread(first, following, shift, until, has_replayed)
+            unread = Unread(first, following, shift, has_replayed)
     finally:
         node.serve_restored(until, has_rest=unread is not None)
         if unread is None:
@@ -144,14 +170,17 @@ async def _store(
     shift: int,
     blocks: AsyncIterator[SnapshotBlock],
     outlived: Callable[[], str],
-    ends_at: float,
+    timeout_ms: float,
 ) -> SnapshotBlock | None:
     """Returns the first block for which there was no time."""
+    ends_at = inf
     async for block in blocks:
         if outlived():
             break
-        if block.warmth != KEPT and clock.now_ms() >= ends_at:
-            return block
+        if block.warmth >= OLDER:
+            ends_at = min(ends_at, clock.now_ms() + timeout_ms)
+            if clock.now_ms() >= ends_at:
+                return block
         async for rows in slices(block.rows, KEYS_AT_A_TIME, node.shard):
             if block.kind == FENCES:
                 for row in rows:

@@ -23,7 +23,9 @@ from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import (
     Companions,
     SnapshotTime,
+    ahead_of,
     companions_of,
+    let_ahead,
     outlived_by,
     restore,
 )
@@ -131,6 +133,7 @@ class Snapshots:
         """
         if self._folder is not None:
             node.invalidations.expect_returns()
+        found_ms = self.found_ms
         while self._found is not None:
             found, self._found = self._found, None
             try:
@@ -139,6 +142,10 @@ class Snapshots:
                     await self._restore(node, found, members, files)
             except (UnusableSnapshot, OSError) as error:
                 self._found = await in_thread(found.without_snapshot, error)
+        if self._is_whole and (others := ahead_of(found_ms, members())):
+            _log.info("waiting for %s to restore later snapshots", ", ".join(others))
+            if others := await let_ahead(found_ms, members):
+                _log.warning("serving without %s, which may have later entries", ", ".join(others))
         self._is_in_use = True
         namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():

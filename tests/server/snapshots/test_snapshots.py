@@ -16,6 +16,7 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError, NotReady, ResourceExhausted
 from cacheservice.http2.calls import CallFailed
+from cacheservice.node.snapshots import capture
 from cacheservice.node.snapshots.blocks import SnapshotBlock
 from cacheservice.server.app import NodeServer
 from cacheservice.server.snapshots import snapshots
@@ -94,6 +95,7 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
         finally:
             go_on.set()
 
+    monkeypatch.setattr(capture, "RECENT_MS", -1_000)
     early: dict[str, Any] = {"data_dir": tmp_path, "restore_timeout_seconds": 0}
     await use(tmp_path, fill)
     await use(tmp_path, fill, node_id="n2")
