@@ -174,7 +174,9 @@ async def test_a_rolling_update_of_full_pods_loses_only_what_is_hardly_read(
     record_property(f"full pods, {value_bytes:,} bytes", f"hit ratios {ratios}; {outcome.loss}")
     assert outcome.failures == []
     # While a pod is away, there is less room for what is written: the more is written, the fewer hits.
-    assert min(outcome.during, outcome.after) > outcome.before - 0.02
+    # The hit ratio may still be rising, which must not hide that.
+    assert outcome.during > (outcome.before + outcome.after) / 2 - 0.01
+    assert outcome.after > outcome.before - 0.01
     assert outcome.loss.entries <= outcome.loss.without_room + outcome.loss.of / 100
     assert outcome.loss.share_of_reads < 0.002
 
