@@ -49,6 +49,9 @@ TIMEOUT_SECONDS = 60.0
 MiB = 1 << 20
 WHEN_IDLE = ("chrt", "--idle", "0")
 """Lets a command yield its core at once. With `nice`, it may keep that for some milliseconds."""
+_CORES = sorted(os.sched_getaffinity(0))
+OF_CALLERS, OF_NODES = _CORES[len(_CORES) // 2 :], _CORES[: len(_CORES) // 2] or _CORES
+"""Cores. A node and its callers would be on different machines."""
 
 to_bytes = TypeAdapter(ByteSize).validate_python
 
@@ -66,6 +69,7 @@ class Served:
         self.process = subprocess.Popen(
             command, cwd=source, env=environment, stderr=subprocess.PIPE, text=True
         )
+        os.sched_setaffinity(self.process.pid, OF_NODES)
         self.largest = 0
         """Bytes resident, as far as it has been looked at."""
         self.log = ""
@@ -232,6 +236,7 @@ def main() -> None:
     parser.add_argument("--only", default="", help="rows whose name contains this")
     parser.add_argument("--source", default=str(Path.cwd()), help="the checkout whose nodes are served")
     options = parser.parse_args()
+    os.sched_setaffinity(0, OF_CALLERS)
     for name in CALLERS:
         if options.only in name:
             print_table({name: asyncio.run(measure(name, options))})

@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,9 @@ from hpack import Encoder
 
 from benchmarks.overload import BATCHES, SINGLE, overload
 from cacheservice.http2 import frames
+from cacheservice.http2.calls import CallFailed
+from cacheservice.http2.channel import Channel
+from cacheservice.http2.connect import Connector
 from cacheservice.http2.connection import MAX_STREAMS
 from cacheservice.http2.frames import ErrorCode, Flag, FrameKind
 from cacheservice.http2.headers import block, request_headers
@@ -39,6 +42,7 @@ TIMEOUT_SECONDS = 10.0
 CHANNELS = 10
 
 _SERVICE = f"/{pb.DESCRIPTOR.services_by_name['CacheService'].full_name}"
+_CODES = {code.value[0]: code.name for code in grpc.StatusCode}
 _OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
 
 
@@ -250,32 +254,29 @@ async def resets(address: str, until: float) -> Counter[str]:
     return seen
 
 
-def large_writes(callers: int) -> Callable[[str, float], Awaitable[Counter[str]]]:
-    async def write(address: str, until: float) -> Counter[str]:
-        """Sets of 8 MB, so many at a time, to a few keys; who is refused comes again as told."""
-        seen: Counter[str] = Counter()
+async def large_writes(callers: int, address: str, until: float) -> Counter[str]:
+    """Sets of 8 MB, so many at a time, to a few keys; who is refused comes again after a pause.
 
-        # Serialised only once, or this process would be slower than the node.
-        requests = [pb.SetRequest(key=key, value=LARGE).SerializeToString() for key in LARGE_KEYS]
+    The messages are serialised once and never copied. grpcio copies each one several times, refused or not,
+    and that alone delays everything else on a small machine.
+    """
+    seen: Counter[str] = Counter()
+    requests = [pb.SetRequest(key=key, value=LARGE).SerializeToString() for key in LARGE_KEYS]
+    channels = [Channel(address, Connector(len(requests[0]))) for _ in range(CHANNELS)]
 
-        async def caller(number: int, set_: Any) -> None:
-            while time.monotonic() < until:
-                outcome = await _outcome(set_(requests[number % len(requests)], timeout=TIMEOUT_SECONDS))
-                seen[outcome] += 1
-                if outcome != "OK":
-                    await asyncio.sleep(PAUSE_SECONDS * 2)
+    async def caller(number: int) -> None:
+        set_ = channels[number % CHANNELS].unary_unary(f"{_SERVICE}/Set", bytes, bytes)
+        while time.monotonic() < until:
+            try:
+                await set_(requests[number % len(requests)], timeout=TIMEOUT_SECONDS)
+                seen["OK"] += 1
+            except CallFailed as failure:
+                seen[_CODES[failure.status.code]] += 1
+                await asyncio.sleep(PAUSE_SECONDS * 2)
 
-        async with AsyncExitStack() as stack:
-            options = [*_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
-            channels = [
-                await stack.enter_async_context(grpc.aio.insecure_channel(address, options=options))
-                for _ in range(CHANNELS)
-            ]
-            methods = [channel.unary_unary(f"{_SERVICE}/Set") for channel in channels]
-            await asyncio.gather(*(caller(number, methods[number % CHANNELS]) for number in range(callers)))
-        return seen
-
-    return write
+    await asyncio.gather(*map(caller, range(callers)))
+    await asyncio.gather(*(channel.close() for channel in channels))
+    return seen
 
 
 async def _outcome(call: Awaitable[Any]) -> str:
@@ -291,9 +292,9 @@ CALLERS: dict[str, Callable[[str, float], Awaitable[Counter[str]]]] = {
     "unfinished writes": unfinished_writes,
     "50,000 calls without requests": calls_without_requests,
     "150 large answers unread": unread_answers,
-    "30 writes of 8 MB": large_writes(30),
-    "100 writes of 8 MB": large_writes(100),
-    "300 writes of 8 MB": large_writes(300),
+    "30 writes of 8 MB": partial(large_writes, 30),
+    "100 writes of 8 MB": partial(large_writes, 100),
+    "300 writes of 8 MB": partial(large_writes, 300),
     "small batches unread": small_unread_batches,
     "ten connections with small batches": bursts_of_small_batches,
     "a message of 31 MiB": large_message_of_small_batches,
