@@ -1,10 +1,10 @@
 """What a snapshot costs a node that is in use, and how long it takes to restore it, beside Redis's RDB file:
 
-    python -m benchmarks.snapshots [--entries 2000000] [--folder FOLDER] [--only cacheservice]
+    python -m benchmarks.snapshots [--entries 2000000] [--rounds 3] [--folder FOLDER]
 
 Both hold the same entries with values of 100 bytes to 4 KB, and are read and written while they save. Each is
-then stopped and started again. Linux only, for the figures of memory. With two cores, that takes five
-minutes.
+then killed and started again. They take turns; printed are all rounds, and their medians. Linux only, for the
+figures of memory. With two cores, that takes eight minutes.
 """
 
 from __future__ import annotations
@@ -15,16 +15,19 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
+from statistics import median
 from tempfile import TemporaryDirectory
 
 import redis.asyncio as redis
 
+from benchmarks.failover_load import print_table
 from benchmarks.impossible import BenchmarkImpossible
 from benchmarks.peer_servers import AS_IN_THE_IMAGE
 from cacheservice.client import Client
@@ -36,8 +39,10 @@ AT_A_TIME = 1_000
 WORDS = ("id", "name", "price", "available", "description", "warehouse", "updated_at", "null", "true", "EUR")
 READERS = 4
 PAUSE_SECONDS = 0.002
-QUIET_SECONDS = 5.0
+QUIET_SECONDS = 10.0
 START_SECONDS = 600.0
+WRITTEN, READ = "written in, s", "all entries are back after, s"
+MEMORY, SLOWER = "more memory while it writes, %", "p99 meanwhile, times that before"
 
 Get = Callable[[str], Awaitable[object]]
 Put = Callable[[dict[str, bytes]], Awaitable[object]]
@@ -109,8 +114,9 @@ async def watched(pid: int, total: int, get: Get, put: Put) -> AsyncIterator[Wat
 
     async def weigh() -> None:
         while not is_over:
-            seen.memory = max(seen.memory, private_bytes(pid, *children_of(pid)))
-            await asyncio.sleep(0.2)
+            # That takes milliseconds, which must not count as those of reads.
+            seen.memory = max(seen.memory, await asyncio.to_thread(private_bytes, pid, *children_of(pid)))
+            await asyncio.sleep(0.5)
 
     # They are not cancelled, because most commands of redis-py swallow that.
     async with asyncio.TaskGroup() as group:
@@ -122,39 +128,55 @@ async def watched(pid: int, total: int, get: Get, put: Put) -> AsyncIterator[Wat
         is_over = True
 
 
-def report(name: str, quiet: Watched, saving: Watched, size: int, serves: float, whole: float) -> None:
-    extra = saving.memory / quiet.memory - 1
-    print(
-        f"{name}: written in {saving.seconds:.1f} s, {size >> 20:,} MiB; memory +{extra:.1%}; "
-        f"p99 of reads {quiet.p99_ms:.1f} ms before, {saving.p99_ms:.1f} ms meanwhile; "
-        f"serves {serves:.1f} s after the start, and has all entries after {whole:.1f} s",
-        flush=True,
-    )
+@dataclass
+class Round:
+    """One snapshot, and the start from it."""
+
+    quiet: Watched
+    saving: Watched
+    size: int
+    """Of the file, in bytes."""
+    seconds: float
+    """From the start of the process until it has all entries."""
+
+    def figures(self) -> dict[str, float]:
+        return {
+            WRITTEN: self.saving.seconds,
+            READ: self.seconds,
+            "size, MiB": self.size / 2**20,
+            MEMORY: 100 * (self.saving.memory / self.quiet.memory - 1),
+            "p99 of reads before, ms": self.quiet.p99_ms,
+            "p99 meanwhile, ms": self.saving.p99_ms,
+            SLOWER: self.saving.p99_ms / self.quiet.p99_ms,
+        }
 
 
-async def measure_node(folder: Path, size: int) -> None:
+async def rounds_of_node(folder: Path, size: int) -> AsyncGenerator[Round]:
     flags = ("--data-dir", str(folder / "data"), "--max-memory", "16GiB", "--snapshot-seconds", "3600")
     node = NodeProcess(folder, "n1", *flags)
-    async with Client(node.address, timeout=60) as client:
-        for batch in entries(size):
-            await client.set_many(batch)
-        load = node.process.pid, size, client.get, client.set_many
-        async with watched(*load) as quiet:
-            await asyncio.sleep(QUIET_SECONDS)
-        async with watched(*load) as saving:
-            written = await client.nodes.at(node.address).admin.Snapshot(SnapshotRequest(), timeout=600)
-    assert written.entries == size
-    node.stop()
-    began = time.perf_counter()
-    node = NodeProcess(folder / "data", "n1", *flags)
-    node.wait_ready()
-    serves = time.perf_counter() - began
-    await until(lambda: has_restored(node))
-    report("cacheservice", quiet, saving, written.bytes, serves, time.perf_counter() - began)
-    told = next(line for line in node.log.read_text().splitlines() if "restored" in line)
-    print(told)
-    node.kill()
-    assert f"restored {size} entries" in told
+    try:
+        async with Client(node.address, timeout=60) as client:
+            for batch in entries(size):
+                await client.set_many(batch)
+        while True:
+            async with Client(node.address, timeout=60) as client:
+                load = node.process.pid, size, client.get, client.set_many
+                async with watched(*load) as quiet:
+                    await asyncio.sleep(QUIET_SECONDS)
+                async with watched(*load) as saving:
+                    admin = client.nodes.at(node.address).admin
+                    written = await admin.Snapshot(SnapshotRequest(), timeout=600)
+            node.kill()
+            node.log.unlink()
+            began = time.perf_counter()
+            node = NodeProcess(folder, "n1", *flags)
+            await until(partial(has_restored, node))
+            seconds = time.perf_counter() - began
+            assert f"restored {size} entries" in node.log.read_text()
+            node.wait_ready()
+            yield Round(quiet, saving, written.bytes, seconds)
+    finally:
+        node.kill()
 
 
 async def has_restored(node: NodeProcess) -> bool:
@@ -188,45 +210,64 @@ async def has_saved(client: redis.Redis) -> bool:
     return not (await client.info("persistence"))["rdb_bgsave_in_progress"]
 
 
-async def measure_redis(folder: Path, size: int) -> None:
+async def rounds_of_redis(folder: Path, size: int) -> AsyncGenerator[Round]:
     if shutil.which("redis-server") is None:
         raise BenchmarkImpossible("redis-server is not installed")
     server, client = redis_in(folder)
-    await until(lambda: is_up(client))
-    for batch in entries(size):
-        await client.mset(batch)
-    load = server.pid, size, client.get, client.mset
-    async with watched(*load) as quiet:
-        await asyncio.sleep(QUIET_SECONDS)
-    async with watched(*load) as saving:
-        await client.bgsave()
-        await until(lambda: has_saved(client))
-    await client.aclose()
-    server.kill()
-    server.wait()
-    began = time.perf_counter()
-    server, again = redis_in(folder)
-    await until(lambda: is_up(again))
-    seconds = time.perf_counter() - began
-    report("redis", quiet, saving, (folder / "dump.rdb").stat().st_size, seconds, seconds)
-    await again.aclose()
-    server.kill()
-    server.wait()
+    try:
+        await until(partial(is_up, client))
+        for batch in entries(size):
+            await client.mset(batch)
+        while True:
+            load = server.pid, size, client.get, client.mset
+            async with watched(*load) as quiet:
+                await asyncio.sleep(QUIET_SECONDS)
+            async with watched(*load) as saving:
+                await client.bgsave()
+                await until(partial(has_saved, client))
+            await client.aclose()
+            server.kill()
+            server.wait()
+            began = time.perf_counter()
+            server, client = redis_in(folder)
+            await until(partial(is_up, client))
+            yield Round(quiet, saving, (folder / "dump.rdb").stat().st_size, time.perf_counter() - began)
+    finally:
+        await client.aclose()
+        server.kill()
+        server.wait()
 
 
-MEASURED = {"cacheservice": measure_node, "redis": measure_redis}
+async def measure(folder: Path, size: int, rounds: int) -> None:
+    seen: dict[str, list[dict[str, float]]] = {"cacheservice": [], "redis": []}
+    async with aclosing(rounds_of_node(folder, size)) as ours, aclosing(rounds_of_redis(folder, size)) as its:
+        for _ in range(rounds):
+            for (name, figures), system in zip(seen.items(), (ours, its), strict=True):
+                figures.append((await anext(system)).figures())
+                print(name, ", ".join(f"{figure:.1f}" for figure in figures[-1].values()), flush=True)
+    middle = {
+        name: {row: median(each[row] for each in all_) for row in all_[0]} for name, all_ in seen.items()
+    }
+    print_table({name: {row: f"{x:,.1f}" for row, x in figures.items()} for name, figures in middle.items()})
+    node, peer = middle.values()
+    for row, goal in ((WRITTEN, 0.7), (READ, 1.0)):
+        ratio = peer[row] / node[row]
+        print(
+            f"{'PASS' if ratio >= goal else 'FAIL'}  {row}: {ratio:.2f} times as fast as Redis (goal {goal})"
+        )
+    for row, goal in ((MEMORY, 5.0), (SLOWER, 2.0)):
+        print(f"{'PASS' if node[row] <= goal else 'FAIL'}  {row}: {node[row]:.2f} (goal {goal})")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--entries", type=int, default=2_000_000)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--folder", type=Path, help="on the volume to measure")
-    parser.add_argument("--only", choices=MEASURED, help="one of the two")
     chosen = parser.parse_args()
     os.environ.update(AS_IN_THE_IMAGE)
-    for measure in [MEASURED[chosen.only]] if chosen.only else MEASURED.values():
-        with TemporaryDirectory(dir=chosen.folder) as name:
-            asyncio.run(measure(Path(name), chosen.entries))
+    with TemporaryDirectory(dir=chosen.folder) as name:
+        asyncio.run(measure(Path(name), chosen.entries, chosen.rounds))
 
 
 if __name__ == "__main__":

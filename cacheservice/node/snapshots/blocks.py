@@ -38,14 +38,14 @@ written, and that node must hear of them when it asks.
 """
 ROWS_TOGETHER: Final = 500
 """Maximum number of rows in a block of a journal. While a thread packs them, the event loop has to wait."""
-BLOCK_BYTES: Final = 224 * 1024
-"""Size from which a block of a snapshot is complete, in bytes.
+BLOCK_BYTES: Final = 1024 * 1024
+"""Size of the entries from which a block of a snapshot is complete, in bytes.
 
-Packing a block keeps the event loop waiting; for a MiB, that doubled the 99th percentile of reads. And this
-stays below the size for which the allocator maps fresh pages.
+From this size on, Python joins bytes without the interpreter's lock, so the event loop need not wait for it.
+Smaller blocks are slower, too: a thread needs that lock several times for each one.
 """
-ROW_BYTES: Final = 64
-"""Approximate size of a row without its text and data, in bytes."""
+BLOCK_ROWS: Final = 1_500
+"""Number of entries from which a block is complete, however small they are."""
 
 _VERSION: Final = Struct(">Q")
 _FENCE: Final = Struct(">BQ")
@@ -83,8 +83,8 @@ class Level:
         for key, held in found:
             packed = held.expanded() if isinstance(held, HeldEntry) else held
             self.rows.append((key, packed))
-            self._size += ROW_BYTES + len(key) + len(packed)
-            if self._size >= BLOCK_BYTES:
+            self._size += len(packed)
+            if self._size >= BLOCK_BYTES or len(self.rows) >= BLOCK_ROWS:
                 yield SnapshotBlock(ENTRIES, self.warmth, self.rows)
                 self.rows, self._size = [], 0
 

@@ -53,6 +53,7 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
             for block in levels[KEPT].add(list(compress(alive, with_one))):
                 yield block
             alive = list(compress(alive, map(not_, with_one)))
+        await asyncio.sleep(0)
         for part in range(LEVELS):
             begin, end = (len(alive) * each // LEVELS for each in (part, part + 1))
             recent, older = by_age(alive[begin:end], since)

@@ -158,8 +158,9 @@ async def slices(
 ) -> AsyncIterator[Sequence[SnapshotRow]]:
     """Yields the rows that are to be stored together, and lets other tasks run in between."""
     for start in range(0, len(rows), size):
-        yield rows[start : start + size]
+        # Also before the first ones, or the next block would be read only after these were stored.
         await asyncio.sleep(0)
+        yield rows[start : start + size]
         if shard.compression.is_learning_first:
             # Entries that fitted into memory compressed do not fit as they were written.
             await asyncio.sleep(LEARNING_SECONDS)

@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -44,6 +45,8 @@ LAST_SECONDS = 20.0
 GIVE_UP_SECONDS = 1.0
 """Time that a snapshot has to end after it was cancelled for lack of time."""
 UNSETTLED_PAUSE_SECONDS = 1.0
+READ_AHEAD = 4
+"""Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,8 +343,8 @@ class Snapshots:
                 taken = found.snapshot.record.taken
                 await in_thread(found.snapshot.verify)
                 node.shard.store.reserve(found.snapshot.record.entries)
-            blocks = await files.enter_async_context(aclosing(prefetched(_read(found.blocks(outlived)))))
-            changes = await files.enter_async_context(aclosing(prefetched(_read(found.changes()))))
+            blocks = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
+            changes = await files.enter_async_context(aclosing(_read(found.changes())))
             late = await restore(node, self._clock, taken, blocks, outlived, self._restore_ms, changes)
         if late is None and (who := outlived()):
             _log.info("starting without %s, because %s has later entries", found, who)
@@ -375,6 +378,13 @@ class Snapshots:
 
 
 async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
-    """Yields what the iterator does, which reads a file."""
-    while (item := await in_thread(next, items, None)) is not None:
-        yield item
+    """Yields what the iterator does, which reads a file. A thread reads on meanwhile."""
+
+    async def several() -> AsyncGenerator[list[_Item]]:
+        while some := await in_thread(lambda: list(islice(items, READ_AHEAD))):
+            yield some
+
+    async with aclosing(prefetched(several())) as coming:
+        async for some in coming:
+            for item in some:
+                yield item

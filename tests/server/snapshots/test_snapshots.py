@@ -96,6 +96,7 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
             go_on.set()
 
     monkeypatch.setattr(capture, "RECENT_MS", -1_000)
+    monkeypatch.setattr(snapshots, "READ_AHEAD", 1)
     early: dict[str, Any] = {"data_dir": tmp_path, "restore_timeout_seconds": 0}
     await use(tmp_path, fill)
     await use(tmp_path, fill, node_id="n2")
