@@ -218,9 +218,11 @@ class Http2Protocol(asyncio.Protocol):
             self.connection.share.buffers.turns.wait(self._transport.resume_reading)
 
     def _read_later(self) -> None:
+        """The same after a pause, in which so many calls gather that they need a turn of their own."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
-            self._loop.call_later(REFUSED_SECONDS, self._transport.resume_reading)
+            turns = self.connection.share.buffers.turns
+            self._loop.call_later(REFUSED_SECONDS, turns.wait, self._transport.resume_reading)
 
     def eof_received(self) -> None:
         """Does nothing: the transport closes itself."""
