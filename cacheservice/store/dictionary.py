@@ -19,7 +19,7 @@ from zstandard import (
     train_dictionary,
 )
 
-from cacheservice.store.entry import Packed, exchanged, value_start
+from cacheservice.store.entry import Packed, exchanged, value_start, version_of
 
 DICTIONARY_BYTES: Final = 16 * 1024
 LEAST_SAVING: Final = 1 / 4
@@ -105,6 +105,10 @@ class HeldEntry:
     def size(self) -> int:
         """Size of the expanded entry in bytes."""
         return len(self._held) + growth(self._held)
+
+    @property
+    def version(self) -> int:
+        return version_of(self._held)
 
     def expanded(self) -> Packed:
         return self._dictionary.expand(self._held)

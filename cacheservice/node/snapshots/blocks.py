@@ -15,7 +15,7 @@ from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of, versions_of
+from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of
 
 FENCES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
@@ -95,11 +95,13 @@ def alive_in(found: list[SnapshotRow], entries: list[Packed | HeldEntry], now: i
     return [(row[0], entries[place]) for place, row in enumerate(found) if row[1] >= dead]
 
 
-def by_age(rows: list[SnapshotRow], since: int) -> tuple[list[SnapshotRow], list[SnapshotRow]]:
+def by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[HeldRow]]:
     """Returns the rows of entries whose version is at least `since`, and the others."""
-    recent: list[SnapshotRow] = []
-    older: list[SnapshotRow] = []
-    for row, version in zip(rows, versions_of([packed for _, packed in rows]), strict=True):
+    recent: list[HeldRow] = []
+    older: list[HeldRow] = []
+    for row in rows:
+        held = row[1]
+        version = held.version if isinstance(held, HeldEntry) else version_of(held)
         (recent if version >= since else older).append(row)
     return recent, older
 
