@@ -30,7 +30,9 @@ class Caller:
     """Connected to a node without a socket, so that the test decides what arrives together."""
 
     def __init__(self, stack: AsyncExitStack, server: NodeServer) -> None:
-        self.socket = Mock(asyncio.Transport, **{"get_extra_info.return_value": None})
+        # Compiled code checks what these return.
+        methods = ("get_extra_info", "set_write_buffer_limits", "pause_reading", "resume_reading")
+        self.socket = Mock(asyncio.Transport, **{f"{method}.return_value": None for method in methods})
         self._sent: list[bytes] = []
         self._ours = Connection(self._sent.append, joining(self._sent.append), MAX_MESSAGE_BYTES, None)
         self._theirs = Http2Protocol(MAX_MESSAGE_BYTES, server._server._accept)
