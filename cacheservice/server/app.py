@@ -297,6 +297,7 @@ class NodeServer:
             self._draining = asyncio.create_task(self._drain())
         elif until < self._drains_until:
             self._drains_until = until
+            self._snapshots.stop_restoring()
             if self._drain_limit is not None:
                 self._drain_limit.reschedule(until)
         return await asyncio.shield(self._draining)

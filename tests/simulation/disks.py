@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from random import Random
 
@@ -140,12 +141,12 @@ class Disks:
             else:
                 blocks, changes = self._blocks(node.node_id, outlived), self._changes(node.node_id)
                 taken = self.snapshots[node.node_id].taken if node.node_id in self.snapshots else latest
-                if late := await restore(node, clock, taken, blocks, outlived, self.restore_ms, changes):
+                wait = partial(let_ahead, self.found_ms(node.node_id), members)
+                late = await restore(node, clock, taken, blocks, outlived, self.restore_ms, changes, wait)
+                if late:
                     self.late[node.node_id] = late
                 done = f"restores {len(node.shard.store)} entries"
                 restored = not outlived()
-        if restored:
-            await let_ahead(self.found_ms(node.node_id), members)
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node.node_id, node.shard.namespaces)
             begun = SavedJournal(SnapshotTime.of(clock), starts_over=not restored)

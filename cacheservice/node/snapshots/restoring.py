@@ -10,7 +10,7 @@ and until they have compared everything, each asks the other owners before it an
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
@@ -135,6 +135,7 @@ async def restore(
     outlived: Callable[[], str],
     timeout_ms: float,
     journal: AsyncIterable[JournalBlock] | None = None,
+    others_first: Callable[[], Awaitable[object]] | None = None,
 ) -> LateRestore | None:
     """Stores what the blocks contain, in steps of a millisecond.
 
@@ -144,7 +145,7 @@ async def restore(
 
     The fences of the journal must be among the first of these blocks: what they cover is then left out, which
     is faster than to remove it. The node must not have entered the ring. If `outlived` names a member
-    meanwhile, everything is dropped again.
+    meanwhile, or while `others_first` waits (see `let_ahead`), everything is dropped again.
     """
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
@@ -153,6 +154,8 @@ async def restore(
     try:
         first = await _store(node, clock, shift, following, outlived, timeout_ms)
         has_replayed = journal is not None and await _replay(node, clock, journal, outlived)
+        if others_first is not None and not outlived():
+            await others_first()
         if outlived():
             await _drop_all(node)
         elif first is not None:

@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TypeVar
@@ -94,6 +95,9 @@ class Snapshots:
             )
         self._lock = self._folder.lock() if self._folder else None
         self._found = FoundFiles(self._folder) if self._folder else None
+        since = None if self._found is None else self._found.whole_since
+        self.found_ms = 0 if since is None else since.wall_ms
+        """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
         self._before = self._folder.companions() if self._folder else {}
         """The companions of the last process."""
         self._companions = Companions()
@@ -114,12 +118,6 @@ class Snapshots:
         self._has_journal = asyncio.Event()
 
     @property
-    def found_ms(self) -> int:
-        """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
-        since = None if self._found is None else self._found.whole_since
-        return 0 if since is None else since.wall_ms
-
-    @property
     def serves_early(self) -> bool:
         """Whether this process has begun to serve before it had read all of its snapshot."""
         return self._late is not None and self._late.has_begun
@@ -136,7 +134,6 @@ class Snapshots:
         """
         if self._folder is not None:
             node.invalidations.expect_returns()
-        found_ms = self.found_ms
         while self._found is not None:
             found, self._found = self._found, None
             try:
@@ -145,10 +142,6 @@ class Snapshots:
                     await self._restore(node, found, members, files)
             except (UnusableSnapshot, OSError) as error:
                 self._found = await in_thread(found.without_snapshot, error)
-        if self._is_whole and (others := ahead_of(found_ms, members())):
-            _log.info("waiting for %s to restore later snapshots", ", ".join(others))
-            if others := await let_ahead(found_ms, members):
-                _log.warning("serving without %s, which may have later entries", ", ".join(others))
         self._is_in_use = True
         namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():
@@ -181,10 +174,17 @@ class Snapshots:
         else:
             # It has not served, so its snapshot lacks nothing.
             self._is_whole = False
-        self._late.stop("the node stops")
+        self.stop_restoring()
+
+    def stop_restoring(self) -> None:
+        """Leaves out what is still unread, because the node has no more time."""
+        if self._late is not None:
+            self._late.stop("the node stops")
 
     async def close(self) -> None:
         """Must be called when the node has stopped."""
+        if self._found is not None:
+            self._found.close()
         if self._reading is not None:
             self._reading.cancel()
             await asyncio.wait((self._reading,), timeout=GIVE_UP_SECONDS)
@@ -345,7 +345,8 @@ class Snapshots:
                 node.shard.store.reserve(found.snapshot.record.entries)
             blocks = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
             changes = await files.enter_async_context(aclosing(_read(found.changes())))
-            late = await restore(node, self._clock, taken, blocks, outlived, self._restore_ms, changes)
+            wait = partial(self._let_ahead, members)
+            late = await restore(node, self._clock, taken, blocks, outlived, self._restore_ms, changes, wait)
         if late is None and (who := outlived()):
             _log.info("starting without %s, because %s has later entries", found, who)
             return
@@ -358,6 +359,12 @@ class Snapshots:
         _log.info("serving with %d entries of %s; the others follow", self.stats.restored, found)
         self._late = late
         self._reading = asyncio.create_task(self._restore_late(late, found, began, files.pop_all()))
+
+    async def _let_ahead(self, members: Callable[[], Collection[Member]]) -> None:
+        if others := ahead_of(self.found_ms, members()):
+            _log.info("waiting for %s to restore later snapshots", ", ".join(others))
+            if others := await let_ahead(self.found_ms, members):
+                _log.warning("serving without %s, which may have later entries", ", ".join(others))
 
     async def _restore_late(
         self, late: LateRestore, found: FoundFiles, began: int, files: AsyncExitStack

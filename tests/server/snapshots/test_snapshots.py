@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client
+from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError, NotReady, ResourceExhausted
 from cacheservice.http2.calls import CallFailed
 from cacheservice.node.snapshots import capture
@@ -25,7 +26,7 @@ from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.v1.admin_pb2 import HotKeysRequest, SnapshotRequest, SnapshotResponse
 from cacheservice.wire import from_call
 from tests.resource_limits import limited
-from tests.server.serving import address_of, started
+from tests.server.serving import OF_TESTS, address_of, started
 from tests.waiting import until
 
 KEYS = [f"schlüssel:{number}" for number in range(3_000)]
@@ -104,6 +105,28 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
     async with asyncio.timeout(60):
         await use(tmp_path, beside_another, restore_timeout_seconds=0)
     assert await use(tmp_path) == {key: VALUES[key] for key in KEYS[100:]}
+
+
+async def test_a_node_that_is_stopped_while_it_waits_for_a_later_snapshot_keeps_its_own(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Written anew, it would seem to be the later one."""
+    caplog.set_level("INFO")
+    await use(tmp_path, fill)
+    await use(tmp_path, fill, node_id="n2")
+    before = files_in(tmp_path)
+    async with AsyncExitStack() as stack:
+        ahead = NodeServer(Settings(**{**OF_TESTS, "node_id": "n2", "data_dir": tmp_path}))
+        seeds = (await ahead.start(),)
+        stack.push_async_callback(ahead.stop)
+        waiting = NodeServer(Settings(**{**OF_TESTS, "data_dir": tmp_path, "seeds": seeds}))
+        await waiting.start()
+        stack.push_async_callback(waiting.stop)
+        joining = asyncio.create_task(waiting.join())
+        await until(lambda: "waiting for n2" in caplog.text)
+        joining.cancel()
+        await asyncio.wait((joining,))
+    assert files_in(tmp_path) == before
 
 
 async def most_read(server: NodeServer, hour: int) -> dict[str, int]:
