@@ -19,8 +19,9 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.contrib.django import CacheServiceCache
+from tests.importers import conftest as of_importers
 from tests.importers.servers import COLLECTIONS, EXPIRES_MS, STRINGS, MemcachedProcess, RedisProcess, fill
-from tests.integration.processes import NodeProcess, emptied_client, short_leases, wait_until
+from tests.integration.processes import NodeProcess, short_leases, wait_until
 
 SAMPLE = Path(__file__).resolve().parents[1] / "importers" / "samples" / "valkey-9.1.rdb"
 
@@ -34,16 +35,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     assert made.stop() == 0
 
 
-@pytest.fixture
-def cache(node: NodeProcess) -> Iterator[SyncClient]:
-    yield from emptied_client(node)
-
-
-@pytest.fixture(params=["redis-server", "valkey-server"])
-def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisProcess]:
-    made = RedisProcess(tmp_path, request.param)
-    yield made
-    made.stop()
+cache, server = of_importers.cache, of_importers.server
 
 
 def cli(node: NodeProcess, *arguments: str) -> Result:
