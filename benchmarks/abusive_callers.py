@@ -227,14 +227,16 @@ async def large_message_of_small_batches(address: str, until: float) -> Counter[
     message = pb.ExchangeRequest(batch_id=1, get=batch.get, more=[batch] * (31 * 1024 * 1024 // 33))
     data = prefixed(message)
     raw = await Raw.open(address)
-    stream = raw.call("Exchange")
+    seen: Counter[str] = Counter()
     with suppress(TimeoutError):
         async with asyncio.timeout_at(asyncio.get_running_loop().time() + until - time.monotonic()):
             while raw.is_open:
-                await raw.send(stream, data)
+                # The node ends the stream of such a message.
+                await raw.send(raw.call("Exchange"), data)
+                seen["messages"] += 1
                 await asyncio.sleep(PAUSE_SECONDS)
     await raw.close()
-    return Counter()
+    return seen
 
 
 async def resets(address: str, until: float) -> Counter[str]:

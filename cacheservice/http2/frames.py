@@ -201,7 +201,7 @@ def parse_uint32(payload: bytes, what: str) -> int:
     """
     if len(payload) < _UINT32.size:
         raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"{what} of {len(payload)} bytes")
-    return int.from_bytes(payload[:4]) & MAX_WINDOW
+    return (((payload[0] & 0x7F) * 256 + payload[1]) * 256 + payload[2]) * 256 + payload[3]
 
 
 def unpadded(kind: int, flags: int, payload: bytes) -> bytes:

@@ -21,6 +21,7 @@ from cacheservice.http2.frames import (
 )
 from cacheservice.http2.gzip import decompressed, needs_turn
 from cacheservice.http2.memory_budget import COPIES, KEPT_BYTES, SMALL_BYTES
+from cacheservice.http2.messages import MESSAGE_HEADER_BYTES, MessageBuffer, announced_size
 from cacheservice.http2.receiver import ENDED_HERE, NOBODY, End, Receiver
 from cacheservice.http2.turns import LARGE_BYTES
 
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 MAX_PARTS: Final = 1_024
 """Maximum number of parts of an incomplete message, unless they exceed this many bytes on average."""
-MESSAGE_HEADER_BYTES: Final = 5
-"""Size of the prefix of a gRPC message: a flag for compression, and the length."""
 
 _BY_RECEIVER: Final = 1
 _FOR_TURN: Final = 2
@@ -67,6 +66,7 @@ class Stream:
         self.share = connection.share
         self._connection = connection
         self._parts: list[bytes | memoryview] = []
+        self._large: MessageBuffer | None = None
         self._have = 0
         self._need = MESSAGE_HEADER_BYTES
         self._held = 0
@@ -243,6 +243,9 @@ class Stream:
         if self._parts or self._held:
             self.moved += len(content)
             self._hold()
+            if self._need >= LARGE_BYTES and not (self._is_waiting or self._is_compressed or self.has_ended):
+                self._large = self._large or MessageBuffer(self._need)
+                self._parts = self._large.take(self._parts)
         if self.window <= self._connection.low_window and not self.paused:
             self._acknowledge()
 
@@ -275,13 +278,20 @@ class Stream:
 
     def _hand_on(self, has_turn: bool) -> None:
         """Passes complete messages to the receiver, up to a compressed one that has to wait for a turn."""
+        if self._large is not None:
+            large, self._large = self._large, None
+            self._parts = large.take(self._parts)
+            self._have, self._need = self._have - self._need, MESSAGE_HEADER_BYTES
+            self.receiver.message_received(large.whole())
+            if self.has_ended or self.paused or not self._parts:
+                return
         parts = self._parts
         if self._need == MESSAGE_HEADER_BYTES <= len(parts[0]) and not isinstance(parts[0], bytes):
             self._begin(bytes(parts[0][:MESSAGE_HEADER_BYTES]))
             if self._have < self._need:
                 return
         if self._have == self._need > MESSAGE_HEADER_BYTES <= len(parts[0]) and not self._is_compressed:
-            # The usual end of a large message; this avoids copying it once more.
+            # The usual end of a message of several frames; this avoids copying it once more.
             parts[0] = memoryview(parts[0])[MESSAGE_HEADER_BYTES:]
             self._start_anew()
             self.receiver.message_received(b"".join(parts))
@@ -320,21 +330,13 @@ class Stream:
 
     def _begin(self, prefix: bytes) -> None:
         """Reads a message's prefix: its flag, and how many bytes are needed for all of it."""
-        size = ((prefix[1] * 256 + prefix[2]) * 256 + prefix[3]) * 256 + prefix[4]
-        if prefix[0] > 1:
-            raise Unreadable("not a gRPC message")
+        self._need = announced_size(prefix, self.max_message_bytes, self.is_gzip)
         self._is_compressed = prefix[0] == 1
-        if self._is_compressed and not self.is_gzip:
-            raise Unreadable("a compressed message without a grpc-encoding header")
-        if size > self.max_message_bytes:
-            raise TooLarge(
-                f"a message of {size:,} bytes; max_message_bytes allows {self.max_message_bytes:,}"
-            )
-        self._need = MESSAGE_HEADER_BYTES + size
 
     def _start_anew(self) -> None:
         """Resets the state for a message that starts with the next frame."""
         self._parts = []
+        self._large = None
         self._have = 0
         self._need = MESSAGE_HEADER_BYTES
 

@@ -16,7 +16,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from cacheservice.http2 import frames
 from cacheservice.http2.frames import FIRST_FRAME_BYTES, MAX_FRAME_BYTES, Flag, FrameKind, Setting
 from cacheservice.http2.headers import CallStatus, status_of, trailers
-from cacheservice.http2.stream import MESSAGE_HEADER_BYTES, Stream
+from cacheservice.http2.messages import MESSAGE_HEADER_BYTES
+from cacheservice.http2.stream import Stream
 from tests.http2.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 
 WINDOWS = st.sampled_from([1_000, 20_000, 70_000, 300_000])

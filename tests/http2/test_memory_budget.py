@@ -15,7 +15,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from cacheservice.http2.frames import Flag, FrameKind, frame
 from cacheservice.http2.headers import RESOURCE_EXHAUSTED, CallStatus, status_of, trailers
 from cacheservice.http2.memory_budget import COPIES, FEW_CALLS_BYTES, MOST_WANTED, SMALL_BYTES, MemoryBudget
-from cacheservice.http2.stream import MESSAGE_HEADER_BYTES, Stream
+from cacheservice.http2.messages import MESSAGE_HEADER_BYTES
+from cacheservice.http2.stream import Stream
 from tests.http2.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 
 WINDOW = 20_000

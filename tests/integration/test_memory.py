@@ -15,8 +15,9 @@ import pytest
 from cacheservice import Client
 from cacheservice.errors import Overloaded
 from cacheservice.http2.headers import request_head
+from cacheservice.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.http2.protocol import Http2Protocol
-from cacheservice.http2.stream import MESSAGE_HEADER_BYTES, Stream
+from cacheservice.http2.stream import Stream
 from cacheservice.node.shard.leases import MAX_LEASES
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub

@@ -5,10 +5,12 @@ Small fields take many times their encoded size in memory once parsed.
 
 from __future__ import annotations
 
-from functools import cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from cacheservice.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 CHECKED_BYTES: Final = 256 * 1024
 """Minimum size of messages that are checked. Smaller ones can do no harm."""
@@ -23,9 +25,23 @@ GROUP: Final = 3
 """Wire type that begins a nested message in the style of protobuf 2. No message of ours has one."""
 _MAX_BITS: Final = 64
 """Of a valid number. To read on would take quadratic time."""
+_EXACT_BITS: Final = 49
 _VARINT: Final = 0
 _FIXED64: Final = 1
 _FIXED32: Final = 5
+
+
+class _Fields:
+    """What the fields of a kind of message hold, by their number."""
+
+    def __init__(self) -> None:
+        self.inner: list[_Fields | None] = []
+        """The fields of a nested message, _NUMBERS for packed numbers, and None for all else."""
+
+
+_NUMBERS: Final = _Fields()
+_KNOWN: Final[dict[Any, _Fields]] = {}
+"""By descriptor."""
 
 
 def check_elements(kind: Any, message: bytes) -> None:
@@ -34,9 +50,11 @@ def check_elements(kind: Any, message: bytes) -> None:
     Malformed messages are left to the parser.
     """
     fields = _fields(kind)
-    outer: list[tuple[int, Any]] = []
-    elements = position = 0
-    end = size = len(message)
+    outer: list[tuple[int, _Fields]] = []
+    elements: i64 = 0
+    position: i64 = 0
+    size: i64 = len(message)
+    end = size
     while position < size:
         if position >= end:
             end, fields = outer.pop()
@@ -47,20 +65,23 @@ def check_elements(kind: Any, message: bytes) -> None:
             position = after_number(message, tag, position)
         else:
             length, position = read_varint(message, position)
-            inner = fields.get(tag >> 3)
+            inner = fields.inner[tag >> 3] if tag >> 3 < len(fields.inner) else None
             if inner is None:
                 position += length
             elif inner is _NUMBERS:
                 position += length
                 elements += length // _BYTES_OF_NUMBER
-            else:
+            elif position + length < end:
                 outer.append((end, fields))
-                end, fields = min(end, position + length), _fields(inner)
+                end, fields = position + length, inner
+            else:
+                # Both messages end together.
+                fields = inner
         if elements > MAX_ELEMENTS:
             raise InvalidArgument.of("request", f"a message of at most {MAX_ELEMENTS:,} fields", "more")
 
 
-def after_number(message: bytes, tag: int, position: int) -> int:
+def after_number(message: bytes, tag: i64, position: i64) -> i64:
     """Returns where the number at the position ends, whose field has this tag."""
     wire_type = tag & 7
     if wire_type == _VARINT:
@@ -68,33 +89,30 @@ def after_number(message: bytes, tag: int, position: int) -> int:
     return position + (8 if wire_type == _FIXED64 else 4 if wire_type == _FIXED32 else 0)
 
 
-def read_varint(message: bytes, position: int) -> tuple[int, int]:
-    """Decodes the number at the position. Returns it with the position after it."""
-    byte = message[position] if position < len(message) else 0
-    position += 1
-    if byte < 0x80:
-        return byte, position
-    number = byte & 0x7F
-    shift = 7
-    while byte >= 0x80 and position < len(message) and shift < _MAX_BITS:
-        byte = message[position]
+def read_varint(message: bytes, position: i64) -> tuple[i64, i64]:
+    """Decodes the number at the position. Returns it with the position after it.
+
+    Of a number that is too large for any tag or length, it only tells that much.
+    """
+    size: i64 = len(message)
+    number: i64 = 0
+    shift: i64 = 0
+    byte: i64 = 0x80
+    while byte >= 0x80 and shift < _MAX_BITS:
+        byte = message[position] if position < size else 0
         position += 1
-        number |= (byte & 0x7F) << shift
+        number |= (byte & 0x7F) << (shift if shift < _EXACT_BITS else _EXACT_BITS)
         shift += 7
     return number, position
 
 
-_NUMBERS: Final = object()
-"""Stands for a packed field of numbers, in place of a descriptor."""
-
-
-@cache
-def _fields(kind: Any) -> dict[int, Any]:
-    """Returns the descriptors of nested messages, and _NUMBERS for packed fields, by field number."""
-    found = {}
-    for field in kind.fields:
-        if field.message_type is not None:
-            found[field.number] = field.message_type
-        elif field.is_packed:
-            found[field.number] = _NUMBERS
-    return found
+def _fields(kind: Any) -> _Fields:
+    fields = _KNOWN.get(kind)
+    if fields is None:
+        # Known before it is complete, because a message may hold others of its kind.
+        fields = _KNOWN[kind] = _Fields()
+        for field in kind.fields:
+            if field.message_type is not None or field.is_packed:
+                fields.inner += [None] * (field.number + 1 - len(fields.inner))
+                fields.inner[field.number] = _NUMBERS if field.is_packed else _fields(field.message_type)
+    return fields
