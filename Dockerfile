@@ -10,8 +10,8 @@ RUN python -m venv --without-pip /opt/venv \
     && pip --python /opt/venv/bin/python install --only-binary=:all: --require-hashes --requirement requirements.txt
 
 COPY . .
-# With what each key passes compiled (docs/performance.md). The warning that is off takes gcc minutes.
-RUN HATCH_BUILD_HOOKS_ENABLE=true CFLAGS=-Wno-misleading-indentation pip wheel --no-deps --wheel-dir /dist .
+# With what each key passes compiled (docs/performance.md).
+RUN HATCH_BUILD_HOOKS_ENABLE=true pip wheel --no-deps --wheel-dir /dist .
 RUN pip --python /opt/venv/bin/python install --no-deps /dist/*.whl
 RUN gcc -O2 -shared -fPIC -o /opt/venv/lib/no_trim.so deploy/image/no_trim.c
 

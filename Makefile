@@ -151,13 +151,12 @@ settings: .venv/dev ## Write the table of settings into docs/settings.md
 clean: ## Remove what these targets have made
 	rm -rf .venv .venv-proto .tools build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
 
-# For one of its warnings, gcc searches half a million lines from the beginning, again and again, for minutes.
 # Folders, too: of a file that was deleted they alone tell.
 build/compiled/made: .venv/dev pyproject.toml README.md $(shell find cacheservice tests benchmarks -name __pycache__ -prune -o -print)
 	rm -rf build/compiled && mkdir -p build/compiled
 	tar -cf - --exclude __pycache__ pyproject.toml README.md cacheservice tests benchmarks | tar -xf - -C build/compiled
 	ln -s ../../deploy ../../docs ../../.tools build/compiled
-	cd build/compiled && HATCH_BUILD_HOOKS_ENABLE=true CFLAGS=-Wno-misleading-indentation nice ../../$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
+	cd build/compiled && HATCH_BUILD_HOOKS_ENABLE=true nice ../../$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
 	@touch $@
 
 # In an environment of its own: it brings a hundred packages, and pins most of them.
