@@ -193,11 +193,13 @@ class ServedCall:
         return True
 
     def refuse(self, wait: float) -> None:
-        self.end(overloaded(wait))
+        if self._is_open:
+            self._close()
+            self._call.finish(overloaded(wait))
 
     def refuse_others(self, wait: float, timeout: float) -> None:
         # They are judged by their whole timeout, of which as much has passed as of this call's.
-        self._call.refuse_others(timeout + self.seconds_since_arrival(), trailers(overloaded(wait)))
+        self._call.refuse_others(timeout + self.seconds_since_arrival(), overloaded(wait))
 
     def accept_others(self) -> None:
         self._call.refuse_others(0.0, b"")

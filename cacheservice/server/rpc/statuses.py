@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from cacheservice.errors import CacheServiceError, InternalError, Overloaded
-from cacheservice.http2.headers import CallStatus
+from cacheservice.http2.headers import CallStatus, trailers
 from cacheservice.wire import status_code, to_status
 
 _log = logging.getLogger(__name__)
@@ -35,14 +35,14 @@ def too_many_connections(most: int) -> Overloaded:
     )
 
 
-def overloaded(wait: float) -> CallStatus:
-    """The status of calls that would have to wait for so many seconds, longer than their deadline allows."""
+def overloaded(wait: float) -> bytes:
+    """Encoded trailers for calls that would wait for so many seconds, longer than their deadline allows."""
     return _overloaded(OVERLOAD_RETRY_MS * max(1, math.ceil(wait * 1_000 / OVERLOAD_RETRY_MS)))
 
 
 @lru_cache(maxsize=100)
-def _overloaded(retry_ms: int) -> CallStatus:
-    return call_status(too_late(retry_ms))
+def _overloaded(retry_ms: int) -> bytes:
+    return trailers(call_status(too_late(retry_ms)))
 
 
 def too_late(retry_ms: int) -> Overloaded:
