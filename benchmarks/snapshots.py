@@ -4,7 +4,7 @@
 
 Both hold the same entries with values of 100 bytes to 4 KB, and are read and written while they save. Each is
 then killed and started again. They take turns; printed are all rounds, and their medians. Linux only, for the
-figures of memory. With two cores, that takes eight minutes.
+figures of memory, and nothing else may run. With two cores, that takes eight minutes.
 """
 
 from __future__ import annotations
@@ -66,20 +66,17 @@ def entries(total: int) -> Iterator[dict[str, bytes]]:
         yield batch
 
 
-def private_bytes(*pids: int) -> int:
-    """Memory that the processes do not share with each other, nor with files."""
-    total = 0
-    for pid in pids:
-        try:
-            lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-        except (FileNotFoundError, ProcessLookupError):
-            continue
-        total += sum(int(line.split()[1]) for line in lines if line.startswith("Pss_Anon:")) * 1_024
-    return total
+def bytes_in(path: str, field: str) -> int:
+    """Reads a size from a file in /proc."""
+    return int(Path(path).read_text().partition(f"{field}:")[2].split()[0]) * 1_024
 
 
-def children_of(pid: int) -> list[int]:
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+def used_by_all() -> int:
+    """Memory of all processes, without files; what a fork shares with its parent counts once.
+
+    To ask the same of one process (smaps_rollup) makes that wait for milliseconds when it maps memory.
+    """
+    return bytes_in("/proc/meminfo", "AnonPages")
 
 
 @dataclass
@@ -101,6 +98,7 @@ async def watched(pid: int, total: int, get: Get, put: Put) -> AsyncIterator[Wat
     seen = Watched()
     random = Random(2)
     is_over = False
+    of_others = used_by_all() - bytes_in(f"/proc/{pid}/status", "RssAnon")
 
     async def use() -> None:
         while not is_over:
@@ -114,9 +112,8 @@ async def watched(pid: int, total: int, get: Get, put: Put) -> AsyncIterator[Wat
 
     async def weigh() -> None:
         while not is_over:
-            # That takes milliseconds, which must not count as those of reads.
-            seen.memory = max(seen.memory, await asyncio.to_thread(private_bytes, pid, *children_of(pid)))
-            await asyncio.sleep(0.5)
+            seen.memory = max(seen.memory, used_by_all() - of_others)
+            await asyncio.sleep(0.1)
 
     # They are not cancelled, because most commands of redis-py swallow that.
     async with asyncio.TaskGroup() as group:

@@ -157,7 +157,7 @@ class NodeServer:
             virtual_nodes=settings.vnodes,
             replication_factor=settings.replication_factor,
             protocol=PROTOCOL,
-            snapshot=self._snapshots.found_ms,
+            snapshot=self._snapshots.restorer.found_ms,
         )
         core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
         self._core = core
@@ -297,7 +297,7 @@ class NodeServer:
             self._draining = asyncio.create_task(self._drain())
         elif until < self._drains_until:
             self._drains_until = until
-            self._snapshots.stop_restoring()
+            self._snapshots.restorer.stop()
             if self._drain_limit is not None:
                 self._drain_limit.reschedule(until)
         return await asyncio.shield(self._draining)
@@ -458,7 +458,7 @@ class NodeServer:
 
     def _lacks_entries(self) -> str:
         # After the loss of all nodes, the others hand over only once they have read their snapshots, too.
-        awaited = [] if self._snapshots.serves_early else self._node.awaited()
+        awaited = [] if self._snapshots.restorer.serves_early else self._node.awaited()
         return f"{', '.join(awaited)} may have entries for this node" if awaited else ""
 
     def _give_way(self, address: str) -> None:

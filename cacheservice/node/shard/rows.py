@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from struct import Struct, pack, unpack_from
 from typing import Final
 
@@ -12,17 +12,22 @@ SnapshotRow = tuple[str, bytes]
 _SIZES: Final = Struct("<II")
 
 
-def pack_rows(rows: Sequence[SnapshotRow]) -> bytes:
+def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
     """Returns the number of rows, the size of all texts, the length of each text in characters and of each
     data in bytes, then the texts and the data.
 
     All texts are encoded as one. Some ways to encode a str by itself leave a copy of the result in it for as
     long as it lives, so that the store would grow with each snapshot.
     """
-    texts = "".join([text for text, _ in rows]).encode()
-    lengths = [len(text) for text, _ in rows] + [len(data) for _, data in rows]
-    sizes = _SIZES.pack(len(rows), len(texts)) + pack(f"<{len(lengths)}I", *lengths)
-    return b"".join((sizes, texts, *[data for _, data in rows]))
+    texts: list[str] = []
+    parts: list[bytes] = []
+    for text, data in rows:
+        texts.append(text)
+        parts.append(data)
+    encoded = "".join(texts).encode()
+    lengths = [len(text) for text in texts] + [len(data) for data in parts]
+    sizes = _SIZES.pack(len(texts), len(encoded)) + pack(f"<{len(lengths)}I", *lengths)
+    return b"".join([sizes, encoded, *parts])
 
 
 def unpack_rows(block: bytes) -> list[SnapshotRow]:

@@ -6,7 +6,7 @@ the pattern of a fence with its kind and version.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator
 from itertools import islice, starmap
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
@@ -15,7 +15,7 @@ from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of
+from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of, versions_of
 
 FENCES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
@@ -62,7 +62,7 @@ class SnapshotBlock(NamedTuple):
     warmth: int
     """For entries, KEPT if their namespace has a journal. Otherwise 1, or OLDER, for the hottest, and more
     for colder ones."""
-    rows: Sequence[SnapshotRow]
+    rows: Collection[SnapshotRow]
 
     @property
     def place(self) -> tuple[int, int]:
@@ -74,19 +74,24 @@ class Level:
     """Entries that are about equally warm, until there are enough for a block."""
 
     def __init__(self, warmth: int) -> None:
-        self.warmth = warmth
-        self.rows: list[SnapshotRow] = []
+        self._warmth = warmth
+        self._entries: dict[str, bytes] = {}
+        """Unlike a list of rows, it is nothing that the garbage collector spends milliseconds on."""
         self._size = 0
 
     def add(self, found: list[HeldRow]) -> Iterator[SnapshotBlock]:
         """Takes entries, and yields the blocks that they complete."""
         for key, held in found:
             packed = held.expanded() if isinstance(held, HeldEntry) else held
-            self.rows.append((key, packed))
+            self._entries[key] = packed
             self._size += len(packed)
-            if self._size >= BLOCK_BYTES or len(self.rows) >= BLOCK_ROWS:
-                yield SnapshotBlock(ENTRIES, self.warmth, self.rows)
-                self.rows, self._size = [], 0
+            if self._size >= BLOCK_BYTES or len(self._entries) >= BLOCK_ROWS:
+                yield self.take()
+
+    def take(self) -> SnapshotBlock:
+        """Removes the entries that are in no block yet, and returns theirs. It may be empty."""
+        entries, self._entries, self._size = self._entries, {}, 0
+        return SnapshotBlock(ENTRIES, self._warmth, entries.items())
 
 
 def alive_in(found: list[SnapshotRow], entries: list[Packed | HeldEntry], now: int) -> list[HeldRow]:
@@ -119,16 +124,17 @@ def blocks_of(notes: Notes) -> Iterator[SnapshotBlock]:
             yield SnapshotBlock(kind, KEPT, some)
 
 
-def changes_from(kind: str, rows: Sequence[SnapshotRow], shift: int) -> list[Change]:
+def changes_from(kind: str, rows: list[SnapshotRow], shift: int) -> list[Change]:
     """Returns the entries or deletions that the rows stand for, with all times moved by `shift`."""
     if kind in (LET_GO, TOMBSTONES):
         return list(map(removal_from, rows))
     if not shift:
-        return [Change(key, version_of(packed), Packed(packed)) for key, packed in rows]
+        versions = versions_of([packed for _, packed in rows])
+        return [Change(row[0], versions[place], Packed(row[1])) for place, row in enumerate(rows)]
     return [Change(key, version_of(packed), shifted(Packed(packed), shift)) for key, packed in rows]
 
 
-def without_dead(changes: Sequence[Change], now: int) -> list[Change]:
+def without_dead(changes: list[Change], now: int) -> list[Change]:
     """Leaves out entries that are dead."""
     dead = dead_before(now + 1)
     return [change for change in changes if (packed := change.packed) is None or packed >= dead]

@@ -11,7 +11,6 @@ from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.node.snapshots.blocks import (
-    ENTRIES,
     FENCES,
     KEPT,
     LEVELS,
@@ -60,9 +59,9 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
             for block in chain(levels[KEPT + 1 + part].add(recent), levels[OLDER + part].add(older)):
                 yield block
         await asyncio.sleep(0)
-    for level in levels:
-        if level.rows:
-            yield SnapshotBlock(ENTRIES, level.warmth, level.rows)
+    for block in map(Level.take, levels):
+        if block.rows:
+            yield block
     removed = shard.tombstones.keys()
     for start in range(0, len(removed), ROWS_AT_A_TIME):
         versions = [(key, shard.tombstones.version(key)) for key in removed[start : start + ROWS_AT_A_TIME]]

@@ -9,7 +9,7 @@ is missing can be loaded again, but nobody would notice one that is out of date.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
@@ -17,18 +17,15 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.ownership import MAX_RINGS
 from cacheservice.node.shard.operations import Change
-from cacheservice.node.shard.rows import SnapshotRow
-from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.node.snapshots.blocks import SnapshotBlock, changes_from, without_dead
+from cacheservice.node.snapshots.slices import slices
 from cacheservice.ring import Ring
 
 ROWS_BETWEEN_CALLS = 128
 """Number of entries that are stored in one step, of about a millisecond."""
 LONGEST_MS = TOMBSTONE_MS // 2
 """Time after which the restore stops, so that the nodes compare their entries while removals are known."""
-LEARNING_SECONDS = 0.1
-"""Time that it usually takes at most to learn a dictionary."""
 
 
 class Unread(NamedTuple):
@@ -151,16 +148,3 @@ class LateRestore:
 
     def _has_owned(self, keys: list[str]) -> bool:
         return all(ring.holds(self._node.node_id, keys, ring.replication_factor) for ring in self._rings)
-
-
-async def slices(
-    rows: Sequence[SnapshotRow], size: int, shard: Shard
-) -> AsyncIterator[Sequence[SnapshotRow]]:
-    """Yields the rows that are to be stored together, and lets other tasks run in between."""
-    for start in range(0, len(rows), size):
-        # Also before the first ones, or the next block would be read only after these were stored.
-        await asyncio.sleep(0)
-        yield rows[start : start + size]
-        if shard.compression.is_learning_first:
-            # Entries that fitted into memory compressed do not fit as they were written.
-            await asyncio.sleep(LEARNING_SECONDS)

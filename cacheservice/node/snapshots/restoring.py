@@ -31,7 +31,8 @@ from cacheservice.node.snapshots.blocks import (
     fence_from,
     without_dead,
 )
-from cacheservice.node.snapshots.late import LateRestore, Unread, slices
+from cacheservice.node.snapshots.late import LateRestore, Unread
+from cacheservice.node.snapshots.slices import slices
 from cacheservice.store import version_of
 
 AHEAD_SECONDS = 120.0

@@ -6,13 +6,13 @@ docs/snapshots.md has the details. Everything here blocks, and belongs in a work
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from functools import cached_property
 from io import FileIO
 from operator import attrgetter
 from pathlib import Path
 from struct import Struct
-from typing import Any, Final
+from typing import Final
 
 from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
 from xxhash import xxh3_64_intdigest
@@ -161,7 +161,7 @@ def write_all(file: FileIO, data: bytes) -> None:
         left = left[file.write(left) :]
 
 
-class _PackedRows(Sequence[SnapshotRow]):
+class _PackedRows(Collection[SnapshotRow]):
     """Rows that are unpacked by whoever uses them first.
 
     That needs the interpreter's lock. Reading and decompressing do not, so a thread that does nothing else
@@ -178,8 +178,11 @@ class _PackedRows(Sequence[SnapshotRow]):
     def __len__(self) -> int:
         return len(self._rows)
 
-    def __getitem__(self, index: Any) -> Any:
-        return self._rows[index]
+    def __iter__(self) -> Iterator[SnapshotRow]:
+        return iter(self._rows)
+
+    def __contains__(self, row: object) -> bool:
+        return row in self._rows
 
 
 class SnapshotReader:
@@ -193,6 +196,8 @@ class SnapshotReader:
         except BaseException:
             self._file.close()
             raise
+        self._buffer = bytearray()
+        """For the latest block. New memory for each would cost more than to read it."""
 
     def close(self) -> None:
         self._file.close()
@@ -241,18 +246,24 @@ class SnapshotReader:
             raise UnusableSnapshot("its closing record does not fit the file")
         return record
 
-    def _bytes_of(self, block: WrittenBlock) -> bytes:
-        data = self._read(block.offset, block.size)
+    def _bytes_of(self, block: WrittenBlock) -> memoryview:
+        """Valid until the next call."""
+        if len(self._buffer) < block.size:
+            self._buffer = bytearray(block.size)
+        data = memoryview(self._buffer)[: block.size]
+        self._fill(data, block.offset)
         if xxh3_64_intdigest(data) != block.checksum:
             raise UnusableSnapshot(f"the {block.size:,} bytes at {block.offset:,} are damaged")
         return data
 
     def _read(self, offset: int, size: int) -> bytes:
-        parts = []
-        while size:
-            part = os.pread(self._file.fileno(), size, offset)
-            if not part:
+        data = bytearray(size)
+        self._fill(memoryview(data), offset)
+        return bytes(data)
+
+    def _fill(self, left: memoryview, offset: int) -> None:
+        while left:
+            size = os.preadv(self._file.fileno(), [left], offset)
+            if not size:
                 raise UnusableSnapshot("it is incomplete")
-            parts.append(part)
-            offset, size = offset + len(part), size - len(part)
-        return b"".join(parts)
+            left, offset = left[size:], offset + size

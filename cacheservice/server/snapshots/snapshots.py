@@ -1,43 +1,32 @@
-"""Writes snapshots of a node while it serves, and restores the latest one when all nodes were gone."""
+"""Decides when a node writes snapshots, and writes them while it serves."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import os
-from collections.abc import AsyncGenerator, Callable, Collection, Iterator
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import Callable, Collection
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import islice
 from pathlib import Path
-from typing import TypeVar
 
 from cacheservice.clock import Clock
 from cacheservice.config import Settings
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
-from cacheservice.node.rebalancing.prefetch import prefetched
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.snapshots.capture import capture
-from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import (
     Companions,
     SnapshotTime,
-    ahead_of,
     companions_of,
-    let_ahead,
-    outlived_by,
-    restore,
 )
-from cacheservice.server.snapshots.file import SnapshotWriter, UnusableSnapshot
+from cacheservice.server.snapshots.file import SnapshotWriter
 from cacheservice.server.snapshots.folder import SnapshotFolder
-from cacheservice.server.snapshots.found import FoundFiles
 from cacheservice.server.snapshots.journal import JournalKeeper, JournalStats
+from cacheservice.server.snapshots.restorer import Restorer, RestoreStats
 from cacheservice.server.snapshots.worker import in_thread
-
-_Item = TypeVar("_Item")
 
 _log = logging.getLogger(__name__)
 
@@ -46,8 +35,6 @@ LAST_SECONDS = 20.0
 GIVE_UP_SECONDS = 1.0
 """Time that a snapshot has to end after it was cancelled for lack of time."""
 UNSETTLED_PAUSE_SECONDS = 1.0
-READ_AHEAD = 4
-"""Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +53,9 @@ class WrittenSnapshot:
 class SnapshotStats:
     """What has become of this process's snapshots."""
 
+    restored: RestoreStats
     written: int = 0
     failed: int = 0
-    restored: int = 0
-    """Number of entries that came from a snapshot."""
     latest: WrittenSnapshot | None = None
     journal: JournalStats = field(default_factory=JournalStats)
 
@@ -79,11 +65,9 @@ class Snapshots:
 
     def __init__(self, settings: Settings, clock: Clock) -> None:
         """Raises OSError if the folder cannot be used, or another process uses it."""
-        self.stats = SnapshotStats()
         self._clock = clock
         self._node_id = settings.node_id
         self._seconds = settings.snapshot_seconds
-        self._restore_ms = settings.restore_timeout_seconds * 1_000
         self._folder: SnapshotFolder | None = None
         if settings.data_dir is not None:
             self._folder = SnapshotFolder(
@@ -94,21 +78,14 @@ class Snapshots:
                 settings.snapshot_share,
             )
         self._lock = self._folder.lock() if self._folder else None
-        self._found = FoundFiles(self._folder) if self._folder else None
-        since = None if self._found is None else self._found.whole_since
-        self.found_ms = 0 if since is None else since.wall_ms
-        """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
-        self._before = self._folder.companions() if self._folder else {}
-        """The companions of the last process."""
+        self.restorer = Restorer(self._folder, clock, settings.restore_timeout_seconds * 1_000)
+        self.stats = SnapshotStats(self.restorer.stats)
         self._companions = Companions()
         self._has_news = asyncio.Event()
         self._is_in_use = False
         """Whether the node takes part in the cluster, and knows what happens."""
         self._is_whole = False
         """Whether the node has held everything that it owns, so that a snapshot may replace earlier ones."""
-        self._late: LateRestore | None = None
-        self._reading: asyncio.Task[None] | None = None
-        """Runs `_late`, and closes the files."""
         self._writing: asyncio.Task[WrittenSnapshot] | None = None
         self._is_needed = asyncio.Event()
         """Set if the next snapshot must not wait for its time."""
@@ -117,31 +94,10 @@ class Snapshots:
         """Exists once the node has restored its files, if any namespace has a journal."""
         self._has_journal = asyncio.Event()
 
-    @property
-    def serves_early(self) -> bool:
-        """Whether this process has begun to serve before it had read all of its snapshot."""
-        return self._late is not None and self._late.has_begun
-
-    @property
-    def _is_reading(self) -> bool:
-        return self._late is not None and not self._late.is_over
-
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> None:
-        """Restores the latest usable files, unless a member knows better; see `outlived_by`. Then begins the
-        journal, if any namespace has one.
-
-        Must be called before the node enters the ring. What there is no time for is restored after that.
-        """
-        if self._folder is not None:
-            node.invalidations.expect_returns()
-        while self._found is not None:
-            found, self._found = self._found, None
-            try:
-                async with AsyncExitStack() as files:
-                    files.callback(found.close)
-                    await self._restore(node, found, members, files)
-            except (UnusableSnapshot, OSError) as error:
-                self._found = await in_thread(found.without_snapshot, error)
+        """Same as Restorer.restore. Then begins the journal, if any namespace has one."""
+        self._is_whole = await self.restorer.restore(node, members)
+        self.stats.journal.size = self.restorer.stats.journal_size
         self._is_in_use = True
         namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():
@@ -167,27 +123,14 @@ class Snapshots:
     async def end_restoring(self, seconds: float) -> None:
         """Must be called before the node leaves the ring. Restores for `seconds` what is still unread, so
         that it is handed over and in the last snapshot."""
-        if self._late is None or self._reading is None:
-            return
-        if self._late.has_begun:
-            await asyncio.wait((self._reading,), timeout=seconds)
-        else:
-            # It has not served, so its snapshot lacks nothing.
+        if self.restorer.has_not_served:
+            # So its snapshot lacks nothing.
             self._is_whole = False
-        self.stop_restoring()
-
-    def stop_restoring(self) -> None:
-        """Leaves out what is still unread, because the node has no more time."""
-        if self._late is not None:
-            self._late.stop("the node stops")
+        await self.restorer.end(seconds)
 
     async def close(self) -> None:
         """Must be called when the node has stopped."""
-        if self._found is not None:
-            self._found.close()
-        if self._reading is not None:
-            self._reading.cancel()
-            await asyncio.wait((self._reading,), timeout=GIVE_UP_SECONDS)
+        await self.restorer.close(GIVE_UP_SECONDS)
         if self._journal is not None:
             await self._journal.close()
         if self._lock is not None:
@@ -228,9 +171,9 @@ class Snapshots:
                 async with asyncio.timeout(pause or UNSETTLED_PAUSE_SECONDS):
                     await self._is_needed.wait()
             self._is_needed.clear()
-            is_due = self._is_whole and node.is_settled and not self._is_reading
+            is_due = self._is_whole and node.is_settled and not self.restorer.is_reading
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
-            if (is_due or (self.serves_early and self._is_in_use)) and not self._seconds:
+            if (is_due or (self.restorer.serves_early and self._is_in_use)) and not self._seconds:
                 await in_thread(self._folder.clear)
                 break
             if is_due:
@@ -245,7 +188,7 @@ class Snapshots:
         """
         if self._folder is None:
             raise FailedPrecondition("this node writes no snapshots, because it has no data_dir")
-        if not self._is_whole or self._is_reading:
+        if not self._is_whole or self.restorer.is_reading:
             raise NotReady("this node has yet to receive entries; its earlier snapshot has more")
         if self._writing is None or self._writing.done():
             self._writing = asyncio.create_task(self._write(node, self._folder))
@@ -317,81 +260,3 @@ class Snapshots:
             "wrote %d entries to %s, %d MiB in %.1f s", record.entries, path, writer.size >> 20, seconds
         )
         return self.stats.latest
-
-    async def _restore(
-        self, node: Node, found: FoundFiles, members: Callable[[], Collection[Member]], files: AsyncExitStack
-    ) -> None:
-        """Takes `files` over if it goes on reading."""
-        if found.snapshot is not None:
-            # What was read is of use even if others have later entries.
-            hours = await in_thread(found.snapshot.hours)
-            shift = found.snapshot.record.taken.shift_to(self._clock)
-            node.shard.hourly_reads().put_back(hours, shift)
-        latest = found.began
-        if latest is None:
-            return
-
-        def outlived(since: SnapshotTime = latest) -> str:
-            return outlived_by(since, self._before, members(), self._clock.wall_ms())
-
-        began = self._clock.now_ms()
-        late = None
-        journal_size = await in_thread(lambda: found.journal_size)
-        if not outlived():
-            taken = latest
-            if found.snapshot is not None:
-                taken = found.snapshot.record.taken
-                await in_thread(found.snapshot.verify)
-                node.shard.store.reserve(found.snapshot.record.entries)
-            blocks = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
-            changes = await files.enter_async_context(aclosing(_read(found.changes())))
-            wait = partial(self._let_ahead, members)
-            late = await restore(node, self._clock, taken, blocks, outlived, self._restore_ms, changes, wait)
-        if late is None and (who := outlived()):
-            _log.info("starting without %s, because %s has later entries", found, who)
-            return
-        self._is_whole = True
-        self.stats.restored = len(node.shard.store)
-        self.stats.journal.size = journal_size
-        if late is None:
-            self._tell_restored(found, began)
-            return
-        _log.info("serving with %d entries of %s; the others follow", self.stats.restored, found)
-        self._late = late
-        self._reading = asyncio.create_task(self._restore_late(late, found, began, files.pop_all()))
-
-    async def _let_ahead(self, members: Callable[[], Collection[Member]]) -> None:
-        if others := ahead_of(self.found_ms, members()):
-            _log.info("waiting for %s to restore later snapshots", ", ".join(others))
-            if others := await let_ahead(self.found_ms, members):
-                _log.warning("serving without %s, which may have later entries", ", ".join(others))
-
-    async def _restore_late(
-        self, late: LateRestore, found: FoundFiles, began: int, files: AsyncExitStack
-    ) -> None:
-        async with files:
-            try:
-                await late.run()
-            except (UnusableSnapshot, OSError) as error:
-                late.stopped_because = f"it cannot be read: {error}"
-            if late.stopped_because:
-                _log.warning("the rest of %s is left out, because %s", found, late.stopped_because)
-            self.stats.restored += late.count
-            self._tell_restored(found, began)
-
-    def _tell_restored(self, found: FoundFiles, began: int) -> None:
-        seconds = (self._clock.now_ms() - began) / 1_000
-        _log.info("restored %d entries from %s in %.1f s", self.stats.restored, found, seconds)
-
-
-async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
-    """Yields what the iterator does, which reads a file. A thread reads on meanwhile."""
-
-    async def several() -> AsyncGenerator[list[_Item]]:
-        while some := await in_thread(lambda: list(islice(items, READ_AHEAD))):
-            yield some
-
-    async with aclosing(prefetched(several())) as coming:
-        async for some in coming:
-            for item in some:
-                yield item

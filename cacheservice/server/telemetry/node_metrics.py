@@ -395,7 +395,7 @@ class NodeMetrics:
             "cacheservice.snapshot.restored",
             "{entry}",
             "Entries that this process found in a snapshot when it started.",
-            snapshots.restored,
+            snapshots.restored.entries,
         )
         journal = snapshots.journal
         series.gauge(

@@ -20,7 +20,7 @@ from cacheservice.http2.calls import CallFailed
 from cacheservice.node.snapshots import capture
 from cacheservice.node.snapshots.blocks import SnapshotBlock
 from cacheservice.server.app import NodeServer
-from cacheservice.server.snapshots import snapshots
+from cacheservice.server.snapshots import restorer, snapshots
 from cacheservice.server.snapshots.file import SnapshotReader
 from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.v1.admin_pb2 import HotKeysRequest, SnapshotRequest, SnapshotResponse
@@ -97,7 +97,7 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
             go_on.set()
 
     monkeypatch.setattr(capture, "RECENT_MS", -1_000)
-    monkeypatch.setattr(snapshots, "READ_AHEAD", 1)
+    monkeypatch.setattr(restorer, "READ_AHEAD", 1)
     early: dict[str, Any] = {"data_dir": tmp_path, "restore_timeout_seconds": 0}
     await use(tmp_path, fill)
     await use(tmp_path, fill, node_id="n2")
@@ -164,7 +164,7 @@ async def test_the_keys_that_were_read_most_come_from_a_snapshot_that_is_not_res
         assert KEYS[0] in await most_read(server, 1)
 
     await use(tmp_path, fill)
-    monkeypatch.setattr(snapshots, "outlived_by", lambda *_: "n2")
+    monkeypatch.setattr(restorer, "outlived_by", lambda *_: "n2")
     assert await use(tmp_path, look) == {}
 
 

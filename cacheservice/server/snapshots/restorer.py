@@ -1,0 +1,188 @@
+"""Reads the files of a node's earlier processes. What comes back of them is decided in node/snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import TypeVar
+
+from cacheservice.clock import Clock
+from cacheservice.membership import Member
+from cacheservice.node.node import Node
+from cacheservice.node.rebalancing.prefetch import prefetched
+from cacheservice.node.snapshots.late import LateRestore
+from cacheservice.node.snapshots.restoring import SnapshotTime, ahead_of, let_ahead, outlived_by, restore
+from cacheservice.server.snapshots.file import UnusableSnapshot
+from cacheservice.server.snapshots.folder import SnapshotFolder
+from cacheservice.server.snapshots.found import FoundFiles
+from cacheservice.server.snapshots.worker import in_thread
+
+_Item = TypeVar("_Item")
+
+_log = logging.getLogger(__name__)
+
+READ_AHEAD = 4
+"""Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
+
+
+@dataclass(slots=True)
+class RestoreStats:
+    """What this process has restored."""
+
+    entries: int = 0
+    journal_size: int = 0
+    """Size of the journals in bytes."""
+
+
+class Restorer:
+    """Restores the latest snapshot and its journals: some before the node serves, the rest meanwhile."""
+
+    def __init__(self, folder: SnapshotFolder | None, clock: Clock, timeout_ms: float) -> None:
+        """`timeout_ms` is the time for older entries before the node serves. Raises OSError."""
+        self.stats = RestoreStats()
+        self._clock = clock
+        self._timeout_ms = timeout_ms
+        self._found = FoundFiles(folder) if folder else None
+        since = None if self._found is None else self._found.whole_since
+        self.found_ms = 0 if since is None else since.wall_ms
+        """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
+        self._before = folder.companions() if folder else {}
+        """The companions of the last process."""
+        self._late: LateRestore | None = None
+        self._reading: asyncio.Task[None] | None = None
+        """Runs `_late`, and closes the files."""
+
+    @property
+    def serves_early(self) -> bool:
+        """Whether this process has begun to serve before it had read all of its snapshot."""
+        return self._late is not None and self._late.has_begun
+
+    @property
+    def has_not_served(self) -> bool:
+        """Whether the rest of the snapshot was left for when the node serves, which it has not done yet."""
+        return self._late is not None and not self._late.has_begun
+
+    @property
+    def is_reading(self) -> bool:
+        return self._late is not None and not self._late.is_over
+
+    async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> bool:
+        """Restores the latest usable files. Returns False if there are none, or if a member knows better; see
+        `outlived_by`.
+
+        Must be called before the node enters the ring. What there is no time for is restored after that.
+        """
+        if self._found is not None:
+            node.invalidations.expect_returns()
+        is_restored = False
+        while self._found is not None:
+            found, self._found = self._found, None
+            try:
+                async with AsyncExitStack() as files:
+                    files.callback(found.close)
+                    is_restored = await self._restore(node, found, members, files)
+            except (UnusableSnapshot, OSError) as error:
+                self._found = await in_thread(found.without_snapshot, error)
+        return is_restored
+
+    async def end(self, seconds: float) -> None:
+        """Goes on for `seconds` at most if the node serves, and then stops."""
+        if self._reading is not None and self.serves_early:
+            await asyncio.wait((self._reading,), timeout=seconds)
+        self.stop()
+
+    def stop(self) -> None:
+        """Leaves out what is still unread, because the node has no more time."""
+        if self._late is not None:
+            self._late.stop("the node stops")
+
+    async def close(self, seconds: float) -> None:
+        """Closes the files, and waits for that for `seconds` at most."""
+        if self._found is not None:
+            self._found.close()
+        if self._reading is not None:
+            self._reading.cancel()
+            await asyncio.wait((self._reading,), timeout=seconds)
+
+    async def _restore(
+        self, node: Node, found: FoundFiles, members: Callable[[], Collection[Member]], files: AsyncExitStack
+    ) -> bool:
+        """Takes `files` over if it goes on reading. Returns False if they are not restored."""
+        if found.snapshot is not None:
+            # What was read is of use even if others have later entries.
+            hours = await in_thread(found.snapshot.hours)
+            shift = found.snapshot.record.taken.shift_to(self._clock)
+            node.shard.hourly_reads().put_back(hours, shift)
+        latest = found.began
+        if latest is None:
+            return False
+
+        def outlived(since: SnapshotTime = latest) -> str:
+            return outlived_by(since, self._before, members(), self._clock.wall_ms())
+
+        began = self._clock.now_ms()
+        late = None
+        journal_size = await in_thread(lambda: found.journal_size)
+        if not outlived():
+            taken = latest
+            if found.snapshot is not None:
+                taken = found.snapshot.record.taken
+                await in_thread(found.snapshot.verify)
+                node.shard.store.reserve(found.snapshot.record.entries)
+            blocks = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
+            changes = await files.enter_async_context(aclosing(_read(found.changes())))
+            wait = partial(self._let_ahead, members)
+            late = await restore(node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait)
+        if late is None and (who := outlived()):
+            _log.info("starting without %s, because %s has later entries", found, who)
+            return False
+        self.stats.entries = len(node.shard.store)
+        self.stats.journal_size = journal_size
+        if late is None:
+            self._tell_restored(found, began)
+            return True
+        _log.info("serving with %d entries of %s; the others follow", self.stats.entries, found)
+        self._late = late
+        self._reading = asyncio.create_task(self._restore_late(late, found, began, files.pop_all()))
+        return True
+
+    async def _let_ahead(self, members: Callable[[], Collection[Member]]) -> None:
+        if others := ahead_of(self.found_ms, members()):
+            _log.info("waiting for %s to restore later snapshots", ", ".join(others))
+            if others := await let_ahead(self.found_ms, members):
+                _log.warning("serving without %s, which may have later entries", ", ".join(others))
+
+    async def _restore_late(
+        self, late: LateRestore, found: FoundFiles, began: int, files: AsyncExitStack
+    ) -> None:
+        async with files:
+            try:
+                await late.run()
+            except (UnusableSnapshot, OSError) as error:
+                late.stopped_because = f"it cannot be read: {error}"
+            if late.stopped_because:
+                _log.warning("the rest of %s is left out, because %s", found, late.stopped_because)
+            self.stats.entries += late.count
+            self._tell_restored(found, began)
+
+    def _tell_restored(self, found: FoundFiles, began: int) -> None:
+        seconds = (self._clock.now_ms() - began) / 1_000
+        _log.info("restored %d entries from %s in %.1f s", self.stats.entries, found, seconds)
+
+
+async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
+    """Yields what the iterator does, which reads a file. A thread reads on meanwhile."""
+
+    async def several() -> AsyncGenerator[list[_Item]]:
+        while some := await in_thread(lambda: list(islice(items, READ_AHEAD))):
+            yield some
+
+    async with aclosing(prefetched(several())) as coming:
+        async for some in coming:
+            for item in some:
+                yield item
