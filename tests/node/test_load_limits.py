@@ -13,7 +13,7 @@ from cacheservice.node.shard.load_limits import SLACK_MS, LoadLimit, LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.operations import TO_COPY, Get, GetAnswer, GetOutcome
 from cacheservice.ring import Ring, RingMember
-from tests.node.test_leases import Fixture
+from tests.node.leasing import Fixture
 
 POLICY = NamespacePolicy(max_loads_per_second=10, early_refresh=100, lease_ms=3_000)
 PAUSE_MS = (1_000 + SLACK_MS) // 10
