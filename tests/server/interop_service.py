@@ -6,7 +6,9 @@ Its messages are those of grpc/testing/messages.proto that these tests need.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import grpc
@@ -14,6 +16,8 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
+from cacheservice.http2.dispatch import Handler
+from cacheservice.http2.stream import Stream
 from cacheservice.server.rpc.methods import Methods
 
 SERVICE = "grpc.testing.TestService"
@@ -29,9 +33,10 @@ MESSAGES = {
         ("payload", 3, "Payload"),
         ("response_compressed", 6, "BoolValue"),
         ("response_status", 7, "EchoStatus"),
+        ("expect_compressed", 8, "BoolValue"),
     ),
     "SimpleResponse": (("payload", 1, "Payload"),),
-    "StreamingInputCallRequest": (("payload", 1, "Payload"),),
+    "StreamingInputCallRequest": (("payload", 1, "Payload"), ("expect_compressed", 2, "BoolValue")),
     "StreamingInputCallResponse": (("aggregated_payload_size", 1, "int32"),),
     "ResponseParameters": (("size", 1, "int32"), ("interval_us", 2, "int32"), ("compressed", 3, "BoolValue")),
     "StreamingOutputCallRequest": (
@@ -71,6 +76,33 @@ def _response(name: str, size: int) -> Any:
     return message(name)(payload={"body": bytes(size)})
 
 
+class NotingCompression:
+    """Passes a call's events on to its receiver, and notes which requests came compressed.
+
+    As in grpcio, the context does not tell a method that. No method of a node asks, so only these tests pay
+    for remembering it.
+    """
+
+    def __init__(self, handler: Handler, stream: Stream) -> None:
+        self.compressed: deque[bool] = deque()
+        self._stream = stream
+        self._receiver = handler(stream)
+
+    def message_received(self, message: bytes) -> None:
+        self.compressed.append(self._stream._is_compressed)
+        self._receiver.message_received(message)
+
+    def __getattr__(self, event: str) -> Any:
+        return getattr(self._receiver, event)
+
+
+async def _check_compression(request: Any, context: Any) -> None:
+    """Ends the call if its next request says that it is compressed, and was not."""
+    was_compressed = context.stream.receiver.compressed.popleft()
+    if request.expect_compressed.value and not was_compressed:
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the request was not compressed")
+
+
 async def _begin(context: Any) -> None:
     """Sends the caller's metadata back, if there is any for that."""
     metadata = dict(context.invocation_metadata())
@@ -94,6 +126,7 @@ async def empty(_: Any, context: Any) -> Any:
 
 
 async def unary(request: Any, context: Any) -> Any:
+    await _check_compression(request, context)
     if request.response_compressed.value:
         context.set_compression(grpc.Compression.Gzip)
     await _begin(context)
@@ -117,7 +150,10 @@ async def streaming_output(request: Any, context: Any) -> None:
 
 async def streaming_input(requests: AsyncIterator[Any], context: Any) -> Any:
     await _begin(context)
-    size = sum([len(request.payload.body) async for request in requests])
+    size = 0
+    async for request in requests:
+        await _check_compression(request, context)
+        size += len(request.payload.body)
     return message("StreamingInputCallResponse")(aggregated_payload_size=size)
 
 
@@ -161,4 +197,5 @@ def interop_methods() -> Methods:
             for name, (make, work, request, response) in handlers.items()
         },
     )
+    methods.handlers = {path: partial(NotingCompression, each) for path, each in methods.handlers.items()}
     return methods

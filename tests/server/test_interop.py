@@ -1,21 +1,25 @@
 """gRPC's official interoperability tests (grpc/doc/interop-test-descriptions.md), played by grpc-go's client.
 
-It lacks those with compressed messages, which grpcio plays here.
+It lacks those with compressed messages, which grpcio plays here, or a client that sends single frames.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gzip
 import os
 from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
 from typing import Any
 
 import grpc
 import pytest
 
+from cacheservice.http2.frames import Flag, FrameKind, frame
 from cacheservice.http2.server import Server
+from tests.http2.raw_client import connected
 from tests.server.interop_service import SERVICE, interop_methods, message
-from tests.server.methods import http2_client
+from tests.server.methods import failure, http2_client
 from tests.server.serving import MAX_MESSAGE_BYTES, serving
 from tests.waiting import until
 
@@ -65,8 +69,25 @@ def method(channel: grpc.aio.Channel, kind: str, name: str, request: str, respon
     return made(f"/{SERVICE}/{name}", message(request).SerializeToString, message(response).FromString)
 
 
+async def test_compressed_unary_requests() -> None:
+    """client_compressed_unary, beginning with its probe."""
+
+    def request(expect_compressed: bool) -> Any:
+        return message("SimpleRequest")(
+            response_size=314_159,
+            payload={"body": bytes(271_828)},
+            expect_compressed={"value": expect_compressed},
+        )
+
+    async with serving(interop_methods()) as channel:
+        ask = method(channel, "unary_unary", "UnaryCall", "SimpleRequest", "SimpleResponse")
+        assert (await failure(ask(request(True)))).code() == grpc.StatusCode.INVALID_ARGUMENT
+        assert (await ask(request(True), compression=grpc.Compression.Gzip)).payload.body == bytes(314_159)
+        assert (await ask(request(False))).payload.body == bytes(314_159)
+
+
 async def test_compressed_unary_messages() -> None:
-    """client_compressed_unary and server_compressed_unary."""
+    """server_compressed_unary, with compressed requests."""
     async with serving(interop_methods(), compression=grpc.Compression.Gzip) as channel:
         ask = method(channel, "unary_unary", "UnaryCall", "SimpleRequest", "SimpleResponse")
         for is_compressed in (True, False):
@@ -90,13 +111,32 @@ async def test_responses_are_compressed_for_callers_that_accept_it(
     assert (client.received < 1_000) == is_compressed
 
 
+def part_of_input(size: int, *, expect_compressed: bool) -> Any:
+    kind = message("StreamingInputCallRequest")
+    return kind(payload={"body": bytes(size)}, expect_compressed={"value": expect_compressed})
+
+
 async def test_compressed_requests_of_a_stream() -> None:
-    """client_compressed_streaming, but with all requests compressed: grpcio cannot leave out one."""
+    """client_compressed_streaming, beginning with its probe. grpcio can only compress all requests."""
     name = "StreamingInputCall"
-    requests = [message(f"{name}Request")(payload={"body": bytes(size)}) for size in (27_182, 45_904)]
-    async with serving(interop_methods(), compression=grpc.Compression.Gzip) as channel:
+    requests = [part_of_input(size, expect_compressed=True) for size in (27_182, 45_904)]
+    async with serving(interop_methods()) as channel:
         ask = method(channel, "stream_unary", name, f"{name}Request", f"{name}Response")
-        assert (await ask(iter(requests))).aggregated_payload_size == 73_086
+        assert (await failure(ask(iter(requests[:1])))).code() == grpc.StatusCode.INVALID_ARGUMENT
+        response = await ask(iter(requests), compression=grpc.Compression.Gzip)
+    assert response.aggregated_payload_size == 73_086
+
+
+async def test_some_compressed_requests_of_a_stream(port: int, stack: AsyncExitStack) -> None:
+    """The rest of client_compressed_streaming: only the first request is compressed."""
+    first = gzip.compress(part_of_input(27_182, expect_compressed=True).SerializeToString())
+    client = await connected(stack, port)
+    client.call(1, f"/{SERVICE}/StreamingInputCall", ("grpc-encoding", "gzip"))
+    client.send(frame(FrameKind.DATA, 0, 1, b"\1" + len(first).to_bytes(4) + first))
+    client.message(part_of_input(45_904, expect_compressed=False).SerializeToString())
+    client.send(frame(FrameKind.DATA, Flag.END_STREAM, 1))
+    response = message("StreamingInputCallResponse").FromString((await client.heard(FrameKind.DATA))[5:])
+    assert response.aggregated_payload_size == 73_086
 
 
 async def test_some_compressed_messages_of_a_stream() -> None:
