@@ -12,8 +12,9 @@ from cacheservice.http2 import frames
 from cacheservice.http2.frames import Flag, FrameKind
 from cacheservice.http2.headers import CallStatus, request_head, timeout_header, trailers
 from cacheservice.http2.memory_budget import MemoryBudget
-from cacheservice.http2.protocol import READ_BYTES, Http2Protocol
+from cacheservice.http2.protocol import READ_BYTES, REFUSED_SECONDS, Http2Protocol
 from tests.http2.echo import MAX_MESSAGE_BYTES
+from tests.loop_time import let_pass
 from tests.waiting import until
 
 HEAD = request_head("/service/Method", "localhost", is_tls=False) + timeout_header(0.5)
@@ -32,6 +33,9 @@ class Socket(asyncio.Transport):
 
     def call(self, stream: int) -> None:
         self.protocol.data_received(frames.frame(FrameKind.HEADERS, Flag.END_HEADERS, stream, HEAD))
+
+    def refuse_calls(self) -> None:
+        self.protocol.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")))
 
     def pause_reading(self) -> None:
         self.is_read = False
@@ -59,11 +63,38 @@ async def socket() -> AsyncIterator[Socket]:
 
 
 async def test_after_a_refusal_calls_wait_in_the_socket(socket: Socket) -> None:
-    [stream] = socket.protocol.connection.streams
-    stream.refuse_others(1.0, trailers(CallStatus(8, "full")))
+    socket.refuse_calls()
     socket.call(3)
     assert not socket.is_read
     await until(lambda: socket.is_read)
+
+
+async def test_they_wait_for_a_time_and_then_for_their_turn(socket: Socket) -> None:
+    loop = asyncio.get_running_loop()
+    now = loop.time()
+    vars(loop)["time"] = lambda: now
+    socket.refuse_calls()
+    socket.call(3)
+    await let_pass(0.9 * REFUSED_SECONDS)
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert not socket.is_read
+    was_read: list[bool] = []
+    turns = socket.protocol.connection.share.buffers.turns
+    for _ in range(10):
+        turns.wait(lambda: was_read.append(socket.is_read))
+    await let_pass(0.2 * REFUSED_SECONDS)
+    del vars(loop)["time"]
+    await until(lambda: socket.is_read)
+    assert was_read == [False] * 10
+
+
+async def test_what_is_not_refused_causes_no_pause(socket: Socket) -> None:
+    socket.refuse_calls()
+    socket.call(3)
+    await until(lambda: socket.is_read)
+    socket.protocol.data_received(frames.frame(FrameKind.DATA, 0, 1, bytes(5)))
+    assert socket.is_read
 
 
 async def test_after_a_full_buffer_other_sockets_are_read_first(socket: Socket) -> None:
