@@ -344,8 +344,10 @@ class Connection(FrameReader):
             self._theirs_ended(stream, block.common.by_name)
         elif self._accept is None:
             stream.receiver.headers_received(block.common.by_name)
+        elif stream.has_all:
+            self.abort(stream, ErrorCode.STREAM_CLOSED, "headers after a request")
         else:
-            self.abort(stream, ErrorCode.PROTOCOL_ERROR, "headers amid a request, or after it")
+            self.abort(stream, ErrorCode.PROTOCOL_ERROR, "headers amid a request")
 
     def _skip_refused(self, data: bytes, position: int) -> int:
         if not (self.is_going_away or self._open_block):

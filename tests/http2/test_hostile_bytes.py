@@ -191,7 +191,7 @@ def test_after_the_last_of_a_request_comes_no_more(server: Victim) -> None:
 def test_nor_headers(server: Victim, flags: int) -> None:
     server.receive(frame(FrameKind.DATA, END_STREAM, 1))
     server.receive(server.headers(1, flags))
-    server.has_reset(1, ErrorCode.PROTOCOL_ERROR)
+    server.has_reset(1, ErrorCode.STREAM_CLOSED)
 
 
 def test_headers_amid_a_request(server: Victim) -> None:
