@@ -14,6 +14,7 @@ SOURCES = Path(__file__).with_name("go_client")
 EXAMPLE = ROOT / "examples" / "go"
 BUILD_SECONDS = 600
 """For a machine that has to fetch and compile gRPC first."""
+GO_SETTINGS = {"GOFLAGS": "-mod=readonly -buildvcs=false", "GOTOOLCHAIN": "local", "GOWORK": "off"}
 
 
 def built(folder: Path, tools: Path, sources: Path = SOURCES, *packages: Path) -> Path:
@@ -29,9 +30,7 @@ def built(folder: Path, tools: Path, sources: Path = SOURCES, *packages: Path) -
     environment = {
         **os.environ,
         "PATH": os.pathsep.join([str(tools), os.environ["PATH"]]),
-        "GOFLAGS": "-mod=readonly -buildvcs=false",
-        "GOTOOLCHAIN": "local",
-        "GOWORK": "off",
+        **GO_SETTINGS,
     }
     for command in (
         [
