@@ -6,12 +6,15 @@ Each copy of 8 MB takes about 2 ms, in which the node answers nobody else.
 from __future__ import annotations
 
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
 from cacheservice.http2.turns import LARGE_BYTES
 from cacheservice.server.rpc.elements import DELIMITED, GROUP, after_number, read_varint
+
+_MAX_PREFIX_BYTES: Final = 6
+"""Of a field's tag and length together. The parser judges longer ones: it allows five bytes for each."""
 
 
 class ViewedMessage:
@@ -52,8 +55,9 @@ def parse_large(kind: Any, message: bytes, large_bytes: int = LARGE_BYTES) -> An
     large = [row for row in found if row[3] - row[2] >= large_bytes]
     if len(large) == 1:
         field, start, first, end = large[0]
+        is_valid = end <= len(message) and first - start <= _MAX_PREFIX_BYTES
         # The last one counts if there are several.
-        if end <= len(message) and [row[0] for row in found].count(field) == 1:
+        if is_valid and [row[0] for row in found].count(field) == 1:
             others = kind.FromString(message[:start] + message[end:])
             return ViewedMessage(others, field, memoryview(message)[first:end])
     return kind.FromString(message)
