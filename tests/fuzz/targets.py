@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 from hpack import Encoder
@@ -40,6 +40,7 @@ from cacheservice.server.services.exchange import requests
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
+from tests.fuzz import shortcuts
 from tests.http2.both_ends import Heard, joining
 
 NOW = 1_700_000_000_000
@@ -185,8 +186,6 @@ def read_frames(data: bytes) -> None:
     connection.lost("the end")
 
 
-TARGETS = {"frames": read_frames, "messages": decode_message}
-
 _MEMBER = cluster_pb2.Member(
     node_id="n2",
     address="127.0.0.1:2",
@@ -258,16 +257,31 @@ _MESSAGES: tuple[Message, ...] = (
 )
 
 
-def seeds(target: str) -> Iterator[bytes]:
-    """Yields valid inputs, from which the fuzzer starts."""
-    if target == "messages":
-        for number, (message, (kind, _)) in enumerate(zip(_MESSAGES, DECODERS, strict=True)):
-            assert isinstance(message, kind)
-            yield bytes((number,)) + message.SerializeToString()
-        return
+def message_seeds() -> Iterator[bytes]:
+    for number, (message, (kind, _)) in enumerate(zip(_MESSAGES, DECODERS, strict=True)):
+        assert isinstance(message, kind)
+        yield bytes((number,)) + message.SerializeToString()
+
+
+def frame_seeds() -> Iterator[bytes]:
     headers = [*request_headers(METHOD, "localhost", is_tls=False), ("grpc-timeout", "1S")]
     call = frame(FrameKind.HEADERS, Flag.END_HEADERS, 1, Encoder().encode(headers))
     hello = b"\0" + len(b"hello").to_bytes(4) + b"hello"
     yield b"\xff" + call + frame(FrameKind.DATA, Flag.END_STREAM, 1, hello)
     yield b"\x07" + call + frame(FrameKind.DATA, 0, 1, hello * 3) + reset(1, ErrorCode.CANCEL)
     yield b"\x30" + call + window_update(1, 9) + frame(FrameKind.PING, 0, 0, bytes(8))
+
+
+class Target(NamedTuple):
+    feed: Callable[[bytes], None]
+    seeds: Callable[[], Iterator[bytes]]
+    """Yields valid inputs, from which the fuzzer starts."""
+
+
+TARGETS = {
+    "frames": Target(read_frames, frame_seeds),
+    "messages": Target(decode_message, message_seeds),
+    "headers": Target(shortcuts.read_headers, shortcuts.header_seeds),
+    "refusals": Target(shortcuts.refuse_calls, shortcuts.refusal_seeds),
+    "fields": Target(shortcuts.parse_fields, shortcuts.field_seeds),
+}

@@ -1,0 +1,127 @@
+"""Targets for code that takes a shortcut: it must come to the same result as the long way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from google.protobuf.message import DecodeError
+from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.http2 import frames
+from cacheservice.http2.connection import Connection
+from cacheservice.http2.frames import MAX_BLOCK_BYTES, PREFACE, Flag, FrameKind, ProtocolError, Setting, frame
+from cacheservice.http2.header_reader import HeaderReader
+from cacheservice.http2.headers import CallStatus, block, timeout_header, trailers
+from cacheservice.http2.refused_streams import MANY
+from cacheservice.server.rpc.elements import check_elements
+from cacheservice.server.rpc.large_fields import parse_large
+from cacheservice.v1 import cache_pb2 as pb
+from tests.http2.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
+from tests.http2.test_header_reader import expect, read
+
+LARGE_BYTES = 20
+"""Size from which a field counts as large here: no input has the megabyte that a node asks for."""
+_KINDS: tuple[Any, ...] = (pb.SetRequest, pb.ExchangeRequest)
+
+
+def read_headers(data: bytes) -> None:
+    """Reads header blocks, each after a byte with its length, twice: the second time, much is known."""
+    blocks = []
+    while data:
+        blocks.append(data[1 : 1 + data[0]])
+        data = data[1 + data[0] :]
+    decoder, reader = Decoder(MAX_BLOCK_BYTES), HeaderReader()
+    for encoded in 2 * blocks:
+        try:
+            fields = decoder.decode(encoded, raw=True)
+        except HPACKError:
+            with pytest.raises(ProtocolError):
+                read(reader, encoded)
+            return
+        expect(
+            read(reader, encoded), [(name.decode("latin-1"), text.decode("latin-1")) for name, text in fields]
+        )
+
+
+def header_seeds() -> Iterator[bytes]:
+    for table_size in (0, 100, 4_096):
+        encoder = Encoder()
+        encoder.header_table_size = table_size
+        blocks = [encoder.encode([*REQUEST, ("grpc-timeout", timeout)]) for timeout in ("1S", "5m")]
+        blocks.append(encoder.encode([NeverIndexedHeaderTuple("x-id", "i" * 130)], huffman=False))
+        yield b"".join(bytes((len(encoded),)) + encoded for encoded in blocks)
+
+
+def refuse_calls(data: bytes) -> None:
+    """Reads the frames of a client at an overloaded node, which skips the calls that it refuses."""
+    assert _after_refusing(data, skips=True) == _after_refusing(data, skips=False)
+
+
+def _after_refusing(data: bytes, *, skips: bool) -> tuple[list[bytes], list[int], str]:
+    """Returns the frames that were sent, the streams that are open, and the error."""
+    written: list[bytes] = []
+    connection = Connection(written.append, joining(written.append), MAX_MESSAGE_BYTES, lambda *_: None)
+    connection.receive(PREFACE + frames.settings({}))
+    connection.refusals.begin(1.0, trailers(CallStatus(8, "full")))
+    connection.is_refusing = skips
+    why = ""
+    try:
+        connection.receive(data)
+    except ProtocolError as error:
+        why = error.why
+    # The long way resets a stream before it knows that the client has ended it.
+    sent = [each for each in _frames(b"".join(written)) if each[3] != FrameKind.RST_STREAM or any(each[9:])]
+    return sent, [stream.id for stream in connection.streams], why
+
+
+def _frames(data: bytes) -> Iterator[bytes]:
+    while data:
+        end = frames.HEADER_BYTES + int.from_bytes(data[:3])
+        yield data[:end]
+        data = data[end:]
+
+
+def refusal_seeds() -> Iterator[bytes]:
+    def call(stream: int, seconds: float) -> bytes:
+        head = frame(FrameKind.HEADERS, Flag.END_HEADERS, stream, block(REQUEST) + timeout_header(seconds))
+        return head + frame(FrameKind.DATA, Flag.END_STREAM, stream, bytes(5))
+
+    many = b"".join(call(stream, 0.5) for stream in range(1, 2 * MANY + 3, 2))
+    yield many
+    yield frames.settings({Setting.HEADER_TABLE_SIZE: 0}) + many
+    yield call(1, 0.5) + call(3, 2) + call(5, 0.5) + call(7, 2) + call(9, 0.5)
+
+
+def parse_fields(data: bytes) -> None:
+    """Parses a message as if it were large. The first byte chooses its type."""
+    kind, message = _KINDS[sum(data[:1]) % len(_KINDS)], data[1:]
+    found = expected = None
+    with suppress(DecodeError, InvalidArgument):
+        check_elements(kind.DESCRIPTOR, message)
+        found = parse_large(kind, message, LARGE_BYTES)
+    with suppress(DecodeError):
+        expected = kind.FromString(message)
+    assert (found is None) == (expected is None)
+    if expected is not None:
+        # Serialised, because a number that is not one differs from itself.
+        assert _serialised(kind, found) == _serialised(kind, expected)
+
+
+def _serialised(kind: Any, message: Any) -> object:
+    fields = {name: getattr(message, name) for name in kind.DESCRIPTOR.fields_by_name}
+    copied = {
+        name: bytes(value) if isinstance(value, memoryview) else value for name, value in fields.items()
+    }
+    return [kind(**{name: value}).SerializeToString() for name, value in copied.items()]
+
+
+def field_seeds() -> Iterator[bytes]:
+    value = b"v" * LARGE_BYTES
+    single = pb.SetRequest(key="k", value=value, ttl_seconds=1.5, tags=["t"], lease_token=b"token")
+    columns = pb.SetColumns(keys=["k"], values=[value], ttl_ms=[1, 300])
+    yield b"\0" + single.SerializeToString()
+    yield b"\1" + pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)]).SerializeToString()
