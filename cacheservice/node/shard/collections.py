@@ -12,7 +12,7 @@ from cacheservice.node.collections.edit import Edit, Part, Patch
 from cacheservice.node.collections.form import HASH, check_count, check_size, count_in, kind_at, wrong_kind
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.held import ID_SECONDS, NO_IDS, Held, start_of
-from cacheservice.node.shard.entries import VersionedEntries
+from cacheservice.node.shard.entries import VersionedEntries, is_there
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.operations import (
     Change,
@@ -21,7 +21,6 @@ from cacheservice.node.shard.operations import (
     CollectionWritten,
     ReadCollection,
     WriteCollection,
-    is_there,
 )
 from cacheservice.store import (
     Entry,

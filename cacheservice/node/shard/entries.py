@@ -12,13 +12,16 @@ from cacheservice.node.collections.edit import Patch
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import Leases, version_in
-from cacheservice.node.shard.operations import Change, NotStored
+from cacheservice.node.shard.operations import Change, GetOutcome, NotStored
 from cacheservice.node.shard.tombstones import Fence, Fences, Tombstones
 from cacheservice.store import (
+    Freshness,
     Packed,
     PartitionedStore,
     Store,
     dead_before,
+    freshness,
+    is_absent,
     is_collection,
     pack,
     tags_of,
@@ -264,3 +267,18 @@ def _patched(patch: Patch, head: bytes, current: bytes) -> Packed | None:
         return None
     patched = patch.applied(head, memoryview(current)[value_start(current) :])
     return None if patched is None else Packed(patched)
+
+
+def outcome_of(packed: bytes | None, now: int) -> GetOutcome:
+    """Returns the outcome of a read for which the store has returned `packed`."""
+    if packed is None:
+        return GetOutcome.MISS
+    found = freshness(packed, now)
+    if found is Freshness.FRESH:
+        return GetOutcome.ABSENT if is_absent(packed) else GetOutcome.HIT
+    return GetOutcome.STALE if found is Freshness.STALE else GetOutcome.MISS
+
+
+def is_there(packed: bytes, now: int) -> bool:
+    """Whether an entry returned by the store counts as present for conditional operations."""
+    return outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.STALE)

@@ -13,7 +13,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.held import Held
 from cacheservice.node.shard.leases import Failure, Lease
-from cacheservice.store import Entry, Freshness, HeldEntry, Packed, freshness, is_absent, pack, unpack
+from cacheservice.store import Entry, HeldEntry, Packed, pack, unpack
 
 
 class GetOutcome(IntEnum):
@@ -481,18 +481,3 @@ def keys_of(operations: Sequence[Operation]) -> list[str]:
         if isinstance(operation, ReadCollection):
             keys.update(dict.fromkeys(operation.others))
     return list(keys)
-
-
-def outcome_of(packed: bytes | None, now: int) -> GetOutcome:
-    """Returns the outcome of a read for which the store has returned `packed`."""
-    if packed is None:
-        return GetOutcome.MISS
-    found = freshness(packed, now)
-    if found is Freshness.FRESH:
-        return GetOutcome.ABSENT if is_absent(packed) else GetOutcome.HIT
-    return GetOutcome.STALE if found is Freshness.STALE else GetOutcome.MISS
-
-
-def is_there(packed: bytes, now: int) -> bool:
-    """Whether an entry returned by the store counts as present for conditional operations."""
-    return outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.STALE)

@@ -15,7 +15,7 @@ from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, bey
 from cacheservice.node.shard.collections import MAX_COLLECTION_BYTES, Collections
 from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
-from cacheservice.node.shard.entries import VersionedEntries
+from cacheservice.node.shard.entries import VersionedEntries, is_there, outcome_of
 from cacheservice.node.shard.hot_keys import HOT_MS, HotKeyDetector
 from cacheservice.node.shard.hourly_reads import HourlyReads
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Failure, Lease, version_in
@@ -48,10 +48,8 @@ from cacheservice.node.shard.operations import (
     TouchAnswer,
     Value,
     WriteCollection,
-    is_there,
-    outcome_of,
 )
-from cacheservice.node.shard.traffic import CALLER, DELETE, MAX_NOTED, WRITE, Traffic, TrafficCounters
+from cacheservice.node.shard.traffic import DELETE, WRITE, Traffic, TrafficCounters
 from cacheservice.store import (
     VIEWED_BYTES,
     Entry,
@@ -123,9 +121,9 @@ class Shard(VersionedEntries):
                 result.load_failure = granted
             else:
                 result.lease = granted
-        if self._sampled(1, now):
+        if self._traffic.sampled(1, now):
             saved_ms = 0 if packed is None or result.lease is not None else load_ms_of(packed)
-            self._note((operation.key,), (result.outcome,), (saved_ms,), now)
+            self._traffic.note((operation.key,), (result.outcome,), (saved_ms,), now)
         if self._hot.keys and packed is not None and self._hot.among((operation.key,), now):
             result.hot_ms = HOT_MS
         return result
@@ -164,14 +162,14 @@ class Shard(VersionedEntries):
                 reads.load_failures[row] = granted
             elif granted:
                 reads.leases[row] = granted
-        if rows := self._sampled(len(keys), now):
+        if rows := self._traffic.sampled(len(keys), now):
             # Whoever gets a lease loads the value in spite of what was found.
             saved_ms = [
                 0 if (packed := found[row]) is None or row in reads.leases else load_ms_of(packed)
                 for row in rows
             ]
             outcomes = [reads.outcomes[row] for row in rows]
-            self._note([keys[row] for row in rows], outcomes, saved_ms, now)
+            self._traffic.note([keys[row] for row in rows], outcomes, saved_ms, now)
         if not values_only:
             reads.versions = versions_of(found)
             reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
@@ -203,27 +201,6 @@ class Shard(VersionedEntries):
         self._traffic.settle(self._clock.now_ms())
         return self._hourly_reads
 
-    def _count_changes(self, keys: Sequence[str], kind: int, now: int) -> None:
-        """`kind` is WRITE or DELETE."""
-        if rows := self._sampled(len(keys), now):
-            self._note([keys[row] for row in rows], [kind] * len(rows), [0] * len(rows), now)
-
-    def _sampled(self, size: int, now: int) -> Sequence[int]:
-        """Returns which of so many operations are to be noted. Must be called once for each."""
-        traffic = self._traffic
-        traffic.skip -= size
-        if traffic.skip >= 0:
-            return ()
-        return range(size) if traffic.weight == 1 else traffic.places(size, now)
-
-    def _note(self, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int) -> None:
-        """Notes operations for the counters by namespace and key; see `Noted`."""
-        traffic = self._traffic
-        traffic.noted.append((traffic.weight, keys, kinds, saved_ms, CALLER.get()))
-        traffic.keys_noted += len(keys)
-        if traffic.keys_noted >= MAX_NOTED:
-            traffic.settle(now)
-
     def _leave_out(self, found: list[bytes | None]) -> list[int]:
         """Replaces entries that do not fit into one answer by an empty one, before they are copied; returns
         their positions."""
@@ -248,7 +225,7 @@ class Shard(VersionedEntries):
         versions = list(self._versions.next_many(len(rows)))
         errors: Errors = {}
         changes: list[Change] = []
-        self._count_changes([row[0] for row in rows], WRITE, now)
+        self._traffic.changed([row[0] for row in rows], WRITE, now)
         for row, (key, value, ttl_ms, stale_ms) in enumerate(rows):
             version = versions[row]
             packed = pack(self._entry(key, value, version, now, ttl_ms, stale_ms))
@@ -266,7 +243,7 @@ class Shard(VersionedEntries):
         """Removes the keys; returns the outcomes, and the changes for the replicas."""
         outcomes: list[int] = []
         changes: list[Change] = []
-        self._count_changes(keys, DELETE, self._clock.now_ms())
+        self._traffic.changed(keys, DELETE, self._clock.now_ms())
         for key in keys:
             result, change = self._delete(Delete(key))
             outcomes.append(result.outcome)
@@ -284,7 +261,7 @@ class Shard(VersionedEntries):
             return self._read_collection(operation), None
         if not isinstance(operation, NO_WRITES):
             kind = DELETE if isinstance(operation, Delete) else WRITE
-            self._count_changes((operation.key,), kind, self._clock.now_ms())
+            self._traffic.changed((operation.key,), kind, self._clock.now_ms())
         match operation:
             case Get():
                 return self.get(operation), None
@@ -306,9 +283,9 @@ class Shard(VersionedEntries):
 
     def _read_collection(self, operation: ReadCollection) -> CollectionRead:
         answer = self._collections.read(operation)
-        if self._sampled(1, now := self._clock.now_ms()):
+        if self._traffic.sampled(1, now := self._clock.now_ms()):
             outcome = GetOutcome.HIT if answer.found else GetOutcome.MISS
-            self._note((operation.key,), (outcome,), (0,), now)
+            self._traffic.note((operation.key,), (outcome,), (0,), now)
         return answer
 
     def _judge(

@@ -70,8 +70,7 @@ class Traffic(Sampler):
     The namespaces in `names` are always counted separately, and others as long as there is room. Keys without
     a namespace are under "".
 
-    Selected operations are added to `noted` and counted by `settle`, many of them together, which costs less.
-    With a weight of 1 that is all of them, so `places` need not be called.
+    Selected operations are noted, and counted by `settle`, many of them together, which costs less.
     """
 
     def __init__(
@@ -80,18 +79,37 @@ class Traffic(Sampler):
         super().__init__(random, now)
         self._hot = hot
         self._hourly = hourly
-        self.noted: list[Noted] = []
-        self.keys_noted = 0
+        self._noted: list[Noted] = []
+        self._keys_noted = 0
         self._by_name = {name: TrafficCounters() for name in names}
         self.by_caller: dict[str, TrafficCounters] = {}
         """Counters by caller, as of the last `settle`."""
+
+    def sampled(self, size: int, now: int) -> Sequence[int]:
+        """Returns which of so many operations are to be noted. Must be called once for each."""
+        self.skip -= size
+        if self.skip >= 0:
+            return ()
+        return range(size) if self.weight == 1 else self.places(size, now)
+
+    def note(self, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int) -> None:
+        """Notes operations that were sampled; see `Noted`."""
+        self._noted.append((self.weight, keys, kinds, saved_ms, CALLER.get()))
+        self._keys_noted += len(keys)
+        if self._keys_noted >= MAX_NOTED:
+            self.settle(now)
+
+    def changed(self, keys: Sequence[str], kind: int, now: int) -> None:
+        """Samples and notes changes of these keys. `kind` is WRITE or DELETE."""
+        if rows := self.sampled(len(keys), now):
+            self.note([keys[row] for row in rows], [kind] * len(rows), [0] * len(rows), now)
 
     def settle(self, now: int) -> Mapping[str, TrafficCounters]:
         """Counts what was noted; returns all counters by namespace."""
         if self.skip < 0:
             # All of these operations were noted. Whether the next ones will be depends on how many they were.
             self.places(-self.skip, now)
-        for weight, keys, kinds, saved_ms, caller in self.noted:
+        for weight, keys, kinds, saved_ms, caller in self._noted:
             self._hot.count(keys, weight, now)
             read = [key for key, kind in zip(keys, kinds, strict=True) if kind not in (WRITE, DELETE)]
             self._hourly.count(read, weight, now)
@@ -100,8 +118,8 @@ class Traffic(Sampler):
                 namespace, colon, _ = key.partition(":")
                 _counters(self._by_name, namespace if colon else "").count(weight, kind, saved)
                 own.count(weight, kind, saved)
-        self.noted.clear()
-        self.keys_noted = 0
+        self._noted.clear()
+        self._keys_noted = 0
         return self._by_name
 
 
