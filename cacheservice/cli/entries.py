@@ -42,6 +42,8 @@ def get(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
                 "key": key,
                 "outcome": found.outcome.value,
                 **({} if found.value is None else as_text(found.value)),
+                "bytes": found.size,
+                "held_bytes": found.held_size,
                 "version": str(found.version),
                 "ttl_seconds": found.ttl,
                 "age_seconds": found.age,

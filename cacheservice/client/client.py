@@ -439,14 +439,16 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
 
 
 def _lookup(key: str, response: pb.GetResponse, values: Values[Value]) -> Lookup[Value]:
-    outcome = OUTCOMES[response.outcome]
+    outcome, data = OUTCOMES[response.outcome], response.value
     return Lookup(
         outcome,
-        values.decode(key, response.value) if outcome.has_value else None,
+        values.decode(key, data) if outcome.has_value else None,
         response.version,
         response.ttl_seconds,
         response.age_seconds,
         response.served_by,
         response.hops,
         response.from_replica,
+        len(data),
+        response.held_bytes or len(data),
     )

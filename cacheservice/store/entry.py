@@ -224,8 +224,8 @@ def value_of(packed: Packed | None) -> bytes:
     return packed[value_start(packed) :] if packed else b""
 
 
-def value_size(packed: Packed) -> int:
-    """Returns the size of the entry's value in bytes, without copying it."""
+def value_size(packed: bytes) -> int:
+    """Returns the size of the entry's value in bytes, compressed or not, without copying it."""
     return len(packed) - value_start(packed)
 
 

@@ -373,6 +373,7 @@ class GetResponse(_message.Message):
     SERVED_BY_FIELD_NUMBER: _builtins.int
     HOPS_FIELD_NUMBER: _builtins.int
     FROM_REPLICA_FIELD_NUMBER: _builtins.int
+    HELD_BYTES_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     outcome: Global___GetOutcome.ValueType
     """What was found. On a MISS the fields that describe an entry are empty."""
@@ -406,6 +407,8 @@ class GetResponse(_message.Message):
     """True: that node is not the key's first owner, whether it was preferred or that one gave no answer. What
     was written in the last moments may be missing.
     """
+    held_bytes: _builtins.int
+    """Not 0: the node that answered has compressed the value, which takes so many bytes in its memory."""
     ring_epoch: _builtins.int
     """The called node's ring epoch. In a batch it stands in the batch's answer instead."""
     @_builtins.property
@@ -430,11 +433,12 @@ class GetResponse(_message.Message):
         served_by: _builtins.str = ...,
         hops: _builtins.int = ...,
         from_replica: _builtins.bool = ...,
+        held_bytes: _builtins.int = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load_failure", b"load_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "from_replica", b"from_replica", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ttl_seconds", b"ttl_seconds", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ttl_seconds", b"ttl_seconds", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,6 +24,7 @@ from cacheservice.node.shard.operations import (
     Change,
     Delete,
     Get,
+    GetAnswer,
     Increment,
     Operation,
     Set,
@@ -108,6 +109,9 @@ def outcome(shard: Shard, operation: Operation) -> object:
         result, change = shard.apply(operation)
     except CacheServiceError as error:
         return repr(error)
+    if isinstance(result, GetAnswer):
+        assert result.held_bytes <= len(result.value)
+        result.held_bytes = 0  # The one field that is there to tell.
     return result, change and (change.version, change.packed)
 
 

@@ -59,6 +59,9 @@ async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path:
         [entry] = [entry async for entry in client.scan("order:0")]
         assert 0 < entry.held_size < entry.size / 2
         assert entry.size == len(VALUES["order:0"])
-        command = ["scan", "order:0", "--json", "--target", address_of(server)]
-        printed = json.loads((await asyncio.to_thread(CliRunner().invoke, app, command)).stdout)
-        assert (printed["bytes"], printed["held_bytes"]) == (entry.size, entry.held_size)
+        found = await client.lookup("order:0")
+        assert (found.size, found.held_size) == (entry.size, entry.held_size)
+        for name in ("scan", "get"):
+            command = [name, "order:0", "--json", "--target", address_of(server)]
+            printed = json.loads((await asyncio.to_thread(CliRunner().invoke, app, command)).stdout)
+            assert (printed["bytes"], printed["held_bytes"]) == (entry.size, entry.held_size)

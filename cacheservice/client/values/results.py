@@ -41,6 +41,10 @@ class Lookup(Generic[Value]):
     """Number of nodes that forwarded the request."""
     from_replica: bool
     """Whether that node is not the key's first owner. The most recent writes may then be missing."""
+    size: int = 0
+    """Size of the value as it was sent to the node, in bytes."""
+    held_size: int = 0
+    """What the value takes in that node's memory, in bytes: less than `size` if that has compressed it."""
 
     @property
     def found(self) -> bool:

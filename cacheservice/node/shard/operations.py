@@ -237,6 +237,8 @@ class GetAnswer:
     load_failure: Failure | None = None
     hot_ms: int = 0
     """Time for which the caller should spread its reads over all owners; 0 if the key is not hot."""
+    held_bytes: int = 0
+    """Size of the value in the store if it is compressed there; else 0."""
 
     def __init__(
         self,
@@ -251,6 +253,7 @@ class GetAnswer:
         lease: Lease | None = None,
         load_failure: Failure | None = None,
         hot_ms: int = 0,
+        held_bytes: int = 0,
     ) -> None:
         self.outcome = outcome
         self.value = value
@@ -263,6 +266,7 @@ class GetAnswer:
         self.lease = lease
         self.load_failure = load_failure
         self.hot_ms = hot_ms
+        self.held_bytes = held_bytes
 
     @property
     def is_awaited(self) -> bool:

@@ -66,6 +66,7 @@ from cacheservice.store import (
     ttl_of,
     unpack,
     value_of,
+    value_size,
     version_of,
     versions_of,
 )
@@ -117,6 +118,8 @@ class Shard(VersionedEntries):
             outcome, packed, granted = self._judge(operation.key, packed, now, wanted=operation.lease)
             whole = None if packed is None else self.compression.expand(packed)
             result = self._result(outcome, whole, now, operation.known_version)
+            if packed is not None and whole is not packed:
+                result.held_bytes = value_size(packed)
             if isinstance(granted, Failure):
                 result.load_failure = granted
             else:

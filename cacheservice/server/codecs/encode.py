@@ -82,6 +82,8 @@ def fill_get(response: pb.GetResponse, result: GetAnswer) -> None:
         response.from_replica = True
     if result.hot_ms:
         response.hot_ms = result.hot_ms
+    if result.held_bytes:
+        response.held_bytes = result.held_bytes
     if result.lease is not None:
         response.lease_token = result.lease.token
         response.lease_ms = result.lease.lease_ms

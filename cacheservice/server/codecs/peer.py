@@ -131,6 +131,7 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetAnswer:
         Lease(get.lease_token, get.lease_ms) if get.lease_token else None,
         None if failure is None else Failure(failure.error, failure.retry_after_ms, failure.may_wait),
         get.hot_ms,
+        get.held_bytes,
     )
 
 
