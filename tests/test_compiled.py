@@ -18,6 +18,7 @@ PASSED_BY_EACH_KEY = (
     "client/spans.py",
     "client/sync/lone_reads.py",
     "client/values/keys.py",
+    "compressed.py",
     "http2",
     "limits.py",
     "node",

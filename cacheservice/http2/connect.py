@@ -54,15 +54,17 @@ class Connector:
         on_message: Callable[[bytes], None],
         on_writable: Callable[[], None],
         timeout: float,
+        headers: bytes = b"",
     ) -> ClientCall:
-        """Calls the method at `path` of the server at `target`.
+        """Calls the method at `path` of the server at `target`, with these further encoded `headers`.
 
         `on_message` gets each message of the server; `on_writable` is called when the stream is no longer
         blocked. Raises ConnectFailed if there is no connection after `timeout` seconds, or the server does
         not speak HTTP/2.
         """
         protocol = await self.connect(target, timeout)
-        return ClientCall(protocol, self.authorized(self.head(path, target)), on_message, on_writable)
+        head = self.authorized(self.head(path, target) + headers)
+        return ClientCall(protocol, head, on_message, on_writable)
 
     def head(self, path: str, target: str) -> bytes:
         """Returns the encoded headers of calls to the method at `path`."""

@@ -42,11 +42,13 @@ class LocalBatches:
         self._shard: Shard = node.shard
         self._replicate = node.replicate
 
-    def get(self, keys: list[str], *, values_only: bool = False, lease: bool = False) -> Reads | None:
-        """Reads the keys; with `lease`, the callers would load missing values."""
+    def get(
+        self, keys: list[str], *, values_only: bool = False, lease: bool = False, as_held: bool = False
+    ) -> Reads | None:
+        """Reads the keys; see `Batches.get`."""
         if not self._ownership.owns(keys):
             return None
-        return self._shard.get_many(keys, values_only=values_only, lease=lease)
+        return self._shard.get_many(keys, values_only=values_only, lease=lease, as_held=as_held)
 
     def set(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes] | None:
         keys = [row[0] for row in rows]
@@ -148,14 +150,18 @@ class Batches:
         nearest: bool = False,
         lease: bool = False,
         wait_ms: int = 0,
+        as_held: bool = False,
     ) -> MaybeDeferred[Reads]:
-        """Reads the keys. With `lease`, the callers would load missing values, or wait while others do."""
+        """Reads the keys. With `lease`, the callers would load missing values, or wait while others do.
+
+        With `as_held`, compressed values stay so if this node answers at once.
+        """
         if not (lease and (wait_ms or self._ownership.refusal())):
-            reads = self._own.get(keys, values_only=values_only, lease=lease)
+            reads = self._own.get(keys, values_only=values_only, lease=lease, as_held=as_held)
             if reads is not None:
                 return reads
         if nearest and not lease and self._node.may_read(keys):
-            return self._get_here(keys, values_only)
+            return self._get_here(keys, values_only, as_held)
         if not (nearest or lease):
             return Deferred(create_task(self._spread.get(keys, timeout_ms, values_only=values_only)))
         operations = [Get(key, nearest=nearest, lease=lease) for key in keys]
@@ -218,8 +224,8 @@ class Batches:
             return Deferred(create_task(then(reads, partial(_joined, answers, responses))))
         return _joined(answers, responses, reads)
 
-    def _get_here(self, keys: list[str], values_only: bool) -> Reads:
-        reads = self._node.shard.get_many(keys, values_only=values_only)
+    def _get_here(self, keys: list[str], values_only: bool, as_held: bool) -> Reads:
+        reads = self._node.shard.get_many(keys, values_only=values_only, as_held=as_held)
         if not values_only:
             reads.from_replica = [not self._node.is_first_owner(key) for key in keys]
         return reads

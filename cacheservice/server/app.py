@@ -59,7 +59,8 @@ from cacheservice.server.services.admin import AdminServicer, Drained
 from cacheservice.server.services.cache import CacheServicer
 from cacheservice.server.services.cluster import ClusterServicer
 from cacheservice.server.services.collections import CollectionServicer
-from cacheservice.server.services.exchange import Exchange, Rights, of_caller, requests
+from cacheservice.server.services.exchange import Exchange, of_caller, requests
+from cacheservice.server.services.exchange_caller import caller_of
 from cacheservice.server.services.health import Health
 from cacheservice.server.services.peer import PeerServicer
 from cacheservice.server.services.scan import ClusterScan
@@ -396,16 +397,13 @@ class NodeServer:
         begin_of_peer = self._telemetry.traced(peer.requests.begin)
 
         def serve_exchange(call: Stream) -> Receiver:
-            caller = self._access.name_of(call)
-            rights = None
-            if self._access.is_limited:
-                rights = Rights(partial(self._access.denied, call), partial(self._access.permit, call))
+            caller = caller_of(call, self._access, is_compressing=node.shard.compression.is_on)
             serve = self._streams.handler(
                 cache_pb2.ExchangeRequest.FromString,
-                of_caller(begin, caller, rights),
+                of_caller(begin, caller),
                 requests,
                 refusal=exchange.refusal,
-                watch=slow_calls.of_client(caller),
+                watch=slow_calls.of_client(caller.name),
             )
             return serve(call)
 

@@ -3,7 +3,6 @@
 from cacheservice.store.curve import FACTORS
 from cacheservice.store.dictionary import (
     LEAST_SAVING,
-    MAX_PRESSED_BYTES,
     Dictionary,
     HeldEntry,
     growth,
@@ -19,6 +18,7 @@ from cacheservice.store.entry import (
     cost_of_one,
     dead_before,
     freshness,
+    held_values,
     is_absent,
     is_collection,
     is_compressed,
@@ -48,7 +48,6 @@ __all__ = [
     "FACTORS",
     "FLAGS",
     "LEAST_SAVING",
-    "MAX_PRESSED_BYTES",
     "POLICIES",
     "VIEWED_BYTES",
     "Dictionary",
@@ -64,6 +63,7 @@ __all__ = [
     "dead_before",
     "freshness",
     "growth",
+    "held_values",
     "is_absent",
     "is_collection",
     "is_compressed",

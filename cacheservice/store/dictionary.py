@@ -7,28 +7,30 @@ and takes half or a third (zstandard, RFC 8878).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from struct import Struct
 from typing import Final
 
 from zstandard import (
     ZstdCompressionDict,
     ZstdCompressionParameters,
     ZstdCompressor,
-    ZstdDecompressor,
     ZstdError,
     train_dictionary,
 )
 
+from cacheservice.compressed import (
+    DICTIONARY_BYTES,
+    MAX_PRESSED_BYTES,
+    Expander,
+    compressed_value,
+    dictionary_number,
+    expanded_size,
+)
 from cacheservice.store.entry import Packed, exchanged, value_start, version_of
 
-DICTIONARY_BYTES: Final = 16 * 1024
 LEAST_SAVING: Final = 1 / 4
 """Minimum fraction of the values' size that a dictionary must save."""
 LEAST_GAIN: Final = 1 / 20
 """Minimum fraction by which values must become smaller with a new dictionary than with the present one."""
-MAX_PRESSED_BYTES: Final = 16 * 1024
-"""Maximum size of a value that is compressed. It takes 50 us; larger values need no dictionary, and their
-writers can compress them."""
 
 _LEVEL: Final = 3
 _TABLE_LOG: Final = 13
@@ -38,10 +40,6 @@ _MATCH_BYTES: Final = 6
 """With these given, training does not try others, and takes 50 ms instead of several hundred."""
 _HELD_OUT: Final = 8
 """One in so many samples is not learned from, but tells what the dictionary saves."""
-_FRAME_START: Final = b"\x28\xb5\x2f\xfd\x00"
-"""Start of each frame: the magic number, and that neither a size, a checksum nor a dictionary's id follow."""
-_ABOUT: Final = Struct(">BH")
-"""What is before the compressed value: the dictionary's number, and the size of the value."""
 _WORTH_IT: Final = 8
 """A value stays as it is if less than this part of it would be saved."""
 
@@ -49,10 +47,15 @@ _WORTH_IT: Final = 8
 class Dictionary:
     """Compresses values of entries, and expands them again. Not to be used by two threads at a time."""
 
-    def __init__(self, data: bytes, number: int = 0) -> None:
-        """`number` is what the entries refer to it by, from 0 to 255."""
+    def __init__(self, data: bytes, number: int = 0, serial: int = 0, prefix: str = "") -> None:
         self.data = data
         self.number = number
+        """What the entries refer to it by."""
+        self.serial = serial
+        """Tells it from others that have had the number."""
+        self.prefix = prefix
+        """What the keys of all values begin with that it may have excerpts of."""
+        self.expander = Expander(data)
         parameters = ZstdCompressionParameters.from_level(
             _LEVEL,
             source_size=MAX_PRESSED_BYTES,
@@ -66,7 +69,6 @@ class Dictionary:
         digested = ZstdCompressionDict(data)
         digested.precompute_compress(compression_params=parameters)
         self._compress = ZstdCompressor(dict_data=digested, compression_params=parameters).compress
-        self._decompress = ZstdDecompressor(dict_data=digested).decompress
 
     def press(self, packed: Packed) -> bytes:
         """Returns the entry with its value compressed, or as it is if that is hardly smaller.
@@ -78,14 +80,12 @@ class Dictionary:
         frame = self._compress(packed[start:])
         if len(frame) > size - size // _WORTH_IT:
             return packed
-        return exchanged(packed, start, _ABOUT.pack(self.number, size) + frame[len(_FRAME_START) :])
+        return exchanged(packed, start, compressed_value(self.number, size, frame))
 
     def expand(self, held: bytes) -> Packed:
         """Returns the entry that `press` was given."""
         start = value_start(held)
-        size: int = _ABOUT.unpack_from(held, start)[1]
-        value = self._decompress(_FRAME_START + held[start + _ABOUT.size :], max_output_size=size)
-        return Packed(exchanged(held, start, value))
+        return Packed(exchanged(held, start, self.expander.expand(held, start)))
 
     def share(self, values: Sequence[bytes]) -> float:
         """Returns the compressed size of the values relative to their size."""
@@ -116,14 +116,13 @@ class HeldEntry:
 
 def number_in(held: bytes) -> int:
     """Returns the number of the dictionary with which the entry's value is compressed."""
-    return held[value_start(held)]
+    return dictionary_number(held, value_start(held))
 
 
 def growth(held: bytes) -> int:
     """Returns by how many bytes an entry with a compressed value grows when it is expanded."""
     start = value_start(held)
-    size: int = _ABOUT.unpack_from(held, start)[1]
-    return size - (len(held) - start)
+    return expanded_size(held, start) - (len(held) - start)
 
 
 def learned(samples: Sequence[bytes], present: bytes | None) -> bytes | None:

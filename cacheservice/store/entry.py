@@ -214,6 +214,11 @@ def plain_values(found: list[Packed | None]) -> list[bytes | None]:
     return [packed[_HEADER_SIZE:] if packed and not packed[FLAGS] else None for packed in found]
 
 
+def held_values(found: list[bytes | None]) -> list[bytes | None]:
+    """Same as `plain_values`, but also those of entries that would be plain if they were expanded."""
+    return [held[_HEADER_SIZE:] if held and not held[FLAGS] & _HAS_OPTIONS else None for held in found]
+
+
 def is_plain(packed: bytes) -> TypeGuard[Packed]:
     """Whether the entry has nothing but a value, a version and times. It is then fresh until it is dead."""
     return not packed[FLAGS]
@@ -241,7 +246,7 @@ def parted(packed: Packed) -> tuple[Packed, memoryview]:
 
 
 def is_compressed(packed: bytes) -> bool:
-    """Whether the entry's value is compressed, so that only its store can read it."""
+    """Whether the entry's value is compressed, so that it takes its dictionary to read it."""
     return packed[FLAGS] & _IS_COMPRESSED > 0
 
 

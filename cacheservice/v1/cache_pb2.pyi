@@ -1464,6 +1464,7 @@ class GetResultColumns(_message.Message):
     LOAD_FAILURES_FIELD_NUMBER: _builtins.int
     HOT_FIELD_NUMBER: _builtins.int
     HOT_MS_FIELD_NUMBER: _builtins.int
+    COMPRESSED_FIELD_NUMBER: _builtins.int
     hot_ms: _builtins.int
     """As hot_ms of GetResponse, of those keys."""
     @_builtins.property
@@ -1498,6 +1499,10 @@ class GetResultColumns(_message.Message):
     def hot(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Positions from 0 of the keys that are hot; see hot_ms of GetResponse."""
 
+    @_builtins.property
+    def compressed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it."""
+
     def __init__(
         self,
         *,
@@ -1510,14 +1515,48 @@ class GetResultColumns(_message.Message):
         load_failures: _abc.Iterable[Global___LoadFailureAt] | None = ...,
         hot: _abc.Iterable[_builtins.int] | None = ...,
         hot_ms: _builtins.int = ...,
+        compressed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_replica", b"from_replica", "hot", b"hot", "hot_ms", b"hot_ms", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "hot", b"hot", "hot_ms", b"hot_ms", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetResultColumns: _TypeAlias = GetResultColumns  # noqa: Y015
+
+@_typing.final
+class Dictionary(_message.Message):
+    """What values of an Exchange stream are compressed with. Only streams with the header
+    `cacheservice-dictionaries: zstd` get any. It is sent before the first answer that needs it, and holds for
+    the answers after it, until the stream ends or brings another one with its number.
+
+    A compressed value has that number (1 byte), the size of the value (2 bytes, most significant first, 1 to
+    16,384), and the blocks of a zstandard frame (RFC 8878). The frame's header is left out: it is 28 B5 2F FD A0
+    and the size (4 bytes, least significant first).
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """0 to 63. Other nodes and streams have other dictionaries under the same numbers."""
+    data: _builtins.bytes
+    """A zstandard dictionary of at most 16 KiB."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Dictionary: _TypeAlias = Dictionary  # noqa: Y015
 
 @_typing.final
 class LeaseAt(_message.Message):
@@ -1769,6 +1808,7 @@ class ExchangeResponse(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    DICTIONARY_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """The request's batch_id."""
     ring_epoch: _builtins.int
@@ -1797,6 +1837,10 @@ class ExchangeResponse(_message.Message):
     def refused(self) -> _status_pb2.Status:
         """Present: the whole batch was refused, nothing of it was done, and there are no results."""
 
+    @_builtins.property
+    def dictionary(self) -> Global___Dictionary:
+        """Present: this message answers no batch, and has no other field."""
+
     def __init__(
         self,
         *,
@@ -1808,10 +1852,11 @@ class ExchangeResponse(_message.Message):
         operations: Global___KeyResults | None = ...,
         errors: _abc.Iterable[Global___ExchangeError] | None = ...,
         refused: _status_pb2.Status | None = ...,
+        dictionary: Global___Dictionary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015

@@ -14,6 +14,8 @@ class Relay:
         """The port for new connections."""
         self.port = 0
         self.connections = 0
+        self.answered_bytes = 0
+        """Number of bytes that have come back from the port."""
         self.swallows = False
         self.cuts = 0
         """How many connections it is yet to cut, each when the bytes `cuts_at` pass."""
@@ -38,14 +40,17 @@ class Relay:
         try:
             # Python 3.11 logs an error if this task ends as cancelled, as it does when its loop ends.
             with suppress(ConnectionError, asyncio.CancelledError):
-                await asyncio.gather(self._pass(reader, to), self._pass(there, writer))
+                await asyncio.gather(self._pass(reader, to), self._pass(there, writer, is_back=True))
         finally:
             writer.close()
             to.close()
 
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _pass(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_back: bool = False
+    ) -> None:
         is_lost, times_forgotten = False, self._times_forgotten
         while data := await reader.read(65_536):
+            self.answered_bytes += len(data) * is_back
             if self.cuts and self.cuts_at in data:
                 self.cuts -= 1
                 break

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
+from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.shard.compression import (
-    MAX_DICTIONARIES,
     MAX_NAMESPACES,
     MOST_SAMPLED,
     Compression,
@@ -130,6 +130,11 @@ def test_nobody_can_tell_whether_values_are_compressed(
         pressed.compression.upkeep()
     keys = ["a:1", "a:2", "a:3", "b:1", "plain:1", "bare", "missing"]
     assert pressed.shard.get_many(keys) == plain.shard.get_many(keys)
+    as_held = pressed.shard.get_many(keys, as_held=True)
+    for row, dictionary in (as_held.compressed or {}).items():
+        as_held.values[row] = dictionary.expander.expand(as_held.values[row])
+    as_held.compressed = None
+    assert as_held == plain.shard.get_many(keys)
     assert pressed.shard.sizes([Get(key) for key in keys]) == plain.shard.sizes([Get(key) for key in keys])
     held = [
         {

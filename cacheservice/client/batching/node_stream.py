@@ -21,6 +21,7 @@ from cacheservice.client.batching.operations import OperationBatch
 from cacheservice.client.batching.reads import LeasedRead, LeasedReadBatch
 from cacheservice.client.batching.reconnect import keep_open
 from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
 from cacheservice.http2.calls import ClientCall
 from cacheservice.limits import SLOW_SECONDS
@@ -114,6 +115,7 @@ class NodeStream:
         self._has_just_received = False
         """Whether a combined batch was answered since the last message; its callers may soon ask again."""
         self._call: ClientCall | None = None
+        self._dictionaries = ReceivedDictionaries()
         self._is_ending = False
         """Whether nothing more is sent on this stream, because another one is to be opened."""
         self._may_send = False
@@ -264,6 +266,7 @@ class NodeStream:
     def ended(self) -> bool:
         """Called when the stream has ended; returns whether the node had answered on it."""
         self._call = None
+        self._dictionaries = ReceivedDictionaries()
         self._may_send = False
         self.takes_operations = True  # Its successor may have a later version.
         had_answers, self._has_received = self._has_received, False
@@ -388,12 +391,16 @@ class NodeStream:
         response = pb.ExchangeResponse.FromString(message)
         self.is_usable = self._has_received = True
         if response.batch_id in self._under_way:
+            columns = response.get
+            if columns.compressed:
+                # If this fails, the connection ends, and the batch is passed on with all others.
+                self._dictionaries.expand(columns)
             batch = self._forget(response.batch_id)
             self._has_just_received |= not batch.is_large
             if self._hedging and type(batch) in HEDGED:
                 self._hedging[batch.is_large].note(self.address, self._loop.time() - batch.sent_at)
-            if batch.is_large and response.get.values:
-                self._pending.value_read(len(response.get.values[0]))
+            if batch.is_large and columns.values:
+                self._pending.value_read(len(columns.values[0]))
             try:
                 self._dispatcher.answered(self, batch, response)
             except Exception:
@@ -402,6 +409,8 @@ class NodeStream:
         elif (late := self._late.pop(response.batch_id, None)) is not None:
             for lease in response.get.leases:
                 self._dispatcher.give_back(late.keys[lease.index], lease.token)
+        elif response.HasField("dictionary"):
+            self._dictionaries.take(response.dictionary)
         if self._may_send:
             self.wake()
 

@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from cacheservice.certificates import Certificates
+from cacheservice.client.cluster.dictionaries import dictionaries_header
 from cacheservice.grpc_channel import node_connector, stub
 from cacheservice.http2.calls import ClientCall, ConnectFailed
 from cacheservice.http2.channel import Channel
@@ -69,7 +70,9 @@ class NodeStubs:
     ) -> ClientCall:
         """Opens an Exchange stream on a connection of its own; raises ConnectFailed if that fails."""
         try:
-            call = await self._connector.open(self._address, EXCHANGE, on_message, on_writable, seconds)
+            call = await self._connector.open(
+                self._address, EXCHANGE, on_message, on_writable, seconds, dictionaries_header()
+            )
         except ConnectFailed as failure:
             self.trouble = from_call(*failure.status).message
             raise

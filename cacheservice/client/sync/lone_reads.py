@@ -16,10 +16,12 @@ from cacheservice.client.batching.callers import SingleKeyCallers
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.client import Client
 from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
+from cacheservice.client.cluster.dictionaries import ReceivedDictionaries, dictionaries_header
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.grpc_channel import node_connector
 from cacheservice.http2.blocking import BlockingCall
 from cacheservice.http2.calls import CallFailed
+from cacheservice.http2.connect import Connector
 from cacheservice.otel import sdk
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import EXCHANGE
@@ -48,6 +50,24 @@ def _without_keys(seconds: float, *, nearest: bool) -> bytes:
     return request.SerializeToString()
 
 
+class LoneStream:
+    """An Exchange stream with one batch of reads at a time. For `timeout` and errors, see BlockingCall."""
+
+    def __init__(self, connector: Connector, address: str, timeout: float) -> None:
+        self.call = BlockingCall(connector, address, EXCHANGE, timeout)
+        self._dictionaries = ReceivedDictionaries()
+
+    def answer(self) -> pb.ExchangeResponse:
+        """Waits for the answer, and returns it with the values as they were written."""
+        response = _parse(self.call.receive())
+        while not response.batch_id:
+            self._dictionaries.take(response.dictionary)
+            response = _parse(self.call.receive())
+        if response.get.compressed:
+            self._dictionaries.expand(response.get)
+        return response
+
+
 class LoneReads:
     """Reads from the owners of the keys, on a connection to each, which all threads share in turn.
 
@@ -57,13 +77,16 @@ class LoneReads:
     def __init__(self, client: Client[Any], loop: asyncio.AbstractEventLoop) -> None:
         self._client = client
         self._loop = loop
+        nodes = client.nodes
         self._connector = node_connector(
-            MAX_MESSAGE_BYTES, client.nodes.certificates, more_headers=client.nodes.cluster_header
+            MAX_MESSAGE_BYTES,
+            nodes.certificates,
+            more_headers=lambda: nodes.cluster_header() + dictionaries_header(),
         )
         self._patience = PATIENCE * client.timeout
         self._hot = KnownHotKeys()
         self._lock = threading.Lock()
-        self._calls: dict[str, BlockingCall] = {}
+        self._calls: dict[str, LoneStream] = {}
         self._of_first = _without_keys(self._patience, nearest=False)
         self._of_nearest = _without_keys(self._patience, nearest=True)
         self._reads = 0
@@ -108,15 +131,15 @@ class LoneReads:
         # Only hot keys are read from others than their first owner, to whom this makes no difference.
         request = self._of_nearest if self._hot.entries else self._of_first
         # A signal handler that forks the process closes the connections at any point from here on.
-        batches: list[tuple[BlockingCall, str, list[int]]] = []
+        batches: list[tuple[LoneStream, str, list[int]]] = []
         for address, rows in rows_by_address.items():
-            call = self._call(address)
-            call.send(with_column(request, _GET, b"", _KEYS, [keys[row].encode() for row in rows]))
-            batches.append((call, address, rows))
+            stream = self._stream(address)
+            stream.call.send(with_column(request, _GET, b"", _KEYS, [keys[row].encode() for row in rows]))
+            batches.append((stream, address, rows))
         values: list[bytes | None] = [None] * len(keys)
         has_same_ring = True
-        for call, address, rows in batches:
-            response = _parse(call.receive())
+        for stream, address, rows in batches:
+            response = stream.answer()
             columns = response.get
             found = values_in(columns)
             # A refusal has no rows, and a row with an error has no value.
@@ -129,8 +152,8 @@ class LoneReads:
             for place, row in enumerate(rows):
                 values[row] = found[place]
             has_same_ring &= response.ring_epoch == placement.epoch
-            if call.is_going_away:
-                call.close()
+            if stream.call.is_going_away:
+                stream.call.close()
                 self._calls.pop(address, None)
         if not has_same_ring:
             self._rest()
@@ -144,17 +167,17 @@ class LoneReads:
             return readers[int(self._hot.lot(key) * len(readers))]
         return placement.owners(key)[0]
 
-    def _call(self, address: str) -> BlockingCall:
-        call = self._calls.get(address)
-        if call is None:
+    def _stream(self, address: str) -> LoneStream:
+        stream = self._calls.get(address)
+        if stream is None:
             if not self._is_watched:
                 self._is_watched = True
                 try:
                     self._loop.call_soon_threadsafe(self._look)
                 except RuntimeError:
                     raise ConnectionError("the client has been closed") from None
-            call = self._calls[address] = BlockingCall(self._connector, address, EXCHANGE, self._patience)
-        return call
+            stream = self._calls[address] = LoneStream(self._connector, address, self._patience)
+        return stream
 
     def _rest(self) -> None:
         """Leaves the next reads to the client, which can deal with whatever is the matter."""
@@ -163,8 +186,8 @@ class LoneReads:
 
     def _close(self) -> None:
         self._reads = 0
-        for call in self._calls.values():
-            call.close()
+        for stream in self._calls.values():
+            stream.call.close()
         self._calls.clear()
 
     def _look(self) -> None:

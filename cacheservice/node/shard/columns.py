@@ -16,6 +16,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.shard.answer_size import ROW_BYTES, beyond, too_large
 from cacheservice.node.shard.leases import Failure, Lease
 from cacheservice.node.shard.operations import Answer, DeleteAnswer, GetAnswer, SetAnswer
+from cacheservice.store import Dictionary
 
 Errors = dict[int, CacheServiceError]
 Cell = TypeVar("Cell")
@@ -53,6 +54,8 @@ class Reads:
     """Positions of the hot keys, from 0."""
     hot_ms: int
     """Time for which they all count as hot; see GetAnswer."""
+    compressed: dict[int, Dictionary] | None
+    """Dictionaries of the values that are compressed, by position; only if they were requested as held."""
 
     def __init__(
         self,
@@ -66,6 +69,7 @@ class Reads:
         load_failures: dict[int, Failure] | None = None,
         hot: tuple[int, ...] = (),
         hot_ms: int = 0,
+        compressed: dict[int, Dictionary] | None = None,
     ) -> None:
         self.outcomes = outcomes
         self.values = values
@@ -77,6 +81,7 @@ class Reads:
         self.load_failures = {} if load_failures is None else load_failures
         self.hot = hot
         self.hot_ms = hot_ms
+        self.compressed = compressed
 
     @classmethod
     def none(cls, size: int, *, values_only: bool) -> Reads:
@@ -91,7 +96,7 @@ class Reads:
         return not (len(self.errors) or len(self.leases) or len(self.load_failures) or len(self.hot))
 
     def put(self, rows: Sequence[int], part: Reads) -> None:
-        """Copies the results of `part`, which has the same columns, to these rows."""
+        """Copies the results of `part`, which has the same columns and nothing compressed, to these rows."""
         _put(self.outcomes, rows, part.outcomes)
         _put(self.values, rows, part.values)
         if self.versions is not None and part.versions is not None:
@@ -156,6 +161,7 @@ class Reads:
             {places[row]: failure for row, failure in self.load_failures.items()},
             tuple(places[row] for row in self.hot),
             self.hot_ms,
+            self.compressed and {places[row]: each for row, each in self.compressed.items()},
         )
 
 

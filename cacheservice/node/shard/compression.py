@@ -1,7 +1,8 @@
 """Compresses the values of namespaces whose values resemble each other, each with a dictionary of its own.
 
-Nothing but the store has compressed entries: what leaves it for a client, another node or a file is as it was
-written. So dictionaries stay on their node, and an entry is readable as long as that has it.
+Nothing but the store has compressed entries: what leaves it for another node or a file is as it was written.
+So nodes need not agree on dictionaries, and an entry is readable as long as its node has it. Only a reader
+that asks for it gets values as they are held, each with its dictionary.
 """
 
 from __future__ import annotations
@@ -10,10 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, cast
 
+from cacheservice.compressed import MAX_DICTIONARIES, MAX_PRESSED_BYTES
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import (
     LEAST_SAVING,
-    MAX_PRESSED_BYTES,
     Dictionary,
     HeldEntry,
     Packed,
@@ -34,8 +35,6 @@ MOST_SAMPLED: Final = 4
 from."""
 LEAST_PRESSED_BYTES: Final = 64
 """Minimum size of a value that is compressed."""
-MAX_DICTIONARIES: Final = 64
-"""Maximum number of dictionaries, which take 150 KiB each, including earlier ones that entries still need."""
 MAX_NAMESPACES: Final = 32
 """Maximum number of namespaces without settings of their own that have a dictionary of their own."""
 OTHERS: Final = "*"
@@ -70,13 +69,16 @@ class Similar:
         "dictionary",
         "is_learning",
         "one_in",
+        "prefix",
         "sampled",
         "samples",
         "skip",
         "usual",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
+        self.prefix = "" if name in ("", OTHERS) else f"{name}:"
+        """What all their keys begin with."""
         self.dictionary: Dictionary | None = None
         self.samples: list[bytes] = []
         self.sampled = 0
@@ -114,13 +116,16 @@ class Compression:
         become `rarer` by that factor."""
         self.is_on = namespaces.any_compressed
         """Whether any namespace is compressed. If not, nothing else here needs to be called."""
+        self.most_growth = MAX_PRESSED_BYTES if self.is_on else 0
+        """No entry grows by more bytes when it is expanded."""
         self._store = store
         self._namespaces = namespaces
         self._learn = learn
         self._sample_bytes = sample_bytes
         self._rarer = rarer
         self._similar: dict[str, Similar | None] = {
-            name: Similar() if policy.is_compressed else None for name, policy in namespaces.by_name.items()
+            name: Similar(name) if policy.is_compressed else None
+            for name, policy in namespaces.by_name.items()
         }
         """By namespace; None for those that are not compressed."""
         self._room = MAX_NAMESPACES + len(self._similar)
@@ -128,6 +133,8 @@ class Compression:
         self._most_sampled = MOST_SAMPLED * sample_bytes
         self._dictionaries: dict[int, Dictionary] = {}
         """By number: those in use, and earlier ones that entries may need."""
+        self._serial = 0
+        """That of the latest dictionary."""
         self._search: Iterator[None] = iter(())
 
     @property
@@ -175,11 +182,13 @@ class Compression:
             return cast("list[Packed | None]", found)
         return [None if held is None else self.expand(held) for held in found]
 
-    def growth(self, found: Sequence[bytes | None]) -> int:
-        """Returns by how many bytes these entries of the store grow when they are expanded."""
-        if not self.is_on:
-            return 0
-        return sum([growth(held) for held in found if held is not None and is_compressed(held)])
+    def dictionaries_of(self, found: Sequence[bytes | None]) -> dict[int, Dictionary]:
+        """Returns the dictionary of each compressed one of these entries, by its position."""
+        return {
+            row: self._dictionaries[number_in(held)]
+            for row, held in enumerate(found)
+            if held is not None and is_compressed(held)
+        }
 
     def expand_later(self, held: bytes) -> Packed | HeldEntry:
         """Returns the entry, to be expanded only if somebody reads it."""
@@ -211,7 +220,7 @@ class Compression:
         if similar is not None or name in self._similar or not self._namespaces.default.is_compressed:
             return similar
         name = name if len(self._similar) < self._room else OTHERS
-        return self._similar.setdefault(name, Similar())
+        return self._similar.setdefault(name, Similar(name))
 
     def _sample(self, similar: Similar, value: bytes) -> None:
         similar.skip = (similar.one_in - 1) * len(value)
@@ -236,7 +245,9 @@ class Compression:
         similar.is_learning = False
         number = next((each for each in range(MAX_DICTIONARIES) if each not in self._dictionaries), None)
         if data is not None and number is not None:
-            similar.dictionary = self._dictionaries[number] = Dictionary(data, number)
+            self._serial += 1
+            similar.dictionary = Dictionary(data, number, self._serial, similar.prefix)
+            self._dictionaries[number] = similar.dictionary
             similar.before = similar.after = 0
             similar.usual = 0.0
         if data is not None:

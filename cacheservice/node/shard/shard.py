@@ -56,6 +56,7 @@ from cacheservice.store import (
     Packed,
     PartitionedStore,
     Store,
+    held_values,
     is_collection,
     is_fresh_for_loads,
     is_plain,
@@ -131,17 +132,25 @@ class Shard(VersionedEntries):
             result.hot_ms = HOT_MS
         return result
 
-    def get_many(self, keys: list[str], *, values_only: bool = False, lease: bool = False) -> Reads:
-        """Reads the keys like `get` and returns columns, with as many values as fit into one answer."""
+    def get_many(
+        self, keys: list[str], *, values_only: bool = False, lease: bool = False, as_held: bool = False
+    ) -> Reads:
+        """Reads the keys like `get` and returns columns, with as many values as fit into one answer.
+
+        With `as_held`, compressed values stay so. They still count with the size that they were written with.
+        """
         now = self._clock.now_ms()
         held = self.store.get_many(keys, now)
-        size = self.compression.growth(held)
+        size = (ROW_BYTES + self.compression.most_growth) * len(held)
         for entry in held:
             if entry is not None:
                 size += len(entry)
-        left_out = self._leave_out(held) if size + ROW_BYTES * len(held) > self.max_answer_bytes else []
-        found = self.compression.expand_all(held)
-        plain = plain_values(found)
+        left_out = self._leave_out(held) if size > self.max_answer_bytes else []
+        if as_held:
+            found, plain = cast("list[Packed | None]", held), held_values(held)
+        else:
+            found = self.compression.expand_all(held)
+            plain = plain_values(found)
         others = [row for row, value in enumerate(plain) if value is None] if not all(plain) else ()
         reads = Reads([_HIT] * len(found), cast("list[bytes]", plain))
         far = EARLIEST_LOADS * self._most_early_refresh
@@ -180,6 +189,8 @@ class Shard(VersionedEntries):
             # For a missing key, the other owners would have to ask the first one each time.
             reads.hot = tuple(row for row, key in enumerate(keys) if key in hot and found[row] is not None)
             reads.hot_ms = HOT_MS if reads.hot else 0
+        if as_held:
+            reads.compressed = self.compression.dictionaries_of(found)
         if left_out:
             reads.leave_out(left_out)
         return reads

@@ -240,6 +240,10 @@ class Access:
             self.refuse(caller.name, len(denied))
         return denied
 
+    def may_read(self, call: Stream, prefix: str) -> bool:
+        """Whether the caller may read all keys that start with `prefix`. If not, nothing is refused."""
+        return self._file is None or bool(self.caller(call).read.allows(prefix))
+
     def permit(self, call: Stream, count: int = 1) -> Callable[[Operation], Operation]:
         """Returns a function that returns the operations that the call's caller may execute, and raises
         PermissionDenied for others."""

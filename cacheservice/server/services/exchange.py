@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from itertools import chain
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from google.rpc.status_pb2 import Status
 
@@ -24,6 +24,7 @@ from cacheservice.server.codecs.decode import Bounds, batch_size, is_nearest, le
 from cacheservice.server.codecs.operations import operation_from_proto
 from cacheservice.server.rpc.requests import Admission, MaybePending, PendingAnswer, completed
 from cacheservice.server.rpc.statuses import OVERLOAD_RETRY_MS, defect, no_room, too_late
+from cacheservice.server.services.exchange_caller import Denied, ExchangeCaller, Rights, SentDictionaries
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import to_status
 
@@ -46,6 +47,7 @@ class BatchExecutor(Protocol):
         nearest: bool,
         lease: bool,
         wait_ms: int,
+        as_held: bool,
     ) -> MaybeDeferred[Reads]: ...
 
     def set(
@@ -73,22 +75,14 @@ class Encoded:
 Encode: TypeAlias = Callable[[Any], Encoded]
 
 
-class Denied(Protocol):
-    def __call__(self, keys: Sequence[str], *, reads: bool, writes: bool) -> Errors: ...
-
-
-class Rights(NamedTuple):
-    """Tells what the caller of a stream may do. See the methods of Access."""
-
-    denied: Denied
-    permit: Callable[[int], Callable[[Operation], Operation]]
+_ANYBODY: Final = ExchangeCaller()
 
 
 def of_caller(
-    begin: Callable[[Any, str, Any], MaybePending], caller: str, rights: Rights | None
+    begin: Callable[[Any, ExchangeCaller], MaybePending], caller: ExchangeCaller
 ) -> Callable[[Any], MaybePending]:
-    """Binds the last arguments of `Exchange.begin`. A `partial` would copy its keywords for each batch."""
-    return lambda request: begin(request, caller, rights)
+    """Binds the last argument of `Exchange.begin`. A `partial` would copy its keywords for each batch."""
+    return lambda request: begin(request, caller)
 
 
 class Exchange:
@@ -110,18 +104,13 @@ class Exchange:
         self._bounds = bounds
         self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
 
-    def begin(
-        self, request: pb.ExchangeRequest, caller: str = "", rights: Rights | None = None
-    ) -> MaybePending:
-        """Executes the batch. If it involves other nodes, starts that part and returns a pending answer.
-
-        `caller` is the name under which it is counted; without `rights` it may do everything.
-        """
+    def begin(self, request: pb.ExchangeRequest, caller: ExchangeCaller = _ANYBODY) -> MaybePending:
+        """Executes the batch. If it involves other nodes, starts that part and returns a pending answer."""
         batch_id = request.batch_id
-        CALLER.set(caller)
+        CALLER.set(caller.name)
         try:
             self._admission.check()
-            result, refused, encode = self._execute(request, rights)
+            result, refused, encode = self._execute(request, caller)
             if isinstance(result, Deferred):
                 self._admission.goes_on()
                 return PendingAnswer(
@@ -148,11 +137,12 @@ class Exchange:
         return None
 
     def _execute(
-        self, request: pb.ExchangeRequest, rights: Rights | None
+        self, request: pb.ExchangeRequest, caller: ExchangeCaller
     ) -> tuple[MaybeDeferred[Any], Errors, Encode]:
         """Returns the result, the errors of invalid rows, and the function that encodes the result."""
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         kind: str = request.WhichOneof("batch") or ""
+        rights = caller.rights
         if kind == "operations":
             batch = self._decoded(request.operations.operations, rights)
             answers = self._batches.execute(batch.operations, timeout_ms)
@@ -163,6 +153,7 @@ class Exchange:
                 columns = request.get
                 keys = codec.keys(columns.keys, denied)
                 is_leased = columns.HasField("lease")
+                sent = caller.dictionaries
                 reads = self._batches.get(
                     keys.keys,
                     timeout_ms,
@@ -170,8 +161,9 @@ class Exchange:
                     nearest=bool(columns.read_preference) and is_nearest(columns.read_preference),
                     lease=is_leased,
                     wait_ms=lease_wait_ms(columns) if is_leased else 0,
+                    as_held=sent is not None,
                 )
-                return reads, keys.refused, _encode_reads
+                return reads, keys.refused, _encode_reads if sent is None else partial(_encode_held, sent)
             case "set":
                 entries = codec.entries(request.set, self._bounds, denied)
                 writes = self._batches.set(
@@ -234,6 +226,14 @@ def _too_late() -> Status:
 
 def _encode_reads(reads: Reads) -> Encoded:
     return Encoded(codec.reads(reads, is_whole=False), reads)
+
+
+def _encode_held(sent: SentDictionaries, reads: Reads) -> Encoded:
+    compressed = sent.make_readable(reads)
+    encoded = _encode_reads(reads)
+    if compressed:
+        encoded.response.get.compressed.extend(compressed)
+    return encoded
 
 
 def _encode_writes(writes: Writes) -> Encoded:

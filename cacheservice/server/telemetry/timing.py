@@ -125,7 +125,7 @@ class _Watched:
 class BeginBatch(Protocol):
     """See `Exchange.begin`."""
 
-    def __call__(self, request: Any, caller: str, rights: Any) -> MaybePending: ...
+    def __call__(self, request: Any, caller: Any) -> MaybePending: ...
 
 
 class TimedBatches:
@@ -141,14 +141,14 @@ class TimedBatches:
         self._replicas = durations.of(("cacheservice.batch.waited_for", "replicas"))
         self._others = durations.of(("cacheservice.batch.waited_for", "owners"))
 
-    def __call__(self, request: Any, caller: str, rights: Any) -> MaybePending:
+    def __call__(self, request: Any, caller: Any) -> MaybePending:
         sampler = self._sampler
         sampler.skip -= 1
         if sampler.skip >= 0 or not sampler.places(1, _now_ms()):
-            return self._begin(request, caller, rights)
+            return self._begin(request, caller)
         weight = sampler.weight
         started = perf_counter()
-        work = self._begin(request, caller, rights)
+        work = self._begin(request, caller)
         if isinstance(work, PendingAnswer):
             # Requests to owners, and waiting for others' loads, need a task; copies to replicas do not.
             waited = self._others if isinstance(work.future, asyncio.Task) else self._replicas

@@ -1,0 +1,60 @@
+"""Expands values that a node sends as it holds them, with the dictionaries that it has sent before."""
+
+from __future__ import annotations
+
+from cacheservice.compressed import (
+    DICTIONARY_BYTES,
+    MAX_DICTIONARIES,
+    Expander,
+    can_expand,
+    dictionary_number,
+)
+from cacheservice.http2.headers import block
+from cacheservice.limits import MAX_BATCH
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD
+
+
+def dictionaries_header() -> bytes:
+    """Returns the header with which an Exchange stream asks for compressed values; none without zstandard."""
+    return block([(DICTIONARIES_HEADER, ZSTANDARD)]) if can_expand() else b""
+
+
+class ReceivedDictionaries:
+    """The dictionaries of one Exchange stream. Like that, it is used by one thread at a time.
+
+    The methods raise ConnectionError if the node breaks the protocol; the stream must then be closed.
+    """
+
+    def __init__(self) -> None:
+        self._expanders: dict[int, Expander] = {}
+
+    def take(self, dictionary: pb.Dictionary) -> None:
+        """Keeps the dictionary, in the place of an earlier one with its number."""
+        number, data = dictionary.number, dictionary.data
+        try:
+            if number >= MAX_DICTIONARIES or len(data) > DICTIONARY_BYTES:
+                raise ValueError(f"number must be below {MAX_DICTIONARIES}, data at most {DICTIONARY_BYTES}")
+            self._expanders[number] = Expander(data)
+        except Exception as error:
+            raise ConnectionError(f"the node has sent an unusable dictionary: {error!r}") from error
+
+    def expand(self, columns: pb.GetResultColumns) -> None:
+        """Replaces the compressed values by those that were written."""
+        try:
+            self._expand(columns)
+        except Exception as error:
+            raise ConnectionError(f"the node has sent values that cannot be expanded: {error!r}") from error
+
+    def _expand(self, columns: pb.GetResultColumns) -> None:
+        if len(columns.compressed) > MAX_BATCH:
+            raise ValueError(f"compressed must have at most {MAX_BATCH} positions")
+        values = columns.values
+        received = values[:]
+        rows_by_number: dict[int, list[int]] = {}
+        for row in columns.compressed[:]:
+            rows_by_number.setdefault(dictionary_number(received[row]), []).append(row)
+        for number, rows in rows_by_number.items():
+            expanded = self._expanders[number].expand_all([received[row] for row in rows])
+            for place, row in enumerate(rows):
+                values[row] = expanded[place]
