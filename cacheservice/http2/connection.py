@@ -318,7 +318,7 @@ class Connection(FrameReader):
             case FrameKind.RST_STREAM:
                 self._reset(stream, frames.parse_uint32(payload, "RST_STREAM"))
             case FrameKind.GOAWAY:
-                self._goaway(frames.parse_uint32(payload, "GOAWAY"))
+                self._goaway(frames.parse_uint32(payload[:4], "GOAWAY"))
             case FrameKind.PRIORITY:
                 if len(payload) != 5:
                     raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a strange length")

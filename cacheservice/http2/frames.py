@@ -195,11 +195,8 @@ def goaway(last_stream: int, code: ErrorCode, why: str = "") -> bytes:
 
 
 def parse_uint32(payload: bytes, what: str) -> int:
-    """Returns the 31-bit number at the start of the payload.
-
-    Raises ProtocolError if the payload is too short.
-    """
-    if len(payload) < _UINT32.size:
+    """Returns the 31-bit number that is the payload. Raises ProtocolError if that has another size."""
+    if len(payload) != 4:
         raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"{what} of {len(payload)} bytes")
     return (((payload[0] & 0x7F) * 256 + payload[1]) * 256 + payload[2]) * 256 + payload[3]
 

@@ -150,6 +150,8 @@ BAD = {
     "a window of a stream that never was": (frames.window_update(9, 1), ErrorCode.PROTOCOL_ERROR),
     "a reset of a stream that never was": (frames.reset(9, ErrorCode.CANCEL), ErrorCode.PROTOCOL_ERROR),
     "RST_STREAM cut off": (frame(FrameKind.RST_STREAM, 0, 1, b"abc"), ErrorCode.FRAME_SIZE_ERROR),
+    "RST_STREAM too long": (frame(FrameKind.RST_STREAM, 0, 1, b"abcde"), ErrorCode.FRAME_SIZE_ERROR),
+    "WINDOW_UPDATE too long": (frame(FrameKind.WINDOW_UPDATE, 0, 0, b"abcde"), ErrorCode.FRAME_SIZE_ERROR),
     "GOAWAY cut off": (frame(FrameKind.GOAWAY, 0, 0), ErrorCode.FRAME_SIZE_ERROR),
     "GOAWAY of a stream": (frame(FrameKind.GOAWAY, 0, 1, bytes(8)), ErrorCode.PROTOCOL_ERROR),
     "PING of a stream": (frame(FrameKind.PING, 0, 1, bytes(8)), ErrorCode.PROTOCOL_ERROR),
