@@ -1,0 +1,16 @@
+"""What the compiler has made of the store, and of all that is compiled with it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cacheservice.store import store
+
+
+@pytest.mark.skipif(not store.__file__.endswith(".so"), reason="this build is not compiled")
+def test_the_assertions_of_pythons_headers_are_left_out() -> None:
+    [library] = Path(store.__file__).parents[2].glob("*__mypyc.*.so")
+    has_any = b"__assert" in library.read_bytes()
+    assert not has_any, "see findings/setuptools-cflags.sh"
