@@ -6,6 +6,12 @@ IN_COMPILED := cd build/compiled && ../../$(BIN)/python
 PODS := tests/integration/test_pods.py
 COMPILED_TESTS := tests/cli/test_simulate.py tests/client tests/contracts tests/http2 tests/node tests/server tests/store tests/test_clock.py tests/test_ring.py
 
+# Installs the project with the extra `server`, and with another if one is given. uv takes a tenth of pip's time, but
+# knows none of its settings. So it is pip for those who have an index of their own, and wherever uv fails.
+COMMA := ,
+install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python --editable '.[server$(if $(1),$(COMMA)$(1))]'; } \
+	|| $(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server$(if $(1),$(COMMA)$(1))]'
+
 # Where it is set, each of the hundreds of processes that tests start would compile all source once more.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -70,12 +76,12 @@ scan: build/scan/installed .tools/done ## Check the manifests and the Helm chart
 	build/scan/venv/bin/checkov --config-file deploy/checkov.yaml --directory build/scan/made
 
 bench-store: build/compiled/made ## Measure the store beside its peers (an hour; needs redis-server)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(BIN)/python -m benchmarks.store
 	$(IN_COMPILED) -m benchmarks.store_speed
 
 bench-peers: build/compiled/made ## Measure client and nodes beside Redis and others (half an hour; needs redis-server, memcached, nutcracker)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(IN_COMPILED) -m benchmarks.peers
 	$(IN_COMPILED) -m benchmarks.tail
 	$(IN_COMPILED) -m benchmarks.workers
@@ -92,6 +98,7 @@ bench-unary: .venv/dev ## Measure a unary Get beside an empty method (a minute; 
 
 bench-abuse: build/compiled/made ## Measure what callers that ask too much cost a node and its other clients (15 min)
 	$(IN_COMPILED) -m benchmarks.abuse
+	$(IN_COMPILED) -m benchmarks.goodput
 
 bench-proxies: .venv/dev .tools/done ## Count the calls that fail behind proxies while nodes stop (10 min; needs the proxies)
 	$(BIN)/python -m benchmarks.proxies
@@ -100,16 +107,16 @@ bench-membership: .venv/dev ## Measure membership in simulation (half an hour)
 	$(BIN)/python -m benchmarks.membership
 
 bench-failover: .venv/dev ## Measure what a load notices of kills, beside Redis Cluster, of restarts, scaling and handoff (25 min)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(BIN)/python -m benchmarks.failover kills redis rolling handoff --restart-after 10
 	$(BIN)/python -m benchmarks.failover collections --writes 0.9 --keys 2000
 
 bench-near: .venv/dev ## Measure the near cache beside others, and how old what it serves may be (3 min; needs redis-server)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(BIN)/python -m benchmarks.near_cache
 
 bench-adapters: build/compiled/made ## Measure Django's cache on our nodes beside its own Redis backend (2 min; needs redis-server)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(IN_COMPILED) -m benchmarks.adapters
 
 bench-hot-key: .venv/dev ## Measure one key that nearly everybody reads (2 min)
@@ -119,27 +126,26 @@ bench-pods: build/compiled/made .tools/done ## Measure what a rolling update of 
 	$(BIN)/python -m benchmarks.full_pods --source build/compiled
 
 demo-feed: build/compiled/made ## Show a social network's feeds beside Redis, and on three nodes (some minutes; needs redis-server)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(IN_COMPILED) -m benchmarks.feed
 	$(IN_COMPILED) -m benchmarks.collections
 	$(IN_COMPILED) -m benchmarks.feed_cluster
 
 demo-stampede: .venv/dev ## Show what an origin notices when a hot key expires, without and with protection (two minutes)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(BIN)/python -m benchmarks.stampede
 
 demo-restart: .venv/dev ## Show what an origin notices when all nodes are killed, without and with protection (four minutes)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(BIN)/python -m benchmarks.restart
 
 demo-savings: .venv/dev ## Show how much time the cache saves a slow database, on the page of a node (a minute)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,benchmark]'
+	@$(call install,benchmark)
 	$(BIN)/python -m benchmarks.savings
 
 tools: .tools/done ## Install the Go tools that some tests use
 
 lock: .venv/dev ## Write the versions that the image installs, with their hashes, as new as pyproject.toml allows
-	$(BIN)/pip install --quiet --disable-pip-version-check uv==0.13.15
 	{ head -1 deploy/image/requirements.txt; \
 	  $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
 	    --no-header --no-emit-index-url --extra server --extra import pyproject.toml; } > build-requirements.txt
@@ -167,14 +173,16 @@ build/scan/installed:
 
 .venv/made:
 	$(PYTHON) -m venv .venv
+	$(BIN)/pip install --quiet --disable-pip-version-check uv==0.13.15
 	@touch $@
 
 .venv/run: .venv/made pyproject.toml
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server]'
+	@echo "Installing into .venv"
+	@$(call install)
 	@touch $@
 
 .venv/dev: .venv/made pyproject.toml
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server,dev]'
+	@$(call install,dev)
 	@touch .venv/run $@
 
 # The stubs are made with the oldest protobuf that the project supports, which no newer tool can share
