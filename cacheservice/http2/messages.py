@@ -6,6 +6,7 @@ from io import BytesIO
 from typing import Final
 
 from cacheservice.http2.frames import TooLarge, Unreadable
+from cacheservice.http2.turns import LARGE_BYTES
 
 MESSAGE_HEADER_BYTES: Final = 5
 """Size of the prefix of a gRPC message: a flag for compression, and the length."""
@@ -27,6 +28,14 @@ def announced_size(prefix: bytes, max_bytes: int, is_gzip: bool) -> int:
     return MESSAGE_HEADER_BYTES + size
 
 
+def is_worth_a_buffer(size: int, received: int) -> bool:
+    """Whether a message of `size` bytes is large, and so much of it has arrived that it may cost some time.
+
+    Memory that is used again has to be cleared. Merely to announce a message must not make a node do that.
+    """
+    return size >= LARGE_BYTES and received >= size // 16
+
+
 class MessageBuffer:
     """Copies each part to its place at once.
 
@@ -35,14 +44,15 @@ class MessageBuffer:
 
     def __init__(self, size: int) -> None:
         """`size` is that of the message with its prefix, in bytes."""
-        # Pages are not touched before they are written. As long as nothing else refers to the bytes, BytesIO
-        # neither copies them to write, nor to return them.
+        # While nothing else refers to the bytes, BytesIO neither copies them to write nor to return them.
         self._buffer = BytesIO(bytes(size - MESSAGE_HEADER_BYTES))
         self._prefix = MESSAGE_HEADER_BYTES
         self._missing = size
 
     def take(self, parts: list[bytes | memoryview]) -> list[bytes | memoryview]:
         """Copies what belongs to this message; returns what follows it."""
+        if not self._missing:
+            return parts
         following: list[bytes | memoryview] = []
         for part in parts:
             size = min(len(part), self._missing)

@@ -21,7 +21,7 @@ from cacheservice.http2.frames import (
 )
 from cacheservice.http2.gzip import decompressed, needs_turn
 from cacheservice.http2.memory_budget import COPIES, KEPT_BYTES, SMALL_BYTES
-from cacheservice.http2.messages import MESSAGE_HEADER_BYTES, MessageBuffer, announced_size
+from cacheservice.http2.messages import MESSAGE_HEADER_BYTES, MessageBuffer, announced_size, is_worth_a_buffer
 from cacheservice.http2.receiver import ENDED_HERE, NOBODY, End, Receiver
 from cacheservice.http2.turns import LARGE_BYTES
 
@@ -243,7 +243,7 @@ class Stream:
         if self._parts or self._held:
             self.moved += len(content)
             self._hold()
-            if self._need >= LARGE_BYTES and not (self._is_waiting or self._is_compressed or self.has_ended):
+            if is_worth_a_buffer(self._need, self._have) and not (self._is_waiting or self._is_compressed):
                 self._large = self._large or MessageBuffer(self._need)
                 self._parts = self._large.take(self._parts)
         if self.window <= self._connection.low_window and not self.paused:

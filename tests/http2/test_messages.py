@@ -10,9 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.http2.frames import FrameKind, frame
 from cacheservice.http2.messages import MESSAGE_HEADER_BYTES, MessageBuffer
 from cacheservice.http2.turns import LARGE_BYTES
 from tests.http2.both_ends import BothEnds
+from tests.http2.victim import Victim
 
 
 @given(
@@ -52,3 +54,21 @@ def test_messages_of_all_sizes_follow_each_other(at_a_time: int) -> None:
         ends.to_client(at_a_time)
     assert heard.messages == messages
     ends.close()
+
+
+def test_what_follows_a_complete_one_is_not_looked_at_again_and_again() -> None:
+    large = MessageBuffer(MESSAGE_HEADER_BYTES + 1)
+    following = large.take([b"12345m", b"a", b"b"])
+    assert following == [b"a", b"b"]
+    assert large.take(following) is following
+
+
+def test_to_announce_one_takes_no_memory() -> None:
+    server = Victim(is_server=True)
+    tracemalloc.start()
+    try:
+        server.receive(frame(FrameKind.DATA, 0, 1, b"\0" + LARGE_BYTES.to_bytes(4) + b"first"))
+        assert tracemalloc.get_traced_memory()[1] < LARGE_BYTES // 2
+    finally:
+        tracemalloc.stop()
+    assert not server.heard[0].ends
