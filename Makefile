@@ -158,7 +158,7 @@ clean: ## Remove what these targets have made
 	rm -rf .venv .venv-proto .tools build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
 
 # Folders, too: of a file that was deleted they alone tell.
-build/compiled/made: .venv/dev pyproject.toml README.md $(shell find cacheservice tests benchmarks -name __pycache__ -prune -o -print)
+build/compiled/made: .venv/dev pyproject.toml README.md deploy/wheel/compiler_flags.py $(shell find cacheservice tests benchmarks -name __pycache__ -prune -o -print)
 	rm -rf build/compiled && mkdir -p build/compiled
 	tar -cf - --exclude __pycache__ pyproject.toml README.md cacheservice tests benchmarks | tar -xf - -C build/compiled
 	ln -s ../../deploy ../../docs ../../.tools build/compiled

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from statistics import median
 from struct import Struct
 from typing import Any, NamedTuple
@@ -201,15 +201,15 @@ async def peak(senders: list[Sender], seconds: float) -> float:
     return served
 
 
-async def flood(senders: list[Sender], rate: float, seconds: float) -> Counter[str]:
-    """What became of the calls of a time in which so many a second were due."""
+async def flood(senders: list[Sender], due_by: Callable[[float], int], seconds: float) -> Counter[str]:
+    """What became of the calls of that time. `due_by` tells how many are due after so many seconds."""
     for sender in senders:
         sender.seen.clear()
         sender.taken.clear()
     began = time.monotonic()
     due = 0
     while (passed := time.monotonic() - began) < seconds:
-        more = int(passed * rate) - due
+        more = due_by(passed) - due
         due += more
         for number, sender in enumerate(senders):
             sender.call((more + number) // len(senders))
@@ -245,7 +245,8 @@ async def overload(factor: int, write: Write, address: str, until: float) -> Cou
     most = await peak(senders, seconds / 8)
     usual = median(taken for sender in senders for taken in sender.taken)
     lasting = seconds * 3 / 4
-    seen = await flood(senders, most * factor, lasting)
+    rate = most * factor
+    seen = await flood(senders, lambda passed: int(passed * rate), lasting)
     for sender in senders:
         sender.close()
     after = await normal_after(address, write, usual)
