@@ -41,8 +41,6 @@ uvloop would read up to 32 times as much from one socket before it looks at the 
 """
 DECODED_BYTES: Final = 4_096
 """Size of new headers in received data from which they have taken about as long as a full buffer."""
-REFUSED_SECONDS: Final = 0.01
-"""Time for which a socket is not read after calls were refused, so that the next are refused together."""
 
 MAX_HELD_BYTES: Final = 65_536
 """Maximum size of small data that waits for a single write."""
@@ -222,7 +220,7 @@ class Http2Protocol(asyncio.Protocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
             turns = self.connection.share.buffers.turns
-            self._loop.call_later(REFUSED_SECONDS, turns.wait, self._transport.resume_reading)
+            self._loop.call_later(self.connection.refusals.pause, turns.wait, self._transport.resume_reading)
 
     def eof_received(self) -> None:
         """Does nothing: the transport closes itself."""

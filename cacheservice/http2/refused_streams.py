@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 MANY: Final = 8
 """Number of refusals in one write from which all but the first refer to the peer's table of headers."""
+LEAST_PAUSE_SECONDS: Final = 0.01
+MOST_PAUSE_SECONDS: Final = 0.03
 
 _TO_STREAM: Final = 5
 """Position of the stream's number in a frame."""
@@ -31,6 +33,8 @@ class RefusedStreams:
     def __init__(self) -> None:
         self.timeout = 0.0
         """Calls that allow fewer seconds are refused; with 0 none."""
+        self.pause = LEAST_PAUSE_SECONDS
+        """Seconds for which the socket is not read after refusals, so that the next are refused together."""
         self.streams: list[bytes] = []
         """Numbers of the streams that are told when all received data has been processed, in four bytes."""
         self.writes = 0
@@ -40,9 +44,13 @@ class RefusedStreams:
         self._trailers = b""
         self._has_table = True
 
-    def begin(self, timeout: float, trailers: bytes) -> None:
-        """Refuses calls that allow fewer seconds, with the encoded trailers."""
+    def begin(self, timeout: float, trailers: bytes, wait: float = 0.0) -> None:
+        """Refuses calls that allow fewer seconds, with the encoded trailers; with 0 none.
+
+        The calls that were accepted keep the server busy for `wait` seconds.
+        """
         self.timeout = timeout
+        self.pause = min(max(wait / 3, LEAST_PAUSE_SECONDS), MOST_PAUSE_SECONDS)
         if trailers:
             # As the only headers of the answer, they need those of HTTP, or clients see no gRPC status.
             self._trailers = RESPONSE + trailers

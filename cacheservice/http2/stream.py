@@ -98,9 +98,9 @@ class Stream:
         """See Connection.is_further."""
         return self._connection.is_further
 
-    def refuse_others(self, timeout: float, last_headers: bytes) -> None:
-        """Refuses further calls on this connection that allow fewer seconds; with 0 none."""
-        self._connection.refusals.begin(timeout, last_headers)
+    def refuse_others(self, timeout: float, last_headers: bytes, wait: float = 0.0) -> None:
+        """Refuses further calls on this connection; see RefusedStreams.begin."""
+        self._connection.refusals.begin(timeout, last_headers, wait)
         self._connection.is_refusing = timeout > 0
 
     def is_behind(self, most: int) -> bool:

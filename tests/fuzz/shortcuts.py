@@ -17,7 +17,7 @@ from cacheservice.http2.frames import MAX_BLOCK_BYTES, PREFACE, Flag, FrameKind,
 from cacheservice.http2.header_reader import HeaderReader
 from cacheservice.http2.headers import CallStatus, block, timeout_header, trailers
 from cacheservice.http2.refused_streams import MANY
-from cacheservice.server.rpc.elements import check_elements
+from cacheservice.server.rpc.elements import ElementCount
 from cacheservice.server.rpc.large_fields import parse_large
 from cacheservice.v1 import cache_pb2 as pb
 from tests.http2.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
@@ -101,7 +101,7 @@ def parse_fields(data: bytes) -> None:
     kind, message = _KINDS[sum(data[:1]) % len(_KINDS)], data[1:]
     found = expected = None
     with suppress(DecodeError, InvalidArgument):
-        check_elements(kind.DESCRIPTOR, message)
+        ElementCount(kind.DESCRIPTOR, message).step()
         found = parse_large(kind, message, LARGE_BYTES)
     with suppress(DecodeError):
         expected = kind.FromString(message)

@@ -35,7 +35,7 @@ from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.codecs import columns, copies, decode, encode, gossip, peer, watch
 from cacheservice.server.codecs.operations import operation_from_proto
-from cacheservice.server.rpc.requests import parsed
+from cacheservice.server.rpc.parsing import parsed
 from cacheservice.server.services.exchange import requests
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2

@@ -12,7 +12,7 @@ from cacheservice.http2 import frames
 from cacheservice.http2.frames import Flag, FrameKind
 from cacheservice.http2.headers import CallStatus, request_head, timeout_header, trailers
 from cacheservice.http2.memory_budget import MemoryBudget
-from cacheservice.http2.protocol import READ_BYTES, REFUSED_SECONDS, Http2Protocol
+from cacheservice.http2.protocol import READ_BYTES, Http2Protocol
 from tests.http2.echo import MAX_MESSAGE_BYTES
 from tests.loop_time import let_pass
 from tests.waiting import until
@@ -34,8 +34,8 @@ class Socket(asyncio.Transport):
     def call(self, stream: int) -> None:
         self.protocol.data_received(frames.frame(FrameKind.HEADERS, Flag.END_HEADERS, stream, HEAD))
 
-    def refuse_calls(self) -> None:
-        self.protocol.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")))
+    def refuse_calls(self, wait: float = 0.0) -> None:
+        self.protocol.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")), wait)
 
     def pause_reading(self) -> None:
         self.is_read = False
@@ -69,13 +69,14 @@ async def test_after_a_refusal_calls_wait_in_the_socket(socket: Socket) -> None:
     await until(lambda: socket.is_read)
 
 
-async def test_they_wait_for_a_time_and_then_for_their_turn(socket: Socket) -> None:
+@pytest.mark.parametrize(("wait", "pause"), [(0.0, 0.01), (0.06, 0.02), (5.0, 0.03)])
+async def test_they_wait_for_a_time_then_for_their_turn(socket: Socket, wait: float, pause: float) -> None:
     loop = asyncio.get_running_loop()
     now = loop.time()
     vars(loop)["time"] = lambda: now
-    socket.refuse_calls()
+    socket.refuse_calls(wait)
     socket.call(3)
-    await let_pass(0.9 * REFUSED_SECONDS)
+    await let_pass(0.9 * pause)
     for _ in range(10):
         await asyncio.sleep(0)
     assert not socket.is_read
@@ -83,7 +84,7 @@ async def test_they_wait_for_a_time_and_then_for_their_turn(socket: Socket) -> N
     turns = socket.protocol.connection.share.buffers.turns
     for _ in range(10):
         turns.wait(lambda: was_read.append(socket.is_read))
-    await let_pass(0.2 * REFUSED_SECONDS)
+    await let_pass(0.2 * pause)
     del vars(loop)["time"]
     await until(lambda: socket.is_read)
     assert was_read == [False] * 10

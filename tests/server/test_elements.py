@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.server.codecs.decode import MAX_TAGS
-from cacheservice.server.rpc.elements import CHECKED_BYTES, MAX_ELEMENTS, check_elements, read_varint
-from cacheservice.server.rpc.requests import parsed
+from cacheservice.server.rpc.elements import CHECKED_BYTES, MAX_ELEMENTS, ElementCount, read_varint
+from cacheservice.server.rpc.parsing import parsed
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 
@@ -62,7 +62,7 @@ def test_what_is_no_message_is_left_to_the_parser(data: bytes, cut: int) -> None
     columns = pb.SetColumns(keys=["key"], values=[data], ttl_ms=[1, 300])
     batch = pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)])
     for each in (data, batch.SerializeToString()[:cut]):
-        check_elements(pb.ExchangeRequest.DESCRIPTOR, each)
+        assert ElementCount(pb.ExchangeRequest.DESCRIPTOR, each).step()
 
 
 def test_a_large_message_that_is_none_is_refused() -> None:

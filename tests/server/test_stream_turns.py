@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 from cacheservice.http2.memory_budget import MemoryBudget
+from cacheservice.server.rpc.elements import ELEMENTS_A_STEP
 from cacheservice.server.rpc.requests import REQUESTS_A_TURN, TIMER_SECONDS, Arrivals, DirectStream, never
+from cacheservice.v1 import cache_pb2 as pb
 from tests.http2.victim import Victim
 
 
@@ -20,11 +23,13 @@ class Loop:
         self.timers: list[Callable[[], None]] = []
         self._arrivals = Arrivals(lambda: self.now, lambda _, run: self.timers.append(run))
 
-    def stream(self) -> DirectStream:
+    def stream(
+        self, parse: Callable[[bytes], Any] = bytes, requests: Callable[[Any], Iterable[int]] = list
+    ) -> DirectStream:
         [call] = Victim(is_server=True).connection.streams
         call.share.move(self._buffers)
         return DirectStream(
-            call, bytes, self._answer, list, lambda _: None, self._arrivals, never, None, counts=False
+            call, parse, self._answer, requests, lambda _: None, self._arrivals, never, None, counts=False
         )
 
     def _answer(self, request: int) -> bytes:
@@ -59,3 +64,12 @@ def test_a_stream_with_few_requests_never_waits_for_a_turn() -> None:
         loop.timers.pop()()
         quiet.message_received(b"q")
     assert loop.answers.count(b"q") == 3 * REQUESTS_A_TURN
+
+
+def test_the_fields_of_a_large_message_are_counted_in_turns_and_the_next_message_waits() -> None:
+    loop = Loop()
+    stream = loop.stream(pb.BatchGetRequest.FromString, lambda request: request.keys[0][0].encode())
+    for keys in (["a" * 10] * (3 * ELEMENTS_A_STEP + 1), ["b"]):
+        stream.message_received(pb.BatchGetRequest(keys=keys).SerializeToString())
+    assert loop.answers == b""
+    assert [loop.turn() for _ in range(4)] == [b"", b"", b"ab", b""]

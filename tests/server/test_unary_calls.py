@@ -14,9 +14,11 @@ from google.protobuf.message import Message
 
 from cacheservice.http2.connection import Connection
 from cacheservice.http2.headers import request_head, status_of, timeout_header
+from cacheservice.http2.memory_budget import MemoryBudget
 from cacheservice.http2.protocol import Http2Protocol
 from cacheservice.server.app import NodeServer
 from cacheservice.server.peers.stream import OpenStream, PeerStream
+from cacheservice.server.rpc.elements import ELEMENTS_A_STEP, MAX_ELEMENTS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from tests.http2.both_ends import MAX_MESSAGE_BYTES, Heard, joining
@@ -35,8 +37,10 @@ class Caller:
         self.socket = Mock(asyncio.Transport, **{f"{method}.return_value": None for method in methods})
         self._sent: list[bytes] = []
         self._ours = Connection(self._sent.append, joining(self._sent.append), MAX_MESSAGE_BYTES, None)
-        self._theirs = Http2Protocol(MAX_MESSAGE_BYTES, server._server._accept)
+        buffers = MemoryBudget(soon=asyncio.get_running_loop().call_soon)
+        self._theirs = Http2Protocol(MAX_MESSAGE_BYTES, server._server._accept, buffers)
         self.socket.write.side_effect = self._ours.receive
+        self.socket.writelines.side_effect = lambda parts: self._ours.receive(b"".join(parts))
         self._ours.begin()
         self._theirs.connection_made(self.socket)
         stack.callback(self._theirs.connection_lost, None)
@@ -50,7 +54,8 @@ class Caller:
         calls = [Heard() for _ in requests]
         for seconds, (heard, request) in enumerate(zip(calls, requests, strict=True), 600):
             self._ours.open(head + timeout_header(seconds), heard, request.SerializeToString())
-        self._deliver()
+        while self._sent:
+            self._deliver()
         return calls
 
     def _deliver(self) -> None:
@@ -124,3 +129,19 @@ async def test_they_are_forwarded_and_replicated_in_one_message(
     await until(lambda: all(heard.ends for heard in calls))
     assert are_done(calls)
     assert between_nodes == [(message, CALLS) for message in messages]
+
+
+@pytest.mark.parametrize(("fields", "code"), [(15 * ELEMENTS_A_STEP, 0), (MAX_ELEMENTS + 1, 3)])
+async def test_they_do_not_wait_while_the_fields_of_a_large_one_are_counted(fields: int, code: int) -> None:
+    unknown_field = b"\x78\x01"
+    large = pb.GetRequest.FromString(b"\x0a\x01k" + unknown_field * fields)
+    async with AsyncExitStack() as stack:
+        caller = Caller(stack, await started(stack))
+        [slow] = caller.call("Get", [large])
+        for _ in range(3):
+            await asyncio.sleep(0)
+        [quick] = caller.call("Get", [pb.GetRequest(key="k")])
+        assert are_done([quick])
+        assert not slow.ends
+        await until(lambda: slow.ends)
+        assert status_of(slow.ends[0]).code == code

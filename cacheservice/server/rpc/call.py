@@ -31,9 +31,11 @@ from cacheservice.http2.headers import (
 from cacheservice.http2.receiver import End
 from cacheservice.http2.stream import Stream
 from cacheservice.server.rpc import call_tasks
+from cacheservice.server.rpc.elements import CHECKED_BYTES
 from cacheservice.server.rpc.fair_queue import FairQueue
 from cacheservice.server.rpc.in_flight import InFlight
-from cacheservice.server.rpc.requests import Arrivals, PendingAnswer, is_awaitable, parsed
+from cacheservice.server.rpc.parsing import LargeRequest, parsed
+from cacheservice.server.rpc.requests import Arrivals, PendingAnswer, is_awaitable
 from cacheservice.server.rpc.statuses import call_status, defect, no_room, overloaded
 from cacheservice.server.rpc.traces import HEADER, caller_context
 
@@ -90,6 +92,8 @@ class ServedCall:
         """Time of the monotonic clock at which the call is cancelled; None without a deadline."""
         self.requests: list[bytes] = []
         """Those that the method has not got yet."""
+        self._large: LargeRequest | None = None
+        """The only request, if it is large, from the time that its turn has come."""
         self.has_all = False
         """Whether the caller sends no more requests."""
         self._is_open = True
@@ -184,13 +188,34 @@ class ServedCall:
         """Starts the method with the call's only request. Returns False if the call has ended."""
         if not self._is_open:
             return False
+        if len(self.requests[0]) < CHECKED_BYTES:
+            self._begin_method()
+        else:
+            self._large = LargeRequest(self.method.parse, self.requests[0])
+            self._check_large()
+        return True
+
+    def _check_large(self) -> None:
+        """Does a step of the check, and leaves the next one to a later turn of the event loop."""
+        if self._large is None:
+            return
+        try:
+            is_checked = self._large.check()
+        except CacheServiceError as error:
+            self.fail(error)
+            return
+        if is_checked:
+            self._begin_method()
+        else:
+            self._call.share.buffers.turns.wait(self._check_large)
+
+    def _begin_method(self) -> None:
         if self.method.has_many_responses:
             self._start(call_tasks.stream(self, None))
         elif self._call.may_answer():
             self.execute()
         else:
             self._start(call_tasks.execute_later(self))
-        return True
 
     def refuse(self, wait: float) -> None:
         if self._is_open:
@@ -199,7 +224,7 @@ class ServedCall:
 
     def refuse_others(self, wait: float, timeout: float) -> None:
         # They are judged by their whole timeout, of which as much has passed as of this call's.
-        self._call.refuse_others(timeout + self.seconds_since_arrival(), overloaded(wait))
+        self._call.refuse_others(timeout + self.seconds_since_arrival(), overloaded(wait), wait)
 
     def accept_others(self) -> None:
         self._call.refuse_others(0.0, b"")
@@ -305,7 +330,9 @@ class ServedCall:
 
     def next_request(self) -> Any:
         """Returns the first one of `requests`, parsed. Raises InvalidArgument if it is malformed."""
-        return parsed(self.method.parse, self.requests.pop(0))
+        message, large = self.requests.pop(0), self._large
+        self._large = None
+        return parsed(self.method.parse, message) if large is None else large.parsed()
 
     def progress(self) -> asyncio.Future[None]:
         """Returns what completes when there are more requests, or when the caller accepts more responses."""
@@ -344,6 +371,7 @@ class ServedCall:
     def _close(self) -> None:
         self._is_open = False
         self.requests.clear()
+        self._large = None
         if self._pending is not None:
             self._pending.cancel()
         if self.deadline is not None:

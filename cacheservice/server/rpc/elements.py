@@ -16,6 +16,8 @@ CHECKED_BYTES: Final = 256 * 1024
 """Minimum size of messages that are checked. Smaller ones can do no harm."""
 MAX_ELEMENTS: Final = 500_000
 """Maximum number of fields in a message, including nested ones. The largest valid batch has fewer."""
+ELEMENTS_A_STEP: Final = 10_000
+"""Number of fields that are counted at a time, in about a millisecond."""
 _BYTES_OF_NUMBER: Final = 4
 """In packed fields, this many bytes count as one field."""
 
@@ -44,41 +46,51 @@ _KNOWN: Final[dict[Any, _Fields]] = {}
 """By descriptor."""
 
 
-def check_elements(kind: Any, message: bytes) -> None:
-    """Raises InvalidArgument if a message with the descriptor `kind` has more fields than any valid one.
+class ElementCount:
+    """Counts the fields of a message with the descriptor `kind`. Malformed ones are left to the parser."""
 
-    Malformed messages are left to the parser.
-    """
-    fields = _fields(kind)
-    outer: list[tuple[int, _Fields]] = []
-    elements: i64 = 0
-    position: i64 = 0
-    size: i64 = len(message)
-    end = size
-    while position < size:
-        if position >= end:
-            end, fields = outer.pop()
-            continue
-        tag, position = read_varint(message, position)
-        elements += 1
-        if tag & 7 != DELIMITED:
-            position = after_number(message, tag, position)
-        else:
-            length, position = read_varint(message, position)
-            inner = fields.inner[tag >> 3] if tag >> 3 < len(fields.inner) else None
-            if inner is None:
-                position += length
-            elif inner is _NUMBERS:
-                position += length
-                elements += length // _BYTES_OF_NUMBER
-            elif position + length < end:
-                outer.append((end, fields))
-                end, fields = position + length, inner
-            else:
-                # Both messages end together.
-                fields = inner
-        if elements > MAX_ELEMENTS:
+    def __init__(self, kind: Any, message: bytes) -> None:
+        self._message = message
+        self._elements: i64 = 0
+        self._position: i64 = 0
+        self._end: i64 = len(message)
+        self._fields = _fields(kind)
+        """The end and the fields of the message that the position is in."""
+        self._outer: list[tuple[int, _Fields]] = []
+        """The same of those around it."""
+
+    def step(self) -> bool:
+        """Counts up to ELEMENTS_A_STEP more; returns whether that was all.
+
+        Raises InvalidArgument if the message has more than any valid one.
+        """
+        size: i64 = len(self._message)
+        for _ in range(ELEMENTS_A_STEP):
+            if self._position >= size:
+                break
+            while self._position >= self._end:
+                self._end, self._fields = self._outer.pop()
+            self._count_next()
+        if self._elements > MAX_ELEMENTS:
             raise InvalidArgument.of("request", f"a message of at most {MAX_ELEMENTS:,} fields", "more")
+        return self._position >= size
+
+    def _count_next(self) -> None:
+        self._elements += 1
+        tag, position = read_varint(self._message, self._position)
+        if tag & 7 != DELIMITED:
+            self._position = after_number(self._message, tag, position)
+            return
+        length, position = read_varint(self._message, position)
+        inner = self._fields.inner[tag >> 3] if tag >> 3 < len(self._fields.inner) else None
+        if inner is None or inner is _NUMBERS:
+            self._position = position + length
+            self._elements += 0 if inner is None else length // _BYTES_OF_NUMBER
+            return
+        if position + length < self._end:
+            self._outer.append((self._end, self._fields))
+            self._end = position + length
+        self._position, self._fields = position, inner
 
 
 def after_number(message: bytes, tag: i64, position: i64) -> i64:

@@ -1,4 +1,4 @@
-"""How requests are answered: admission, parsing, and streams with many requests.
+"""How requests are answered: admission, and streams with many requests.
 
 A stream processes its requests in the callback that receives them. If a request need not wait for anything,
 its answer is sent in the same callback.
@@ -14,7 +14,7 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Final, TypeAlias, TypeVar
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Overloaded
 from cacheservice.http2.headers import DONE, CallStatus, trailers
@@ -22,8 +22,8 @@ from cacheservice.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.http2.receiver import End
 from cacheservice.http2.stream import Stream
 from cacheservice.node.deferred import CALL_WAITS, CallWaits, Deferred
-from cacheservice.server.rpc.elements import CHECKED_BYTES, check_elements
-from cacheservice.server.rpc.large_fields import parse_large
+from cacheservice.server.rpc.elements import CHECKED_BYTES
+from cacheservice.server.rpc.parsing import LargeRequest, parsed
 from cacheservice.server.rpc.statuses import OVERLOAD_RETRY_MS, call_status, defect
 
 MAX_AT_WORK = 64
@@ -40,6 +40,8 @@ LATE_SECONDS: Final = 0.01
 """Time after which an answer is late."""
 LARGE_BYTES: Final = 64 * 1024
 """Minimum size of messages whose memory is accounted for until their requests are answered."""
+
+_NOT_YET: Final = object()
 
 Result = TypeVar("Result")
 
@@ -120,21 +122,6 @@ def completed(
         return refused(error)
     except Exception:
         return refused(defect())
-
-
-def parsed(parse: Callable[[bytes], Any], message: bytes) -> Any:
-    """Parses the message. Raises InvalidArgument if it is malformed or has too many fields.
-
-    The number of fields is checked only if `parse` is the `FromString` of a message class. A single large
-    field of such a message becomes a view.
-    """
-    kind = getattr(parse, "__self__", None) if len(message) >= CHECKED_BYTES else None
-    if kind is not None:
-        check_elements(kind.DESCRIPTOR, message)
-    try:
-        return parse(message) if kind is None else parse_large(kind, message)
-    except DecodeError as error:
-        raise InvalidArgument.of("request", "a message of its type", str(error)) from None
 
 
 def _later(seconds: float, call: Callable[[], None]) -> None:
@@ -343,11 +330,13 @@ class DirectStream:
         if self._is_last:
             return
         try:
-            request = parsed(self._parse, message)
+            if len(message) < CHECKED_BYTES:
+                requests = self._requests_in(parsed(self._parse, message))
+            else:
+                requests = self._once_checked(LargeRequest(self._parse, message))
         except CacheServiceError as error:
             self._abort(error)
             return
-        requests = iter((request,) if self._requests_of is None else self._requests_of(request))
         is_large = self._counts and len(message) >= LARGE_BYTES
         large = LargeMessage(self._call.share, len(message)) if is_large else None
         arrived = self._behind_since or self._arrivals.at()
@@ -356,6 +345,15 @@ class DirectStream:
             self._turn_began, self._left_in_turn = arrived, REQUESTS_A_TURN
         self._messages.append(ReceivedMessage(requests, arrived, large))
         self._go_on()
+
+    def _requests_in(self, request: Any) -> Iterator[Any]:
+        return iter((request,) if self._requests_of is None else self._requests_of(request))
+
+    def _once_checked(self, large: LargeRequest) -> Iterator[Any]:
+        """Yields _NOT_YET after each step of the check, and then the requests."""
+        while not large.check():
+            yield _NOT_YET
+        yield from self._requests_in(large.parsed())
 
     def sending_ended(self) -> None:
         self._is_last = True
@@ -390,6 +388,9 @@ class DirectStream:
                     if message.large is not None:
                         message.large.ended()
                     continue
+                if request is _NOT_YET:
+                    self._left_in_turn = 0
+                    continue
                 self._left_in_turn -= 1
                 waited, expected = self._arrivals.wait(message.arrived)
                 if late is not None:
@@ -407,8 +408,8 @@ class DirectStream:
                 if late is not None:
                     answer = late.goes_on(request, answer, message.arrived, waited)
                 work.future.add_done_callback(partial(self._finished, answer))
-        except Exception:
-            self._abort(defect())
+        except Exception as error:
+            self._abort(error if isinstance(error, InvalidArgument) else defect())
             return
         if self._is_paused:
             self._resume()
