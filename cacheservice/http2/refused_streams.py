@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 MANY: Final = 8
 """Number of refusals in one write from which all but the first refer to the peer's table of headers."""
 LEAST_PAUSE_SECONDS: Final = 0.01
-MOST_PAUSE_SECONDS: Final = 0.03
+MOST_PAUSE_SECONDS: Final = 0.05
 
 _TO_STREAM: Final = 5
 """Position of the stream's number in a frame."""

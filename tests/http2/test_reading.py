@@ -69,7 +69,7 @@ async def test_after_a_refusal_calls_wait_in_the_socket(socket: Socket) -> None:
     await until(lambda: socket.is_read)
 
 
-@pytest.mark.parametrize(("wait", "pause"), [(0.0, 0.01), (0.06, 0.02), (5.0, 0.03)])
+@pytest.mark.parametrize(("wait", "pause"), [(0.0, 0.01), (0.06, 0.02), (5.0, 0.05)])
 async def test_they_wait_for_a_time_then_for_their_turn(socket: Socket, wait: float, pause: float) -> None:
     loop = asyncio.get_running_loop()
     now = loop.time()

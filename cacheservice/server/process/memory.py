@@ -32,6 +32,9 @@ the rest of that allows for overshoot."""
 SMALLEST_SHARE = 0.05
 TRIM_PAUSE = 0.04
 """How much must be written, relative to max_memory, before holes are returned to the system again."""
+YOUNG_OBJECTS = 5_000
+"""By how many the objects must grow before the garbage collector runs. With Python's 700 to 2,000, that would
+happen each time that the queues of an overloaded node fill again."""
 
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
@@ -70,6 +73,7 @@ def settle_collector() -> None:
     """
     gc.collect()
     gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS)
 
 
 def return_free_memory() -> None:
