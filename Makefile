@@ -8,6 +8,7 @@ COMPILED_TESTS := tests/cli/test_simulate.py tests/client tests/contracts tests/
 
 # Installs the project with the extra `server`, and with another if one is given. uv takes a tenth of pip's time, but
 # knows none of its settings. So it is pip for those who have an index of their own, and wherever uv fails.
+GET_UV := $(BIN)/pip install --quiet --disable-pip-version-check uv==0.13.15
 COMMA := ,
 install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python --editable '.[server$(if $(1),$(COMMA)$(1))]'; } \
 	|| $(BIN)/pip install --quiet --disable-pip-version-check --editable '.[server$(if $(1),$(COMMA)$(1))]'
@@ -146,6 +147,7 @@ demo-savings: .venv/dev ## Show how much time the cache saves a slow database, o
 tools: .tools/done ## Install the Go tools that some tests use
 
 lock: .venv/dev ## Write the versions that the image installs, with their hashes, as new as pyproject.toml allows
+	$(GET_UV)
 	{ head -1 deploy/image/requirements.txt; \
 	  $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
 	    --no-header --no-emit-index-url --extra server --extra import pyproject.toml; } > build-requirements.txt
@@ -173,7 +175,7 @@ build/scan/installed:
 
 .venv/made:
 	$(PYTHON) -m venv .venv
-	$(BIN)/pip install --quiet --disable-pip-version-check uv==0.13.15
+	-$(GET_UV)
 	@touch $@
 
 .venv/run: .venv/made pyproject.toml
