@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from cacheservice.http2.turns import Soon, Turns
@@ -137,6 +138,7 @@ class ConnectionBudget:
         """Bytes that each stream is waiting for."""
         self._parked: dict[Stream, int] = {}
         """Bytes received of the messages of these streams."""
+        self._line: Turns | None = None
         self._answering: dict[Stream, None] = {}
         """Streams that wait until the peer has accepted earlier answers."""
 
@@ -234,6 +236,11 @@ class ConnectionBudget:
     def wait_for_turn(self, stream: Stream) -> None:
         """Calls `take_turn` of the stream when its complete message may be handed on."""
         self.buffers.turns.wait(stream.take_turn)
+
+    def wait_in_line(self, step: Callable[[], None]) -> None:
+        """Calls the function in a later turn. All such steps of a connection share one place in the line."""
+        self._line = self._line or Turns(self.buffers.turns.wait)
+        self._line.wait(step)
 
     def wait_to_answer(self, stream: Stream) -> None:
         """Calls `writable` of the stream's receiver once `may_answer` is True."""

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.server.rpc.large_fields import parse_large
+from cacheservice.server.rpc.large_fields import MAX_FIELDS, parse_large
 from cacheservice.v1 import cache_pb2 as pb
 
 LEAST_BYTES = 20
@@ -64,3 +64,10 @@ def test_what_was_cut_off_is_refused(size: int) -> None:
             parse_large(pb.SetRequest, message[:size], LEAST_BYTES)
     else:
         assert parse_large(pb.SetRequest, message[:size], LEAST_BYTES) == expected
+
+
+def test_a_message_of_very_many_fields_is_left_to_the_parser() -> None:
+    request = pb.SetRequest(value=bytes(10_000), tags=["t"] * MAX_FIELDS)
+    found = parse_large(pb.SetRequest, request.SerializeToString(), 10_000)
+    assert isinstance(found, pb.SetRequest)
+    assert found == request

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from cacheservice.http2.memory_budget import MemoryBudget
+from cacheservice.http2.memory_budget import ConnectionBudget, MemoryBudget
 from cacheservice.server.rpc.elements import ELEMENTS_A_STEP
 from cacheservice.server.rpc.requests import REQUESTS_A_TURN, TIMER_SECONDS, Arrivals, DirectStream, never
 from cacheservice.v1 import cache_pb2 as pb
@@ -24,12 +24,16 @@ class Loop:
         self._arrivals = Arrivals(lambda: self.now, lambda _, run: self.timers.append(run))
 
     def stream(
-        self, parse: Callable[[bytes], Any] = bytes, requests: Callable[[Any], Iterable[int]] = list
+        self,
+        parse: Callable[[bytes], Any] = bytes,
+        requests: Callable[[Any], Iterable[int]] = list,
+        *,
+        counts: bool = True,
     ) -> DirectStream:
         [call] = Victim(is_server=True).connection.streams
         call.share.move(self._buffers)
         return DirectStream(
-            call, parse, self._answer, requests, lambda _: None, self._arrivals, never, None, counts=False
+            call, parse, self._answer, requests, lambda _: None, self._arrivals, never, None, counts=counts
         )
 
     def _answer(self, request: int) -> bytes:
@@ -73,3 +77,22 @@ def test_the_fields_of_a_large_message_are_counted_in_turns_and_the_next_message
         stream.message_received(pb.BatchGetRequest(keys=keys).SerializeToString())
     assert loop.answers == b""
     assert [loop.turn() for _ in range(4)] == [b"", b"", b"ab", b""]
+
+
+def test_a_message_whose_memory_is_not_counted_is_not_kept_for_that() -> None:
+    loop = Loop()
+    stream = loop.stream(pb.BatchGetRequest.FromString, lambda _: b"a", counts=False)
+    stream.message_received(pb.BatchGetRequest(keys=["a" * 10] * 3 * ELEMENTS_A_STEP).SerializeToString())
+    assert loop.answers == b"a"
+
+
+def test_the_steps_of_one_connection_take_one_place_among_those_of_others() -> None:
+    ready: list[Callable[[], None]] = []
+    buffers, done = MemoryBudget(soon=ready.append), bytearray()
+    greedy, other = (ConnectionBudget(buffers, is_bounded=True) for _ in range(2))
+    for _ in range(3):
+        greedy.wait_in_line(lambda: done.extend(b"g"))
+    other.wait_in_line(lambda: done.extend(b"o"))
+    while ready:
+        ready.pop(0)()
+    assert done == b"gogg"

@@ -207,7 +207,7 @@ class ServedCall:
         if is_checked:
             self._begin_method()
         else:
-            self._call.share.buffers.turns.wait(self._check_large)
+            self._call.share.wait_in_line(self._check_large)
 
     def _begin_method(self) -> None:
         if self.method.has_many_responses:

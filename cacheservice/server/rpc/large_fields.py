@@ -13,6 +13,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from cacheservice.http2.turns import LARGE_BYTES
 from cacheservice.server.rpc.elements import DELIMITED, GROUP, after_number, read_varint
 
+MAX_FIELDS: Final = 1_000
+"""A message with more is left to the parser, which goes through them much faster."""
 _MAX_PREFIX_BYTES: Final = 6
 """Of a field's tag and length together. The parser judges longer ones: it allows five bytes for each."""
 
@@ -39,11 +41,12 @@ def parse_large(kind: Any, message: bytes, large_bytes: int = LARGE_BYTES) -> An
     if not fields or len(message) < large_bytes:
         return kind.FromString(message)
     found: list[tuple[str, int, int, int]] = []
-    position = 0
+    position = seen = 0
     while position < len(message):
         start = position
+        seen += 1
         tag, position = read_varint(message, position)
-        if tag & 7 == GROUP:
+        if tag & 7 == GROUP or seen > MAX_FIELDS:
             return kind.FromString(message)
         if tag & 7 != DELIMITED:
             position = after_number(message, tag, position)

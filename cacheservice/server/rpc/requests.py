@@ -330,7 +330,8 @@ class DirectStream:
         if self._is_last:
             return
         try:
-            if len(message) < CHECKED_BYTES:
+            # Only a message whose memory is counted may be kept until it is checked.
+            if len(message) < CHECKED_BYTES or not self._counts:
                 requests = self._requests_in(parsed(self._parse, message))
             else:
                 requests = self._once_checked(LargeRequest(self._parse, message))
