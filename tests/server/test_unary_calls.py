@@ -35,6 +35,7 @@ class Caller:
         # Compiled code checks what these return.
         methods = ("get_extra_info", "set_write_buffer_limits", "pause_reading", "resume_reading")
         self.socket = Mock(asyncio.Transport, **{f"{method}.return_value": None for method in methods})
+        self.socket.is_closing.return_value = False
         self._sent: list[bytes] = []
         self._ours = Connection(self._sent.append, joining(self._sent.append), MAX_MESSAGE_BYTES, None)
         buffers = MemoryBudget(soon=asyncio.get_running_loop().call_soon)
