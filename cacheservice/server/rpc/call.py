@@ -121,7 +121,10 @@ class ServedCall:
 
     def time_remaining(self) -> float | None:
         """Seconds until the deadline; None if the caller set none."""
-        return None if self.deadline is None else max(0.0, self.deadline - monotonic())
+        if self.deadline is None:
+            return None
+        # The time for sending the answer is not the caller's.
+        return max(0.0, self.deadline - (0.0 if self._is_open else ANSWER_SECONDS) - monotonic())
 
     def seconds_since_arrival(self) -> float:
         """Seconds since the only request arrived."""

@@ -14,6 +14,7 @@ from cacheservice.server.telemetry.observed_methods import ObservedMethods
 from cacheservice.server.telemetry.series import DurationHistograms
 from cacheservice.server.telemetry.timing import BOUNDARIES, timed
 from tests.server.serving import serving
+from tests.waiting import until
 
 
 async def _work(request: bytes, context: Any) -> bytes:
@@ -58,3 +59,27 @@ async def test_calls_are_told_with_the_status_that_their_caller_got(
                 told = {str(each["rpc.status_code"]): "error.type" in each for each in labels}
     assert told.pop(status) == is_error
     assert told.keys() <= ({"CANCELLED"} if request_ == b"slow" else set())
+
+
+async def test_a_call_that_is_given_up_has_no_more_time_left_than_before() -> None:
+    """Otherwise it counts as cancelled although its caller gave up at the deadline."""
+    left: list[float] = []
+
+    async def wait(_: bytes, context: Any) -> None:
+        left.append(context.time_remaining())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            left.append(context.time_remaining())
+
+    methods = ObservedMethods([])
+    methods.add_registered_method_handlers(
+        "t.T", {"M": grpc.unary_unary_rpc_method_handler(wait, bytes, bytes)}
+    )
+    async with serving(methods) as channel:
+        ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/t.T/M")
+        call = ask(b"", timeout=600)
+        await until(lambda: left)
+        call.cancel()
+        await until(lambda: len(left) == 2)
+    assert left[1] <= left[0]
