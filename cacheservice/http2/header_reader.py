@@ -178,8 +178,9 @@ class HeaderReader:
         try:
             decoded = self._decoder.decode(block, raw=True)
         except HPACKError as error:
+            # Its text may contain an address in memory, which is not for the peer.
             raise ProtocolError(
-                ErrorCode.COMPRESSION_ERROR, f"headers that cannot be read: {error}"
+                ErrorCode.COMPRESSION_ERROR, f"headers that cannot be read ({type(error).__name__})"
             ) from None
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in decoded]
 

@@ -104,3 +104,9 @@ def test_what_is_kept_of_a_connection_is_bounded() -> None:
     assert sum(map(len, kept)) <= 16_384
     assert len(reader.known) <= 32
     assert len(reader._common) <= 32
+
+
+def test_the_peer_is_not_told_the_words_of_the_decoder() -> None:
+    with pytest.raises(ProtocolError) as caught:
+        HeaderReader().read(b"\xff\xff", is_last=True)
+    assert caught.value.why == "headers that cannot be read (HPACKDecodingError)"
