@@ -63,6 +63,8 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
       the entry, the first owner is asked.
     - `compress_above`: values whose encoded size in bytes exceeds this are compressed if that makes them
       smaller. Clients that read them need this option too, with any number.
+    - `expand_values`: gets the values that nodes hold compressed as they are, and expands them here, if
+      zstandard is installed. With False, the nodes spend that time (see docs/compression.md).
     - `near_cache`: caches in this process what `get` and `get_many` read. `lookup` always asks a node.
     - `hedged_reads`: asks a second owner too if a read takes longer than 95 % of the fastest node's answers,
       and uses the first answer. It may lack the last write if replication is asynchronous or that owner was

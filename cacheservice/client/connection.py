@@ -83,6 +83,7 @@ class ClusterConnection(Generic[Value]):
         read_preference: ReadPreference = "owner",
         codec: Codec[Value] | None = None,
         compress_above: int | None = None,
+        expand_values: bool = True,
         near_cache: NearCache | None = None,
         hedged_reads: bool = False,
         telemetry: bool = True,
@@ -100,7 +101,7 @@ class ClusterConnection(Generic[Value]):
         targets = [targets] if isinstance(targets, str) else targets
         self._kind = type(self)
         """The class before `instrument.observe` has changed it."""
-        self._options = targets, zone, near_cache, tls
+        self._options = targets, zone, near_cache, tls, expand_values
         self._is_direct = routing == "direct"
         self._timeout = timeout
         self._nearest = is_nearest(read_preference)
@@ -112,10 +113,10 @@ class ClusterConnection(Generic[Value]):
 
     def _begin(self) -> None:
         """Creates everything that belongs to an event loop."""
-        targets, zone, near_cache, tls = self._options
+        targets, zone, near_cache, tls, expand_values = self._options
         certificates = None if tls is None else Certificates(tls)
         traceparent = traceparent_of_call if self._has_telemetry else str
-        self.nodes = Nodes(targets, self._timeout, certificates, traceparent)
+        self.nodes = Nodes(targets, self._timeout, certificates, traceparent, expands=expand_values)
         self.hot = KnownHotKeys()
         """Keys that nodes have recently reported as hot. docs/hot-keys.md explains how they are read."""
         nodes = self.nodes

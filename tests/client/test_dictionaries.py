@@ -197,11 +197,14 @@ async def test_answers_are_cut_by_the_size_of_the_expanded_values(
     assert await (await connect(node.address)).get_many(entries) == entries
 
 
-async def test_a_thread_that_reads_alone_has_dictionaries_of_its_own(node: Compressing) -> None:
+@pytest.mark.parametrize("expands", [True, False])
+async def test_a_thread_that_reads_alone_has_dictionaries_of_its_own(
+    node: Compressing, expands: bool
+) -> None:
     entries = node.fill() | node.fill("b:", "place")
 
     def read() -> None:
-        with SyncClient(node.address, timeout=60) as cache:
+        with SyncClient(node.address, timeout=60, expand_values=expands) as cache:
             assert cache.get_many(entries) == entries
             assert cache._background is not None
             lone = cache._background._lone
@@ -212,7 +215,8 @@ async def test_a_thread_that_reads_alone_has_dictionaries_of_its_own(node: Compr
                 cache.get("missing")
             assert lone.read(["a:0"]) == [entries["a:0"]]
             assert lone.read([*entries, "missing"]) == [*entries.values(), None]
-            assert len(lone._calls[node.address]._dictionaries._expanders) >= 2
+            received = lone._calls[node.address]._dictionaries._expanders
+            assert len(received) >= 2 if expands else not received
 
     await asyncio.to_thread(read)
 
@@ -244,6 +248,14 @@ async def test_a_client_without_zstandard_does_not_ask(
     entries = node.fill()
     monkeypatch.setitem(sys.modules, "zstandard", None)
     assert await share_on_the_wire(await through(relay, connect), relay, entries) > 1
+
+
+async def test_a_client_that_leaves_the_work_to_the_nodes_does_not_ask(
+    node: Compressing, relay: Relay, connect: Connect
+) -> None:
+    entries, cache = node.fill(), await through(relay, connect, expand_values=False)
+    for _ in range(2):
+        assert await share_on_the_wire(cache, relay, entries) > 1
 
 
 def test_the_client_can_be_imported_without_zstandard() -> None:

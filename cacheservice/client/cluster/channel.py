@@ -8,7 +8,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from cacheservice.certificates import Certificates
-from cacheservice.client.cluster.dictionaries import dictionaries_header
 from cacheservice.grpc_channel import node_connector, stub
 from cacheservice.http2.calls import ClientCall, ConnectFailed
 from cacheservice.http2.channel import Channel
@@ -34,8 +33,10 @@ class NodeStubs:
         certificates: Certificates | None = None,
         traceparent: Callable[[], str] = str,
         more_headers: Callable[[], bytes] = bytes,
+        exchange_header: Callable[[], bytes] = bytes,
     ) -> None:
-        """For `traceparent`, see Channel; for `more_headers`, Connector."""
+        """For `traceparent`, see Channel; for `more_headers`, Connector; for `exchange_header`, Nodes."""
+        self._exchange_header = exchange_header
         self._address = address
         self._connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)
         self._channel = Channel(address, self._connector, traceparent)
@@ -71,7 +72,7 @@ class NodeStubs:
         """Opens an Exchange stream on a connection of its own; raises ConnectFailed if that fails."""
         try:
             call = await self._connector.open(
-                self._address, EXCHANGE, on_message, on_writable, seconds, dictionaries_header()
+                self._address, EXCHANGE, on_message, on_writable, seconds, self._exchange_header()
             )
         except ConnectFailed as failure:
             self.trouble = from_call(*failure.status).message

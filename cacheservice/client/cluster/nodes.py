@@ -11,6 +11,7 @@ from urllib.parse import quote
 from cacheservice.address import endpoint
 from cacheservice.certificates import Certificates
 from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.cluster.dictionaries import dictionaries_header
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -49,14 +50,18 @@ class Nodes:
         timeout: float,
         certificates: Certificates | None = None,
         traceparent: Callable[[], str] = str,
+        *,
+        expands: bool = True,
     ) -> None:
-        """For `traceparent`, see Channel."""
+        """For `traceparent`, see Channel. With `expands`, Exchange streams ask for compressed values."""
         if not targets:
             raise ValueError("a client needs the address of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
         self._timeout = timeout
         self.certificates = certificates
         self._traceparent = traceparent
+        self.exchange_header: Callable[[], bytes] = dictionaries_header if expands else bytes
+        """Returns the header that Exchange streams have beside those of all calls."""
         self._stubs: dict[str, NodeStubs] = {}
         self.addresses: Sequence[str] = self.targets
         """Addresses of all known nodes."""
@@ -159,7 +164,11 @@ class Nodes:
             if self._is_closed:
                 raise Unavailable("the client is closed")
             node = self._stubs[address] = NodeStubs(
-                address, self.certificates, self._traceparent, partial(self._headers_for, address)
+                address,
+                self.certificates,
+                self._traceparent,
+                partial(self._headers_for, address),
+                self.exchange_header,
             )
         return node
 

@@ -16,7 +16,7 @@ from cacheservice.client.batching.callers import SingleKeyCallers
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.client import Client
 from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
-from cacheservice.client.cluster.dictionaries import ReceivedDictionaries, dictionaries_header
+from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.grpc_channel import node_connector
 from cacheservice.http2.blocking import BlockingCall
@@ -81,7 +81,7 @@ class LoneReads:
         self._connector = node_connector(
             MAX_MESSAGE_BYTES,
             nodes.certificates,
-            more_headers=lambda: nodes.cluster_header() + dictionaries_header(),
+            more_headers=lambda: nodes.cluster_header() + nodes.exchange_header(),
         )
         self._patience = PATIENCE * client.timeout
         self._hot = KnownHotKeys()
