@@ -6,6 +6,7 @@ docs/snapshots.md has the details. Everything here blocks, and belongs in a work
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Collection, Iterable, Iterator
 from functools import cached_property
 from io import FileIO
@@ -27,6 +28,9 @@ TITLE: Final = b"cacheservice snapshot "
 FORMAT: Final = 1
 FIRST_LINE: Final = TITLE + b"%d\n" % FORMAT
 COMPRESSION_LEVEL: Final = 1
+STEP_BYTES: Final = 128 * 1024
+"""Number of bytes that are compressed without a pause: one of zstandard's blocks, in half a millisecond."""
+PAUSE_SECONDS: Final = 1e-5
 
 _END: Final = Struct("<QQ8s")
 _END_MARK: Final = b"complete"
@@ -106,7 +110,7 @@ class SnapshotWriter:
             raise
 
     def add(self, block: SnapshotBlock) -> None:
-        written = self._compressor.compress(pack_rows(block.rows))
+        written = self._compressed(pack_rows(block.rows))
         self._blocks.append(
             (
                 block.place,
@@ -147,6 +151,19 @@ class SnapshotWriter:
 
     def close(self) -> None:
         self._file.close()
+
+    def _compressed(self, data: bytes) -> bytes:
+        """Returns one frame, and leaves the processor to others between the steps.
+
+        If the event loop or a client wakes up on the core of a thread that computes, Linux lets the thread
+        finish its time slice first, which takes milliseconds.
+        """
+        frame, view = self._compressor.compressobj(size=len(data)), memoryview(data)
+        parts = [frame.compress(view[:STEP_BYTES])]
+        for start in range(STEP_BYTES, len(data), STEP_BYTES):
+            time.sleep(PAUSE_SECONDS)
+            parts.append(frame.compress(view[start : start + STEP_BYTES]))
+        return b"".join([*parts, frame.flush()])
 
     def _write(self, data: bytes) -> None:
         write_all(self._file, data)

@@ -20,7 +20,13 @@ from cacheservice.node.snapshots.blocks import (
     removal_from,
 )
 from cacheservice.node.snapshots.restoring import SnapshotTime
-from cacheservice.server.snapshots.file import FIRST_LINE, SnapshotReader, SnapshotWriter, UnusableSnapshot
+from cacheservice.server.snapshots.file import (
+    FIRST_LINE,
+    STEP_BYTES,
+    SnapshotReader,
+    SnapshotWriter,
+    UnusableSnapshot,
+)
 from cacheservice.store import Entry, Packed, unpack
 
 TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
@@ -45,6 +51,12 @@ def read(path: Path) -> list[SnapshotBlock]:
         return [block._replace(rows=list(block.rows)) for block in reader.blocks()]
     finally:
         reader.close()
+
+
+@pytest.mark.parametrize("size", [STEP_BYTES - 17, STEP_BYTES - 16, 3 * STEP_BYTES])
+def test_a_block_that_is_compressed_in_steps_comes_back(tmp_path: Path, size: int) -> None:
+    block = SnapshotBlock(KINDS[-1], 1, [("k", Random(1).randbytes(size))])
+    assert read(written(tmp_path / "some.snapshot", [block])) == [block]
 
 
 @pytest.mark.parametrize("count", [1, 3])
