@@ -113,7 +113,7 @@ def main() -> None:
     how = "interpreted" if str(sorted_sets.__file__).endswith(".py") else "compiled"
     with redis() as address:
         client = Redis(port=int(address.rpartition(":")[2]))
-        store = Store(1 << 40, "lru", now=0)
+        store = Store(1 << 40, "lru")
         for members in SETS:
             held, in_redis = our_bytes(store, members, random), their_bytes(client, members, random)
             verdict = f"{'PASS' if held <= GOAL * in_redis else 'FAIL'} (goal {GOAL})"

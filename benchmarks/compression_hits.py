@@ -2,7 +2,7 @@
 
     python -m benchmarks.compression_hits [--limit REQUESTS]
 
-Prints a table and writes docs/compression.png, in a quarter of an hour. It wants what compression.py and
+Prints a table and writes docs/compression.png, in a quarter of an hour. It wants what store_memory.py and
 store_hits.py want. Each key of the log stands for one record. Both caches get a limit, but count their memory
 differently; so what is compared is by how much the resident memory of each process has grown in the end.
 """
@@ -20,15 +20,15 @@ from itertools import cycle
 from math import log
 from pathlib import Path
 from statistics import fmean
-from struct import Struct
 from typing import NamedTuple
 
 import numpy
 from matplotlib import pyplot
 
-from benchmarks.compression import SOURCES, empty_shard, key_of, redis_resident_bytes, values
+from benchmarks.records import key_of, values
 from benchmarks.redis_server import redis_server
 from benchmarks.store_hits import REDIS_POLICIES, Table
+from benchmarks.store_memory import as_stream, empty_shard, redis_resident_bytes, streamed_entries
 from benchmarks.store_plot import COLOURS, memory_axis
 from benchmarks.workloads import Workload, load
 from cacheservice.node.shard.operations import Get, GetOutcome
@@ -40,8 +40,6 @@ CODEC = "json"
 LIMITS = {"cities": (3, 6, 12, 24), "pages": (4, 8, 16, 32)}
 """By kind of record: megabytes for entries."""
 PICTURE = Path(__file__).resolve().parents[1] / "docs" / "compression.png"
-
-_SIZES = Struct("<II")
 
 
 class Point(NamedTuple):
@@ -65,16 +63,14 @@ def with_records(recorded: Workload, source: str) -> tuple[Workload, dict[str, b
 def serve(compressed: str, max_bytes: int) -> None:
     """Answers the requests that come from the standard input, each with the value to store on a miss."""
     shard = empty_shard(compressed, max_bytes, "adaptive")
-    read = sys.stdin.buffer.read
     gc.collect()
     before = resident_bytes()
-    while sizes := read(_SIZES.size):
-        key, value = map(read, _SIZES.unpack(sizes))
-        answer = shard.get(Get(key.decode()))
+    for key, value in streamed_entries():
+        answer = shard.get(Get(key))
         if answer.outcome == GetOutcome.HIT:
             assert answer.value == value
         else:
-            shard.set_many([(key.decode(), value, 0, 0)], with_changes=False)
+            shard.set_many([(key, value, 0, 0)], with_changes=False)
     gc.collect()
     print(resident_bytes() - before, 100 * shard.store.stats.hits / shard.store.stats.reads)
 
@@ -87,7 +83,7 @@ def of_shard(compressed: str, workload: Workload, records: Mapping[str, bytes], 
     ) as child:
         assert child.stdin is not None
         for key in workload.keys:
-            child.stdin.write(_SIZES.pack(len(key), len(records[key])) + key.encode() + records[key])
+            child.stdin.write(as_stream(key, records[key]))
         resident, hits = child.communicate()[0].split()
     return Point(int(resident), float(hits))
 
@@ -151,7 +147,7 @@ def main() -> None:
     parser.add_argument("--limit", type=int, default=REQUESTS, help="read so many requests of the log")
     recorded = load(LOG, parser.parse_args().limit)
     results = {}
-    for source in SOURCES:
+    for source in LIMITS:
         workload, records = with_records(recorded, source)
         title = f"{source}, JSON of {fmean(map(len, records.values())):,.0f} bytes"
         results[title] = curves(workload, records, source)

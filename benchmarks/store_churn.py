@@ -83,7 +83,7 @@ def measure(mix: str, max_memory: int, policy: str) -> None:
     settle_allocator()
     settle_collector()
     random = Random(1)
-    store = Store(max_memory, policy, now=0)
+    store = Store(max_memory, policy)
     keeper = MemoryKeeper(store)
     to_write = TURNOVERS * max_memory
     sizes = MIXES[mix](random, lambda: store.stats.written / to_write)

@@ -93,7 +93,7 @@ def memory(workload: Workload, share: float) -> int:
 
 def misses_in_objects(keys: Sequence[str], policy: str, entries: int) -> float:
     """Percent of misses of a store that is bounded in entries."""
-    store = Store(entries, policy, now=0, cost=cost_of_one)
+    store = Store(entries, policy, cost=cost_of_one)
     packed = pack(Entry(b"", 1, 0))
     for key in keys:
         if store.get(key, 0) is None:
@@ -117,7 +117,7 @@ def misses_of_exact_lru(keys: Sequence[str], entries: int) -> float:
 
 def misses_in_bytes(workload: Workload, policy: str, max_bytes: int) -> float:
     """Percent of misses among the gets of a store that is bounded in bytes, with upkeep as a node has it."""
-    store = Store(max_bytes, policy, now=0)
+    store = Store(max_bytes, policy)
     now = 0
     for number, (key, size, ttl, write) in enumerate(workload.rows()):
         now += workload.ms_per_request

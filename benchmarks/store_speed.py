@@ -45,7 +45,7 @@ class Candidate:
 
 
 def ours(policy: str, keys: Sequence[str]) -> Candidate:
-    store = Store(1 << 40, policy, now=0)
+    store = Store(1 << 40, policy)
     packed = pack(Entry(bytes(100), 1, 0, 1_000_000))
     for key in keys:
         store.set(key, packed)

@@ -88,7 +88,7 @@ def measure(policy: str, entries: int) -> None:
     gc.collect()  # the store of the policy before
     print(f"\n{policy}, {entries:,} entries with 100-byte values")
     run("the machine: steps that do nothing", ((lambda: None) for _ in range(1_000_000)))
-    store = Store(1 << 40, policy, now=0)
+    store = Store(1 << 40, policy)
     due = 600_000
 
     def put(number: int, tags: tuple[str, ...] = ()) -> Callable[[], object]:
@@ -118,7 +118,7 @@ def measure(policy: str, entries: int) -> None:
 
     run("set of 8 MiB among small entries", (put_large(number) for number in range(8)))
     print(f"    {refused[0]} of these 8 were refused until there is room")
-    upkeep("upkeep after that, and looking ahead", store, due - 100_000)
+    upkeep("upkeep after that", store, due - 100_000)
     longest = Longest("invalidate a tag of 10,000 entries")
     longest.steps_of(store.invalidate_tag("t3", ANY_VERSION))
     longest.report()

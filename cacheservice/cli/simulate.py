@@ -60,9 +60,9 @@ def simulate(
     if (max_entries is None) == (max_memory is None):
         raise typer.BadParameter("give either --max-entries or --max-memory")
     if max_entries is None:
-        store = Store(_bytes(max_memory or ""), policy, now=0)
+        store = Store(_bytes(max_memory or ""), policy)
     else:
-        store = Store(max_entries, policy, now=0, cost=cost_of_one)
+        store = Store(max_entries, policy, cost=cost_of_one)
     try:
         outcome = run_trace(store, read_trace(trace, limit, trace_format), value_size)
     except ValueError as error:

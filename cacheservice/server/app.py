@@ -187,7 +187,7 @@ class NodeServer:
             self._give_way,
         )
         self._views = ViewBuilder(settings.vnodes, settings.replication_factor)
-        store = store_of(settings, clock.now_ms())
+        store = store_of(settings)
         self._node = Node(
             node_config(settings),
             Shard(

@@ -40,14 +40,14 @@ def node_config(settings: Settings) -> NodeConfig:
     )
 
 
-def store_of(settings: Settings, now: int) -> Store | PartitionedStore:
+def store_of(settings: Settings) -> Store | PartitionedStore:
     by_namespace = {
-        name: Store(int(settings.max_memory * some.share), some.policy or settings.policy, now=now)
+        name: Store(int(settings.max_memory * some.share), some.policy or settings.policy)
         for name, some in settings.namespaces.items()
         if some.share
     }
     shared = settings.max_memory - sum(store.max_bytes for store in by_namespace.values())
-    default = Store(shared, settings.policy, now=now)
+    default = Store(shared, settings.policy)
     return PartitionedStore(default, by_namespace) if by_namespace else default
 
 

@@ -41,12 +41,14 @@ from cacheservice.store.entry import (
     versions_of,
 )
 from cacheservice.store.partitioned import PartitionedStore
+from cacheservice.store.segment import HASH_BITS
 from cacheservice.store.stats import StoreStats, Usage
 from cacheservice.store.store import POLICIES, Store
 
 __all__ = [
     "FACTORS",
     "FLAGS",
+    "HASH_BITS",
     "LEAST_SAVING",
     "POLICIES",
     "VIEWED_BYTES",

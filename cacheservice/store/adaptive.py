@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final, Self
 
-from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
+from cacheservice.store.ghosts import UNKNOWN, Ghosts
 from cacheservice.store.s3fifo import S3FIFO
+from cacheservice.store.slots import Renumbering
 
 LEAST_SHARE: Final = 0.01
 LARGEST_SHARE: Final = 0.99
@@ -38,27 +38,26 @@ class Adaptive(S3FIFO):
         self._enough_uses = 1
         self._main_ghosts = Ghosts()
 
-    def split(self, goes: Callable[[str], bool]) -> Self:
-        other = super().split(goes)
-        other._main_ghosts = self._main_ghosts.copy()
-        return other
+    def copy(self, renumbering: Renumbering) -> Self:
+        copy = super().copy(renumbering)
+        copy._main_ghosts = self._main_ghosts.copy()
+        return copy
 
     def _comes_again(self, ghost: int) -> bool:
         age = self._ghosts.take(ghost)
         if age != UNKNOWN:
-            entries = len(self)
-            if age < MARGIN * entries:
-                self._share = min(LARGEST_SHARE, self._share + 1 / entries)
-            return age < entries
+            if age < MARGIN * self.count:
+                self._share = min(LARGEST_SHARE, self._share + 1 / self.count)
+            return age < self.count
         age = self._main_ghosts.take(ghost)
-        if age != UNKNOWN and age < MARGIN * len(self):
-            self._share = max(LEAST_SHARE, self._share - 1 / len(self))
+        if age != UNKNOWN and age < MARGIN * self.count:
+            self._share = max(LEAST_SHARE, self._share - 1 / self.count)
             return True
         return False
 
-    def _left_small(self, key: str, in_small: int, in_main: int) -> None:
+    def _left_small(self, ghost: int) -> None:
         # A table for all of them would take twice the memory, and save a tenth of a point of misses.
-        self._ghosts.add(hash(key) & FINGERPRINT, (in_small + in_main) // 2)
+        self._ghosts.add(ghost, self.count // 2)
 
-    def _left_main(self, key: str, entries: int) -> None:
-        self._main_ghosts.add(hash(key) & FINGERPRINT, int(MARGIN * entries))
+    def _left_main(self, ghost: int) -> None:
+        self._main_ghosts.add(ghost, int(MARGIN * self.count))

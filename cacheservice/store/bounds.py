@@ -1,9 +1,9 @@
 """How much work the store does in one step, and how much room it keeps."""
 
 MAX_EVICTIONS = 500
-"""Maximum number of entries that one step evicts: it takes a millisecond, or ten if all were in use."""
+"""Maximum number of entries that one step evicts: compiled, it takes a millisecond or two."""
 LEAST_EVICTIONS = 4
-BYTES_PER_EVICTION = 128
+BYTES_PER_EVICTION = 48
 """Number of written bytes for which a write evicts one more entry.
 
 That is more than the write itself needs, so that it also makes room for earlier large ones; but not for all
@@ -28,7 +28,7 @@ That is enough to copy what is used most to other nodes first, and saves a tenth
 REMOVALS_AT_A_TIME = 500
 ROOM_BYTES = 1_024
 """Estimate for the overhead of a new entry; more than an entry without a value costs."""
-LEAST_ENTRY_BYTES = 200
+LEAST_ENTRY_BYTES = 80
 """About the least that an entry costs."""
 MOVED_PER_WRITE = 4
 """Number of entries that early splits may move for each write; growing alone moves two."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
-from cacheservice.store.entry import dead_before
+from cacheservice.store.bounds import EXPIRED_AT_A_TIME
+from cacheservice.store.entry import FLAGS
 from cacheservice.store.policy import EvictionPolicy
+from cacheservice.store.segment import Segment
+from cacheservice.store.slots import MAX_SLOTS
 
 FACTORS = (0.5, 1.0, 2.0)
 MAX_SAMPLED = 2_048
@@ -16,20 +19,21 @@ MAX_COUNTED = 1 << 16
 
 _HASHES = 1 << 64
 _LOWEST_HASH = -(1 << 63)
-_TIME_BYTES = 8
+_COST_BYTES = 8
+_MOST_HELD = MAX_SLOTS // 2
+"""Maximum number of keys in any miniature. It takes very uneven sizes to get there."""
 
 
 class _Miniature:
-    """A scaled-down store that holds sampled keys and the costs of their entries, but no values."""
+    """A scaled-down store of sampled keys with the headers and costs of their entries, but no values."""
 
     def __init__(self, make_policy: Callable[[], EvictionPolicy], max_bytes: float) -> None:
         self.max_bytes = max_bytes
         self.hits = 0
-        self.entries = make_policy()
-        self._bytes = 0
+        self.entries = Segment(make_policy(), _cost)
 
     def get(self, key: str, dead: bytes) -> bool:
-        held = self.entries.get(key)
+        held = self.entries.get(key, hash(key))
         if held is None:
             return False
         if held < dead:
@@ -38,41 +42,39 @@ class _Miniature:
         self.hits += 1
         return True
 
-    def add(self, key: str, header: bytes) -> None:
-        if _cost(header) > self.max_bytes:
-            return
-        self._make_room(_cost(header))
-        self.entries.add(key, header)
-        self._bytes += _cost(header)
-
-    def replace(self, key: str, header: bytes) -> None:
-        self._bytes += _cost(header) - _cost(self.entries.peek(key) or header)
-        self.entries.replace(key, header)
-        self._make_room(0)
+    def set(self, key: str, header: bytes, replaces: bool) -> None:
+        """Adds the key. If it is there, changes it only with `replaces`."""
+        entries, cost = self.entries, _cost(key, header)
+        slot = entries.table.find(key, hash(key))
+        if slot and replaces:
+            replaced = entries.table.packed(slot)
+            entries.replace(slot, replaced, header, cost - _cost(key, replaced))
+            self._make_room(0)
+        elif not slot and cost <= self.max_bytes:
+            self._make_room(cost)
+            entries.add(key, hash(key), header, cost)
 
     def _make_room(self, extra: int) -> None:
-        over = self._bytes + extra - self.max_bytes
-        if over > 0:
-            for _, header in self.entries.victims():
-                self._bytes -= _cost(header)
-                over -= _cost(header)
-                if over <= 0:
-                    break
+        entries = self.entries
+        while entries.count and (entries.bytes + extra > self.max_bytes or entries.count >= _MOST_HELD):
+            entries.evict()
 
     def pop(self, key: str) -> None:
-        held = self.entries.pop(key)
-        if held is not None:
-            self._bytes -= _cost(held)
+        if slot := self.entries.table.find(key, hash(key)):
+            self.entries.remove(slot, key)
 
-    def drop_dead(self, dead: bytes) -> None:
-        for key in [key for key, held in self.entries.items() if held < dead]:
+    def drop_dead(self, now: int) -> bool:
+        """Removes some expired entries; returns whether there may be more."""
+        for key in self.entries.keys(self.entries.expiry.due(now, EXPIRED_AT_A_TIME)):
             self.pop(key)
+        return self.entries.expiry.has_due(now)
 
     def halve(self, below: int) -> None:
         """Keeps only keys whose hash is less than `below`, and halves the capacity."""
         self.max_bytes /= 2
-        for key in [key for key, _ in self.entries.items() if hash(key) >= below]:
-            self.pop(key)
+        for key in self.entries.keys():  # noqa: SIM118
+            if hash(key) >= below:
+                self.pop(key)
 
 
 class HitRatioCurve:
@@ -110,7 +112,7 @@ class HitRatioCurve:
         """
         for size in self._sizes.values():
             if not size.get(key, dead) and packed is not None:
-                size.add(key, self._header(key, packed))
+                size.set(key, self._header(key, packed), replaces=False)
         if self._sizes[1.0].hits >= MAX_COUNTED:
             self._expected = self._expect() / 2
             for size in self._sizes.values():
@@ -123,11 +125,8 @@ class HitRatioCurve:
         """
         header = self._header(key, packed)
         for size in self._sizes.values():
-            if size.entries.peek(key) is None:
-                size.add(key, header)
-            elif not is_new:
-                size.replace(key, header)
-        if len(self._sizes[1.0].entries) > MAX_SAMPLED:
+            size.set(key, header, replaces=not is_new)
+        if self._sizes[1.0].entries.count > MAX_SAMPLED:
             self._expected = self._expect()
             self._rate /= 2
             self.below = (self.below + _LOWEST_HASH) // 2
@@ -139,11 +138,9 @@ class HitRatioCurve:
         for size in self._sizes.values():
             size.pop(key)
 
-    def drop_dead(self, now: int) -> Iterator[None]:
-        """Removes expired entries, one miniature per step. Must be called from time to time."""
-        for size in self._sizes.values():
-            size.drop_dead(dead_before(now + 1))
-            yield
+    def drop_dead(self, now: int) -> bool:
+        """Removes some expired entries; returns whether there may be more. The store calls it regularly."""
+        return any(size.drop_dead(now) for size in self._sizes.values())
 
     def estimate(self, factor: float, hit_ratio: float) -> float:
         """Estimated hit ratio of a store with `factor` (one of FACTORS) times the memory, if this one's is
@@ -168,8 +165,9 @@ class HitRatioCurve:
         return expected
 
     def _header(self, key: str, packed: bytes) -> bytes:
-        return packed[:_TIME_BYTES] + self._cost(key, packed).to_bytes(_TIME_BYTES)
+        """Returns a plain entry with the times of `packed`, whose value is what `packed` costs."""
+        return packed[:FLAGS] + b"\0" + self._cost(key, packed).to_bytes(_COST_BYTES)
 
 
-def _cost(header: bytes) -> int:
-    return int.from_bytes(header[_TIME_BYTES:])
+def _cost(_key: str, header: bytes) -> int:
+    return int.from_bytes(header[-_COST_BYTES:])

@@ -19,15 +19,15 @@ from itertools import repeat
 from operator import add
 from struct import Struct
 from struct import unpack as unpack_all
-from sys import getsizeof
 from typing import Final, NewType, TypeGuard
+
+from librt.strings import BytesWriter, read_i64_be, write_i64_be
+
+from cacheservice.store.table import SMALL_BYTES
 
 _HEADER = Struct(">QQqB")
 _OPTIONS = Struct(">QQQH")
 _TIME = Struct(">Q")
-# Each reads some of a packed entry's header, faster than int.from_bytes.
-_dead_at: Final = _TIME.unpack_from
-_version_in: Final = Struct(">8xQ").unpack_from
 _pack_header: Final = _HEADER.pack
 _unpack_header: Final = _HEADER.unpack_from
 _HEADER_SIZE: Final = _HEADER.size
@@ -38,9 +38,7 @@ _IS_COLLECTION: Final = 4
 _IS_COMPRESSED: Final = 8
 _FLAG_BYTES: Final = [bytes((flags,)) for flags in range(16)]
 _VERSION_START: Final = 8
-_VERSION_END: Final = 16
-_NO_VERSION = bytes(8)
-_NEVER = 2**64 - 1
+_NEVER: Final = 2**64 - 1
 
 FLAGS: Final = _HEADER.size - 1
 """Offset of the flags byte in a packed entry. It is 0 if the entry has nothing but a header and a value."""
@@ -154,8 +152,13 @@ def pack(entry: Entry) -> Packed:
 
 def pack_plain(value: bytes, version: int, created: int, expires: int) -> Packed:
     """Packs an entry without optional fields; the arguments are those of Entry."""
-    header: bytes = _pack_header(expires or _NEVER, version, created, 0)
-    return Packed(header + value)
+    # Compiled, this takes a fraction of the time of `_pack_header`.
+    header = BytesWriter()
+    write_i64_be(header, _signed(expires) if expires else -1)
+    write_i64_be(header, _signed(version))
+    write_i64_be(header, created)
+    header.append(0)
+    return Packed(header.getvalue() + value)
 
 
 def pack_all_plain(
@@ -199,14 +202,12 @@ def unpack(packed: Packed) -> Entry:
 
 def version_of(packed: bytes) -> int:
     """Reads the entry's version without unpacking the rest."""
-    version: int = _version_in(packed)[0]
-    return version
+    return _unsigned(read_i64_be(packed, _VERSION_START))
 
 
 def versions_of(entries: Sequence[bytes | None]) -> list[int]:
-    """Returns the version of each entry, and 0 where there is none. Faster than `version_of` for each one."""
-    versions = [packed[_VERSION_START:_VERSION_END] if packed else _NO_VERSION for packed in entries]
-    return list(unpack_all(f">{len(entries)}Q", b"".join(versions)))
+    """Returns the version of each entry, and 0 where there is none."""
+    return [version_of(packed) if packed else 0 for packed in entries]
 
 
 def plain_values(found: list[Packed | None]) -> list[bytes | None]:
@@ -308,8 +309,7 @@ def load_ms_of(packed: bytes) -> int:
 
 def dead_at(packed: bytes) -> int:
     """When the entry is no longer served at all, not even as stale, in ms; 2**64 - 1 for never."""
-    time: int = _dead_at(packed)[0]
-    return time
+    return _unsigned(read_i64_be(packed, 0))
 
 
 def shifted(packed: Packed, ms: int) -> Packed:
@@ -335,34 +335,41 @@ def tags_of(packed: bytes) -> tuple[str, ...]:
     return tuple(packed[_OPTIONS_END : _OPTIONS_END + tag_bytes].decode().split("\0")) if tag_bytes else ()
 
 
-ENTRY_OVERHEAD = {"lru": 150, "fifo": 150, "lfu": 160, "s3fifo": 185, "adaptive": 185}
+def _signed(number: int) -> int:
+    """Returns the i64 that has the bits of this u64."""
+    return number - (_NEVER + 1) if number >> 63 == 1 else number
+
+
+def _unsigned(number: int) -> int:
+    return number & _NEVER if number < 0 else number
+
+
+ENTRY_OVERHEAD = {"lru": 50, "fifo": 50, "lfu": 50, "s3fifo": 60, "adaptive": 60}
 """Bytes that an entry costs in addition to the text of its key and its packed value, by policy.
 
-They cover the headers of the two objects, the allocator's rounding, the policy's tables and the expiry index,
-as measured by benchmarks/store_memory.py in stores whose entries were replaced several times.
+They cover its share of a page, the holes between pages, the table, the policy and the expiry index, as
+measured by benchmarks/store_memory.py in stores whose entries were replaced several times.
 """
 
-TAG_OVERHEAD = 150
-"""Bytes that a tag costs in addition to its text (which the index holds too), if no other entry has it."""
+LARGE_OVERHEAD: Final = 85
+"""Bytes that an entry costs beyond that if it is too large for a page, mostly for its own object."""
 
-_ASCII_STR_BYTES = getsizeof("")
-_WIDE_STR_BYTES = getsizeof("\U0001f4a1")
-_WIDEST_CHARACTER_BYTES = 4
+TAG_OVERHEAD = 180
+"""Bytes that a tag costs in addition to its text (which the index holds too), if no other entry has it."""
 
 
 def cost_in_bytes(policy: str) -> Callable[[str, bytes], int]:
-    """Returns the function that computes what a key and its packed entry cost in a store with `policy`.
-
-    The cost depends on their content alone. That of `sys.getsizeof` does not: a non-ASCII str grows once
-    Python caches its UTF-8 form in it.
-    """
+    """Returns the function that computes what a key and its packed entry cost in a store with `policy`."""
     overhead = ENTRY_OVERHEAD[policy]
 
     def cost(key: str, packed: bytes) -> int:
-        if key.isascii() and not packed[FLAGS]:
-            return overhead + len(key) + len(packed)
-        tags = sum(TAG_OVERHEAD + len(tag) for tag in tags_of(packed))
-        return overhead + _key_bytes(key) + len(packed) + tags
+        total = overhead + len(key.encode()) + len(packed)
+        if len(packed) > SMALL_BYTES:
+            total += LARGE_OVERHEAD
+        if packed[FLAGS]:
+            for tag in tags_of(packed):
+                total += TAG_OVERHEAD + len(tag)
+        return total
 
     return cost
 
@@ -370,10 +377,3 @@ def cost_in_bytes(policy: str) -> Callable[[str, bytes], int]:
 def cost_of_one(_key: str, _packed: bytes) -> int:
     """Cost function of a store whose limit is a number of entries instead of bytes."""
     return 1
-
-
-def _key_bytes(key: str) -> int:
-    if key.isascii():
-        return len(key)
-    header = _WIDE_STR_BYTES - _ASCII_STR_BYTES
-    return header + _WIDEST_CHARACTER_BYTES * len(key) + len(key.encode())

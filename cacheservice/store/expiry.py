@@ -1,116 +1,81 @@
-"""Index of the entries of a segment that expire soon."""
+"""Index of the entries of a segment by the time at which they die."""
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable
+from typing import Final
 
-from cacheservice.store.entry import dead_at, dead_before
+from librt.strings import read_i64_be
+from librt.vecs import extend, vec
+from mypy_extensions import i32, i64
 
-TICK_MS = 1_000
-HORIZON_MS = 32_000
-"""How far ahead the index reaches.
+from cacheservice.store.slots import FIRST_SLOT, capacity_for
 
-Rebuilding it means looking at all entries, which takes about 0.3 us each: one and a half percent of a core
-with a million of them. A longer horizon would make that rarer, but put more entries in the index, which cost
-some two hundred bytes each if few of them expire in the same second.
-"""
-REFRESH_MS = 8_000
-"""How long before the horizon is reached the index has to be rebuilt."""
-
-_NO_TICK = 1 << 63
-_NEVER = dead_before(2**64 - 1)
+TICK_MS: Final = 1_000
+LAST_TICK: Final = (1 << 31) - 1
+"""68 years after the clock began. An entry that dies later is removed only when it is read."""
 
 
-class NearExpiry:
-    """Keys by the tick in which their entries die, for the next half minute (a calendar queue: Brown, CACM
-    1988).
+class ExpiryIndex:
+    """The tick in which the entry of each slot dies, and a lower bound of all of them.
 
-    Entries that live longer cost nothing here. In return, the owner has to move the horizon before it is
-    reached; `is_outdated` tells when. `advance` does so if no entry dies that soon, or else `refresh`, which
-    looks at all of them.
+    Once the bound has passed, finding the dead means comparing some thousand numbers that are side by side in
+    memory. Unlike a heap or a timing wheel, that costs a write next to nothing, and an entry four bytes.
     """
 
-    __slots__ = ("_buckets", "_earliest", "horizon", "limit", "soonest")
+    __slots__ = ("_soonest", "_ticks")
 
-    def __init__(self, now: int) -> None:
-        self._buckets: dict[int, dict[str, None]] = {}
-        self._earliest = _NO_TICK
-        """Lower bound of the ticks that have a bucket."""
-        self.soonest = _NEVER
-        """No entry outside the index is less than this; at least `limit`."""
-        self._set_horizon(now)
+    def __init__(self) -> None:
+        self._ticks = vec[i32]()
+        self._soonest = LAST_TICK
 
-    def is_outdated(self, now: int) -> bool:
-        return now >= self.horizon - REFRESH_MS
+    def note(self, slot: int, packed: bytes) -> None:
+        """Must be called for each entry that is added or replaced."""
+        if slot >= len(self._ticks):
+            self._reserve(slot)
+        # A packed entry begins with the time of its death. With a sign, "never" reads as -1.
+        dead_at: i64 = read_i64_be(packed, 0)
+        tick: int = dead_at // TICK_MS if 0 <= dead_at < LAST_TICK * TICK_MS else LAST_TICK
+        self._ticks[slot] = tick
+        if tick < self._soonest:
+            self._soonest = tick
 
-    @property
-    def is_empty(self) -> bool:
-        return not self._buckets
+    def remove(self, slot: int) -> None:
+        self._ticks[slot] = LAST_TICK
 
-    def advance(self, now: int) -> bool:
-        """Moves the horizon ahead, unless entries outside the index may die before it; returns if it did."""
-        if self.soonest < dead_before(now + HORIZON_MS):
-            return False
-        self._set_horizon(now)
-        return True
+    def has_due(self, now: int) -> bool:
+        """Whether `due` may find anything. It takes longer only then."""
+        return self._soonest < min(now // TICK_MS, LAST_TICK)
 
-    def refresh(self, entries: Iterable[tuple[str, bytes]], now: int) -> None:
-        """Moves the horizon ahead, and indexes those of the segment's `entries` that die before it."""
-        self._set_horizon(now)
-        limit, first = self.limit, now // TICK_MS
-        ends = [dead_before(tick * TICK_MS) for tick in range(first, self.horizon // TICK_MS)]
-        rows: list[dict[str, None]] = [{} for _ in ends]
-        self.soonest = _NEVER
-        for key, packed in entries:
-            if packed < self.soonest:
-                # Comparing bytes takes a third of the time of decoding each entry's time of death.
-                place = bisect_right(ends, packed) if packed < limit else 0
-                if place:
-                    rows[place - 1][key] = None
+    def due(self, now: int, limit: int) -> list[int]:
+        """Returns up to `limit` slots whose tick is over. The caller must remove them."""
+        end = min(now // TICK_MS, LAST_TICK)
+        slots: list[int] = []
+        if not self.has_due(now):
+            return slots
+        soonest = LAST_TICK
+        slot = 0
+        for tick in self._ticks:
+            if tick < soonest:
+                if tick >= end:
+                    soonest = tick
+                elif len(slots) == limit:
+                    return slots
                 else:
-                    self.note(key, packed)
-        self._buckets |= {tick: row for tick, row in enumerate(rows, first) if row}
-        self._earliest = min(self._buckets, default=_NO_TICK)
+                    slots.append(slot)
+            slot += 1  # noqa: SIM113  (`enumerate` takes longer)
+        self._soonest = soonest
+        return slots
 
-    def note(self, key: str, packed: bytes) -> None:
-        """Must be called for each new entry that is less than `soonest`. Indexes it if it dies soon."""
-        if packed >= self.limit:
-            self.soonest = dead_before(dead_at(packed))
-            return
-        tick = dead_at(packed) // TICK_MS
-        bucket = self._buckets.get(tick)
-        if bucket is None:
-            self._buckets[tick] = {key: None}
-            self._earliest = min(self._earliest, tick)
-        else:
-            bucket[key] = None
+    def copy(self, slots: list[int]) -> ExpiryIndex:
+        """Returns an index in which `slots` have the numbers from FIRST_SLOT on, in that order."""
+        copy = ExpiryIndex()
+        copy._reserve(FIRST_SLOT + len(slots))
+        for place, slot in enumerate(slots):
+            copy._ticks[FIRST_SLOT + place] = self._ticks[slot]
+        copy._soonest = self._soonest
+        return copy
 
-    def remove(self, key: str, packed: bytes) -> None:
-        """Removes an entry from the index; `packed` must be less than `limit`."""
-        tick = dead_at(packed) // TICK_MS
-        bucket = self._buckets.get(tick)
-        if bucket is not None:
-            bucket.pop(key, None)
-            if not bucket:
-                del self._buckets[tick]
-
-    def take_due(self, now: int, limit: int) -> list[str]:
-        """Removes and returns up to `limit` keys whose tick is over."""
-        end = now // TICK_MS
-        if self._earliest >= end:
-            return []
-        keys: list[str] = []
-        for tick in sorted(tick for tick in self._buckets if tick < end):
-            bucket = self._buckets[tick]
-            if len(keys) + len(bucket) > limit:
-                keys += [bucket.popitem()[0] for _ in range(limit - len(keys))]
-                break
-            keys += bucket
-            del self._buckets[tick]
-        self._earliest = min(self._buckets, default=_NO_TICK)
-        return keys
-
-    def _set_horizon(self, now: int) -> None:
-        self.horizon = (now + HORIZON_MS) // TICK_MS * TICK_MS
-        self.limit = dead_before(self.horizon)
+    def _reserve(self, slot: int) -> None:
+        capacity = capacity_for(slot)
+        more = capacity - len(self._ticks)
+        self._ticks = extend(extend(vec[i32](capacity=capacity), self._ticks), vec[i32]([LAST_TICK] * more))

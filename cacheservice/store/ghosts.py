@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from array import array
 from typing import Final
 
-_PLACES_PER_KEY = 2
-FINGERPRINT = (1 << 30) - 1
+from librt.vecs import vec
+from mypy_extensions import i32
+
+_PLACES_PER_KEY: Final = 2
+FINGERPRINT: Final = (1 << 30) - 1
 """Mask for the bits of a key's hash that identify it here: 30, which Python stores in one digit of an int."""
-_UPPER = 0x3FFF0000
-_LOWER = 0xFFFF
+_UPPER: Final = 0x3FFF0000
+_LOWER: Final = 0xFFFF
 UNKNOWN: Final = 1 << 16
 """The age of a key that is not remembered; greater than any other."""
 
@@ -26,7 +28,7 @@ class Ghosts:
     __slots__ = ("_mask", "_number", "_table")
 
     def __init__(self) -> None:
-        self._table = array("I", [0])
+        self._table = vec[i32]([0])
         self._mask = 0
         self._number = 0
 
@@ -40,7 +42,7 @@ class Ghosts:
     def take(self, ghost: int) -> int:
         """Forgets the key; returns its age, which is the number of keys added after it, or UNKNOWN."""
         place = ghost & self._mask
-        noted = self._table[place]
+        noted: int = self._table[place]
         if (noted ^ ghost) & _UPPER:
             return UNKNOWN
         self._table[place] = 0
@@ -51,14 +53,16 @@ class Ghosts:
 
         The old content is repeated, so that keys are found whatever the additional bits of their place are.
         """
-        while len(self._table) < _PLACES_PER_KEY * horizon:
-            self._table *= 2
-        self._mask = len(self._table) - 1
+        places = list(self._table)
+        while len(places) < _PLACES_PER_KEY * horizon:
+            places *= 2
+        self._table = vec[i32](places)
+        self._mask = len(places) - 1
 
     def copy(self) -> Ghosts:
         """Returns a copy, for the other half of a segment that is split."""
         other = Ghosts()
-        other._table = self._table[:]
+        other._table = vec[i32](self._table)
         other._mask = self._mask
         other._number = self._number
         return other

@@ -1,72 +1,74 @@
-"""Interface of an eviction policy: a table of packed entries that knows which one to evict next."""
+"""What an eviction policy is, and the two that need no more than one queue."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any, Protocol, Self, TypeAlias
+from typing import Self
+
+from mypy_extensions import i64
+
+from cacheservice.store.queues import Queues
+from cacheservice.store.slots import Renumbering
 
 
-class EvictionPolicy(Protocol):
-    """Holds the entries as well as their order, because for most policies that is one data structure.
+class EvictionPolicy(Queues):
+    """Keeps the slots of a segment in queues, and knows which one to evict next.
 
-    A policy knows neither sizes nor times: the store decides when to evict, the policy decides what. Packed
-    entries are never empty.
+    A policy knows neither keys, sizes nor times: the store decides when to evict, the policy decides what.
+    As it stands, it has one queue and ignores uses; each policy overrides what it does otherwise.
     """
 
-    def get(self, key: str) -> bytes | None:
-        """Returns the entry, and counts this as a use."""
-        ...
+    __slots__ = ()
 
-    @classmethod
-    def get_many(cls, policies: list[Self], keys: list[str]) -> list[bytes | None]:
-        """Calls `get` for each key on the policy at the same index of `policies`: one call for a batch."""
-        ...
+    def add(self, slot: int, key_hash: i64) -> None:  # noqa: ARG002
+        """Adds the slot of a new entry. The hash lets a policy recognise a key that it has evicted."""
+        self.append(0, slot)
 
-    def peek(self, key: str) -> bytes | None:
-        """Returns the entry without counting a use."""
-        ...
-
-    def add(self, key: str, packed: bytes) -> None:
-        """Adds an entry for a key that the policy does not have."""
-        ...
-
-    def add_coldest(self, key: str, packed: bytes) -> None:
+    def add_coldest(self, slot: int) -> None:
         """As `add`, but as the one that is worth least of all."""
-        ...
+        self.prepend(0, slot)
 
-    def replace(self, key: str, packed: bytes) -> None:
-        """Replaces an entry that the policy has; counts as a use."""
-        ...
+    def use(self, slot: int) -> None:
+        """Notes that the entry was read or replaced."""
 
-    def pop(self, key: str) -> bytes | None:
-        """Removes and returns the entry."""
-        ...
+    def remove(self, slot: int) -> None:
+        """Removes the slot of an entry that was deleted or has expired."""
+        self.unlink(slot)
 
-    def victims(self) -> Iterator[tuple[str, bytes]]:
-        """Removes and yields entries, the least valuable first, for as long as the caller iterates.
+    def victim(self) -> int:
+        """Returns the least valuable slot, which the caller must then `evict`. There must be one."""
+        return self.first(0)
 
-        The policy must not be changed in any other way until the caller is done.
-        """
-        ...
+    def evict(self, slot: int, key_hash: i64) -> None:  # noqa: ARG002
+        """Removes the slot that `victim` has returned."""
+        self.remove(slot)
 
-    def split(self, goes: Callable[[str], bool]) -> Self:
-        """Moves the entries for whose keys `goes` returns True to a new policy, with their history of use."""
-        ...
+    def hottest(self) -> list[int]:
+        """Returns all slots, roughly the most valuable first."""
+        return self.last_to_first(0)
 
-    def compact(self) -> None:
-        """Copies keys and small entries to newly allocated memory, so that fragmented memory can be freed."""
-        ...
-
-    def __len__(self) -> int: ...
-
-    def items(self) -> Iterator[tuple[str, bytes]]:
-        """Yields keys and entries in no particular order. Nothing may be changed meanwhile."""
-        ...
-
-    def hottest(self) -> Iterator[tuple[str, bytes]]:
-        """Yields keys and entries, roughly the most valuable first. Nothing may be changed meanwhile."""
-        ...
+    def copy(self, renumbering: Renumbering) -> Self:
+        """Returns a policy with the slots that `renumbering` keeps, and with their history of use."""
+        copy = type(self)()
+        copy.fill_from(self, renumbering)
+        return copy
 
 
-ReadMany: TypeAlias = Callable[[list[Any], list[str]], list[bytes | None]]
-"""Reads each key from the policy at the same index of a list; see `EvictionPolicy.get_many`."""
+class FIFO(EvictionPolicy):
+    """Evicts the entry that was added first, however much it is used. Replacing a value keeps its place.
+
+    Every operation is O(1).
+    """
+
+    __slots__ = ()
+
+
+class LRU(EvictionPolicy):
+    """Evicts the entry that was not used for the longest time. Every operation is O(1).
+
+    Denning, "The Working Set Model for Program Behavior", CACM 1968.
+    """
+
+    __slots__ = ()
+
+    def use(self, slot: int) -> None:
+        self.move_to_end(0, slot)

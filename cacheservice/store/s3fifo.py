@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from itertools import chain
-from typing import Self
+from typing import Final, Self
 
-from cacheservice.store.generations import Generations
+from mypy_extensions import i64
+
+from cacheservice.store.generations import GENERATIONS, MOST_TURNS, Generations
 from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
-from cacheservice.store.queue import EntryQueue
+from cacheservice.store.slots import Renumbering
 
-SMALL_SHARE = 0.1
+SMALL: Final = GENERATIONS
+"""The small queue. The mark of a slot in it is this plus the number of its uses."""
+SMALL_SHARE: Final = 0.1
 """Share of the entries that the small queue holds."""
-ENOUGH_USES = 2
+ENOUGH_USES: Final = 2
 """Number of uses in the small queue after which an entry moves to the main queue."""
-MAX_TURNS = 64
+MAX_TURNS: Final = 64
 """Maximum number of entries that move to the main queue before one is evicted regardless of its use.
 
 If all entries are in use, it hardly matters which one goes, and going through a queue of thousands takes
@@ -22,7 +24,7 @@ long.
 """
 
 
-class S3FIFO:
+class S3FIFO(Generations):
     """Evicts new entries that are not used again soon, so that a scan does not evict the working set.
 
     New entries enter a small queue. At its end, entries that were used often enough move to the main queue.
@@ -30,129 +32,80 @@ class S3FIFO:
     directly. At the end of the main queue, entries that were used since their last turn get another one.
     Every operation is O(1), amortised.
 
-    The main queue of the paper has a clock hand that moves step by step, and a counter for each entry.
-    `Generations` achieves the same hit ratio with less memory.
+    The main queue of the paper has a clock hand that moves step by step. Here it is `Generations`, with the
+    same hit ratio.
     """
 
-    __slots__ = ("_enough_uses", "_ghosts", "_main", "_share", "_small", "_uses")
+    __slots__ = ("_enough_uses", "_ghosts", "_in_small", "_share")
 
     def __init__(self) -> None:
-        self._small = EntryQueue()
-        self._uses: dict[str, int] = {}
-        """Number of uses of those entries in the small queue that were used."""
+        super().__init__()
+        self._in_small = 0
         self._enough_uses = ENOUGH_USES
-        self._main = Generations()
         self._ghosts = Ghosts()
         self._share = SMALL_SHARE
 
-    def get(self, key: str) -> bytes | None:
-        return self._main.most.get(key) or self._use(key)
-
-    @classmethod
-    def get_many(cls, policies: list[Self], keys: list[str]) -> list[bytes | None]:
-        return [
-            policy._main.most.get(key) or policy._use(key) for policy, key in zip(policies, keys, strict=True)
-        ]
-
-    def peek(self, key: str) -> bytes | None:
-        small, main = self._small, self._main
-        return (
-            main.most.get(key)
-            or main.twice.get(key)
-            or main.once.get(key)
-            or main.due.get(key)
-            or small.newer.get(key)
-            or small.oldest.get(key)
-        )
-
-    def add(self, key: str, packed: bytes) -> None:
-        if self._comes_again(hash(key) & FINGERPRINT):
-            self._main.once[key] = packed
+    def add(self, slot: int, key_hash: i64) -> None:
+        if self._comes_again(key_hash & FINGERPRINT):
+            self.append(self.queue_for(1), slot)
         else:
-            self._small.newer[key] = packed
+            self.append(SMALL, slot)
+            self._in_small += 1
 
-    def add_coldest(self, key: str, packed: bytes) -> None:
-        self._small.add_coldest(key, packed)
+    def add_coldest(self, slot: int) -> None:
+        self.prepend(SMALL, slot)
+        self._in_small += 1
 
-    def replace(self, key: str, packed: bytes) -> None:
-        self.get(key)
-        if not self._main.replace(key, packed):
-            self._small.replace(key, packed)
+    def use(self, slot: int) -> None:
+        mark: int = self.marks[slot]
+        if mark < SMALL:
+            turns = self.turns_of(slot)
+            if turns < MOST_TURNS:
+                self.give_turns(slot, turns + 1)
+        elif mark - SMALL < self._enough_uses:
+            self.marks[slot] = mark + 1
 
-    def pop(self, key: str) -> bytes | None:
-        self._uses.pop(key, None)
-        return self._main.pop(key) or self._small.pop(key)
+    def remove(self, slot: int) -> None:
+        if self.marks[slot] >= SMALL:
+            self._in_small -= 1
+        self.unlink(slot)
 
-    def victims(self) -> Iterator[tuple[str, bytes]]:
-        small, main, uses = self._small, self._main, self._uses
-        in_small, in_main = len(small), len(main)
-        turns = 0
-        while in_small or in_main:
-            if in_small and (in_small >= self._share * (in_small + in_main) or not in_main):
-                key, packed = (small.oldest or small.set_apart()).popitem()
-                in_small -= 1
-                if uses.pop(key, 0) >= self._enough_uses and turns < MAX_TURNS:
-                    main.once[key] = packed
-                    in_main += 1
-                    turns += 1
-                    continue
-                self._left_small(key, in_small, in_main)
-            else:
-                key, packed = (main.due or main.set_apart()).popitem()
-                in_main -= 1
-                self._left_main(key, in_small + in_main)
-            turns = 0
-            yield key, packed
+    def victim(self) -> int:
+        moved = 0
+        while self._in_small >= self._share * self.count:
+            slot = self.first(SMALL)
+            if self.marks[slot] - SMALL < self._enough_uses or moved == MAX_TURNS:
+                return slot
+            self.give_turns(slot, 1)
+            self._in_small -= 1
+            moved += 1
+        return super().victim()
 
-    def split(self, goes: Callable[[str], bool]) -> Self:
-        other = type(self)()
-        other._small = self._small.split(goes)
-        other._uses = {key: uses for key, uses in self._uses.items() if goes(key)}
-        self._uses = {key: uses for key, uses in self._uses.items() if key not in other._uses}
-        other._main = self._main.split(goes)
-        other._ghosts = self._ghosts.copy()
-        other._share = self._share
-        return other
+    def evict(self, slot: int, key_hash: i64) -> None:
+        self.remove(slot)
+        if self.marks[slot] >= SMALL:
+            self._left_small(key_hash & FINGERPRINT)
+        else:
+            self._left_main(key_hash & FINGERPRINT)
 
-    def compact(self) -> None:
-        self._small.compact()
-        uses = self._uses
-        self._uses = {key: uses[key] for key, _ in self._small.items() if key in uses}
-        self._main.compact()
+    def hottest(self) -> list[int]:
+        return super().hottest() + self.last_to_first(SMALL)
 
-    def __len__(self) -> int:
-        return len(self._small) + len(self._main)
-
-    def items(self) -> Iterator[tuple[str, bytes]]:
-        return self.hottest()
-
-    def hottest(self) -> Iterator[tuple[str, bytes]]:
-        return chain(self._main.hottest(), self._small.hottest())
-
-    def _use(self, key: str) -> bytes | None:
-        """`get` for an entry that is not among the most used ones of the main queue."""
-        small = self._small
-        packed = small.newer.get(key)
-        if packed is None:
-            packed = self._main.use(key)
-            if packed is not None:
-                return packed
-            packed = small.oldest.get(key)
-            if packed is None:
-                return None
-        uses = self._uses.get(key, 0)
-        if uses < self._enough_uses:
-            self._uses[key] = uses + 1
-        return packed
+    def copy(self, renumbering: Renumbering) -> Self:
+        copy = super().copy(renumbering)
+        copy._in_small = len(copy.last_to_first(SMALL))
+        copy._ghosts = self._ghosts.copy()
+        copy._share = self._share
+        return copy
 
     def _comes_again(self, ghost: int) -> bool:
         """Whether a new key was evicted so recently that it belongs in the main queue."""
         age = self._ghosts.take(ghost)
-        return age != UNKNOWN and age < len(self._main)
+        return age != UNKNOWN and age < self.count - self._in_small
 
-    def _left_small(self, key: str, in_small: int, in_main: int) -> None:  # noqa: ARG002
-        """Called when `key` was evicted from the small queue, with the numbers of entries that are left."""
-        self._ghosts.add(hash(key) & FINGERPRINT, in_main)
+    def _left_small(self, ghost: int) -> None:
+        """Called with the fingerprint of a key that was evicted from the small queue."""
+        self._ghosts.add(ghost, self.count - self._in_small)
 
-    def _left_main(self, key: str, entries: int) -> None:
-        """Called when `key` was evicted from the main queue, with the number of entries left in both."""
+    def _left_main(self, ghost: int) -> None:
+        """The same for the main queue."""

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+from mypy_extensions import i64
 
 from cacheservice.store.entry import FLAGS, tags_of
-from cacheservice.store.expiry import HORIZON_MS, NearExpiry
+from cacheservice.store.expiry import ExpiryIndex
 from cacheservice.store.policy import EvictionPolicy
+from cacheservice.store.slots import FIRST_SLOT
+from cacheservice.store.table import Table
 from cacheservice.store.tags import TagIndex
-
-if TYPE_CHECKING:
-    from mypy_extensions import i64
 
 MAX_ENTRIES = 1_280
 """Maximum number of entries in a segment; a larger one is split."""
@@ -20,88 +21,137 @@ HASH_BITS: Final = 64
 
 
 class Segment:
-    """The entries whose hashes begin with the same bits, with their eviction order and indexes by expiry and
-    by tag.
+    """The entries whose hashes begin with the same bits: keeps their table, their eviction order and their
+    indexes by expiry and by tag in step.
 
-    A single dict of three million entries would block for a tenth of a second when it grows; a segment takes
-    half a millisecond.
+    An entry keeps its slot until it is removed, or the segment is split or compacted. `key_hash` is always
+    `hash(key)`, and `cost` what the function of that name returns for the entry.
     """
 
-    __slots__ = ("bytes", "count", "depth", "expiry", "policy", "tags")
+    __slots__ = ("_cost", "bytes", "depth", "expiry", "policy", "table", "tags")
 
-    def __init__(self, policy: EvictionPolicy, now: int, depth: int = 0) -> None:
+    def __init__(self, policy: EvictionPolicy, cost: Callable[[str, bytes], int], depth: int = 0) -> None:
+        self.table = Table()
         self.policy = policy
-        self.expiry = NearExpiry(now)
+        self.expiry = ExpiryIndex()
         self.tags = TagIndex()
         self.depth = depth
         """Number of leading bits that the hashes of all keys in the segment have in common."""
-        self.count = 0
         self.bytes = 0
+        self._cost = cost
 
-    def index(self, key: str, packed: bytes) -> None:
-        """Adds an entry to the indexes by expiry and by tag."""
-        if packed < self.expiry.soonest:
-            self.expiry.note(key, packed)
-        if packed[FLAGS]:
-            self.tags.add(key, tags_of(packed))
+    @property
+    def count(self) -> int:
+        return self.policy.count
 
-    def unindex(self, key: str, packed: bytes) -> None:
-        """Removes an entry from the indexes, after it left the table or before it is replaced there."""
-        if packed < self.expiry.limit:
-            self.expiry.remove(key, packed)
-        if packed[FLAGS]:
-            self.tags.remove(key, tags_of(packed))
+    def get(self, key: str, key_hash: i64) -> bytes | None:
+        """Returns the entry, and counts this as a use."""
+        slot = self.table.find(key, key_hash)
+        if not slot:
+            return None
+        self.policy.use(slot)
+        return self.table.packed(slot)
 
-    def evict(self, size: int, most: int, cost: Callable[[str, bytes], int]) -> tuple[int, int]:
-        """Evicts at least `size` bytes from the segment, as far as it has them, but at most `most` entries.
+    def peek(self, key: str, key_hash: i64) -> bytes | None:
+        """Returns the entry without counting a use."""
+        slot = self.table.find(key, key_hash)
+        return self.table.packed(slot) if slot else None
 
-        Returns the number of bytes and of entries evicted.
-        """
-        limit = self.expiry.limit
-        freed = evicted = 0
-        for key, packed in self.policy.victims():
-            freed += cost(key, packed)
-            evicted += 1
-            if packed < limit or packed[FLAGS]:
-                self.unindex(key, packed)
-            if freed >= size or evicted >= most:
-                break
-        self.bytes -= freed
-        self.count -= evicted
-        return freed, evicted
+    def add(self, key: str, key_hash: i64, packed: bytes, cost: int, cold: bool = False) -> None:
+        """Adds an entry for a key that the segment does not have; with `cold`, as the next to be evicted."""
+        slot = self.table.add(key, key_hash, packed)
+        if cold:
+            self.policy.add_coldest(slot)
+        else:
+            self.policy.add(slot, key_hash)
+        self._index(slot, packed)
+        self.bytes += cost
 
-    def split(self, cost: Callable[[str, bytes], int]) -> Segment:
+    def replace(self, slot: int, replaced: bytes, packed: bytes, growth: int) -> None:
+        """Replaces the slot's entry by one that costs `growth` more. Counts as a use."""
+        self._untag(slot, replaced)
+        self.table.replace(slot, packed)
+        self.policy.use(slot)
+        self._index(slot, packed)
+        self.bytes += growth
+
+    def remove(self, slot: int, key: str) -> int:
+        """Removes the slot's entry, whose key is `key`, and returns its cost."""
+        self.policy.remove(slot)
+        return self._release(slot, key)
+
+    def evict(self) -> int:
+        """Removes the least valuable entry, and returns its cost. There must be one."""
+        slot = self.policy.victim()
+        key = self.table.key(slot)
+        self.policy.evict(slot, hash(key))
+        return self._release(slot, key)
+
+    def slots_with(self, prefix: str) -> list[int]:
+        """Returns the slots of the keys that begin with `prefix`."""
+        table = self.table
+        return [slot for slot in table.slots() if not prefix or table.key(slot).startswith(prefix)]
+
+    def keys(self, slots: list[int] | None = None) -> list[str]:
+        """Returns the keys of the slots; by default all, in no particular order."""
+        table = self.table
+        return [table.key(slot) for slot in (table.slots() if slots is None else slots)]
+
+    def items(self, slots: list[int] | None = None) -> list[tuple[str, bytes]]:
+        """Same as `keys`, with the packed entries."""
+        table = self.table
+        return [(table.key(slot), table.packed(slot)) for slot in (table.slots() if slots is None else slots)]
+
+    def split(self) -> Segment:
         """Moves the entries whose hash has a 1 as its next bit to a new segment."""
         shift: i64 = HASH_BITS - 1 - self.depth
-
-        def goes(key: str) -> bool:
-            position: i64 = hash(key)
-            return position >> shift & 1 == 1
-
         self.depth += 1
-        made = self.expiry.horizon - HORIZON_MS
-        other = Segment(self.policy.split(goes), made, self.depth)
-        other.expiry.soonest = self.expiry.soonest
-        other.count = len(other.policy)
-        other.bytes = sum([cost(key, packed) for key, packed in other.policy.items()])
-        self.count -= other.count
+        other = Segment(self.policy, self._cost, self.depth)
+        table = self.table
+        staying: list[int] = []
+        going: list[int] = []
+        for slot in table.slots():
+            key = table.key(slot)
+            key_hash: i64 = hash(key)
+            if key_hash >> shift & 1:
+                going.append(slot)
+                other.bytes += self._cost(key, table.packed(slot))
+            else:
+                staying.append(slot)
         self.bytes -= other.bytes
-        has_tags = len(self.tags) > 0
-        # Both halves have the same horizon, so empty indexes are right for both.
-        if has_tags or not self.expiry.is_empty:
-            for half in (self, other):
-                half._make_indexes(made, has_tags)
+        other._take(self, going)
+        self._take(self, staying)
         return other
 
     def compact(self) -> None:
-        """Copies keys and small entries to newly allocated memory, and rebuilds the indexes."""
-        self.policy.compact()
-        self._make_indexes(self.expiry.horizon - HORIZON_MS, len(self.tags) > 0)
+        """Copies keys and small entries to newly allocated memory, and gives up the free slots."""
+        self._take(self, self.table.slots())
 
-    def _make_indexes(self, made: int, has_tags: bool) -> None:
-        self.expiry = NearExpiry(made)
-        self.expiry.refresh(self.policy.items(), made)
-        self.tags = TagIndex()
-        if has_tags:
-            for key, packed in self.policy.items():
-                self.tags.add(key, tags_of(packed))
+    def _take(self, source: Segment, slots: list[int]) -> None:
+        """Replaces all entries with those that `source` has in `slots`."""
+        renumbering = [0] * source.table.end
+        for place, slot in enumerate(slots):
+            renumbering[slot] = FIRST_SLOT + place
+        self.table = source.table.copy(slots)
+        self.policy = source.policy.copy(renumbering)
+        self.expiry = source.expiry.copy(slots)
+        self.tags = source.tags.copy(renumbering)
+
+    def _release(self, slot: int, key: str) -> int:
+        """Removes an entry that has left the policy, and returns its cost."""
+        packed = self.table.packed(slot)
+        self.expiry.remove(slot)
+        self._untag(slot, packed)
+        self.table.remove(slot)
+        cost = self._cost(key, packed)
+        self.bytes -= cost
+        return cost
+
+    def _index(self, slot: int, packed: bytes) -> None:
+        self.expiry.note(slot, packed)
+        if packed[FLAGS]:
+            self.tags.add(slot, tags_of(packed))
+
+    def _untag(self, slot: int, packed: bytes) -> None:
+        if packed[FLAGS]:
+            self.tags.remove(slot, tags_of(packed))

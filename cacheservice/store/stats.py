@@ -55,7 +55,7 @@ def usage_of(segments: Sequence[Segment], cost: Callable[[str, bytes], int]) -> 
     scale = len(segments) / len(counted)
     for segment in counted:
         found: dict[str, list[float]] = {}
-        for key, packed in segment.policy.items():
+        for key, packed in segment.items():
             namespace, colon, _ = key.partition(":")
             tally = found.setdefault(namespace if colon else "", [0.0, 0.0, 0.0])
             tally[0] += scale

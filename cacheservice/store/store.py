@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
 from math import ceil
-from typing import TYPE_CHECKING
+
+from mypy_extensions import i64
 
 from cacheservice.errors import EntryTooLarge, Overloaded, ResourceExhausted
 from cacheservice.store.adaptive import Adaptive
@@ -27,17 +27,14 @@ from cacheservice.store.bounds import (
     SPARE_SHIFT,
 )
 from cacheservice.store.curve import HitRatioCurve
-from cacheservice.store.entry import FLAGS, cost_in_bytes, dead_before, version_of
+from cacheservice.store.entry import cost_in_bytes, dead_before, version_of
 from cacheservice.store.freed import sort_freed_memory
 from cacheservice.store.lfu import LFU
-from cacheservice.store.policy import EvictionPolicy, ReadMany
-from cacheservice.store.queue import FIFO, LRU
+from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
 from cacheservice.store.s3fifo import S3FIFO
 from cacheservice.store.segment import HASH_BITS, MAX_ENTRIES, Segment
 from cacheservice.store.stats import StoreStats, Usage, usage_of
-
-if TYPE_CHECKING:
-    from mypy_extensions import i64
+from cacheservice.store.table import check_key
 
 POLICIES: dict[str, type[EvictionPolicy]] = {
     "lru": LRU,
@@ -71,7 +68,6 @@ class Store:
         max_bytes: int,
         policy: str = "lru",
         *,
-        now: int,
         cost: Callable[[str, bytes], int] | None = None,
     ) -> None:
         self.max_bytes = max_bytes
@@ -85,10 +81,8 @@ class Store:
         self._count = 0
         self._cost = cost or cost_in_bytes(policy)
         self.curve = HitRatioCurve(POLICIES[policy], max_bytes, self._cost, lambda: self.stats.reads)
-        self._get_many: ReadMany = POLICIES[policy].get_many
-        self._get_unnoted: ReadMany = LRU.peek_many if policy == "lru" else self._get_many
         self._batches = 0
-        self._segments = [Segment(POLICIES[policy](), now)]
+        self._segments = [Segment(POLICIES[policy](), self._cost)]
         self._shift = HASH_BITS
         self._native_shift: i64 = HASH_BITS - 1
         """The same for an i64, which is faster, but cannot be shifted by 64. A shift by 63 leaves the sign,
@@ -98,7 +92,6 @@ class Store:
         self._rotor = 0
         self._looked_at = 0
         """Number of segments that `upkeep` has found nothing to do for in its current round."""
-        self._upkeep_of_curve: Iterator[None] = iter(())
         self._now = -1
         self._dead = b""
 
@@ -106,9 +99,9 @@ class Store:
         """Returns the entry, fresh or stale. Counts as a use, and as a hit or a miss."""
         position: i64 = hash(key)
         segment = self._segments[position >> self._native_shift]
-        packed = segment.policy.get(key)
+        packed = segment.get(key, position)
         if packed is not None and packed < (self._dead if now == self._now else self._dead_by(now)):
-            self._remove(segment, key)
+            self._remove(key)
             self.stats.expired_on_access += 1
             packed = None
         if position < self.curve.below:
@@ -126,16 +119,29 @@ class Store:
         segments, dead = self._segments, self._dead_by(now)
         shift = self._native_shift
         below: i64 = self.curve.below
+        self._batches += 1
+        is_noted = (
+            self._batches % BATCHES_PER_USE == 0 or self.bytes > self.limit >> 1 or self.policy != "lru"
+        )
         sampled: list[int] = []
-        policies: list[EvictionPolicy] = []
+        homes: list[Segment] = []
+        slots: list[int] = []
         for key in keys:
             position: i64 = hash(key)
             if position < below:
-                sampled.append(len(policies))
-            policies.append(segments[position >> shift].policy)
-        self._batches += 1
-        is_noted = self._batches % BATCHES_PER_USE == 0 or self.bytes > self.limit >> 1
-        found = self._get_many(policies, keys) if is_noted else self._get_unnoted(policies, keys)
+                sampled.append(len(slots))
+            segment = segments[position >> shift]
+            homes.append(segment)
+            slots.append(segment.table.find(key, position))
+        # In loops as short as these, the processor waits for the memory of several entries at a time.
+        found = [
+            home.table.packed(slot) if slot else None
+            for home, slot in zip(homes, slots)  # noqa: B905  (with `strict` it is not compiled)
+        ]
+        if is_noted:
+            for home, slot in zip(homes, slots):  # noqa: B905
+                if slot:
+                    home.policy.use(slot)
         # Built-ins on the whole list are the fastest way to find out that no entry needs any work.
         unfound = 0
         if not all(found) or min(found) < dead:  # type: ignore[type-var, operator]
@@ -152,7 +158,7 @@ class Store:
         for place in unfound:
             if found[place] is not None:
                 found[place] = None
-                if self._remove(self._segments[hash(keys[place]) >> self._shift], keys[place]) is not None:
+                if self._remove(keys[place]):
                     self.stats.expired_on_access += 1
         return len(unfound)
 
@@ -164,7 +170,7 @@ class Store:
     def peek(self, key: str, now: int) -> bytes | None:
         """Returns the entry, fresh or stale, without counting anything."""
         position: i64 = hash(key)
-        packed = self._segments[position >> self._native_shift].policy.peek(key)
+        packed = self._segments[position >> self._native_shift].peek(key, position)
         return None if packed is None or packed < self._dead_by(now) else packed
 
     def set(self, key: str, packed: bytes, cold: bool = False) -> None:
@@ -174,6 +180,7 @@ class Store:
         Overloaded if this and other large entries need more evictions than one step may do. The entry is not
         stored then, and the one that it should have replaced may be among those evicted.
         """
+        check_key(key)
         cost = self._cost(key, packed)
         if cost > self.max_bytes:
             raise EntryTooLarge(
@@ -183,8 +190,8 @@ class Store:
             )
         position: i64 = hash(key)
         segment = self._segments[position >> self._native_shift]
-        policy = segment.policy
-        replaced = policy.peek(key)
+        slot = segment.table.find(key, position)
+        replaced = segment.table.packed(slot) if slot else None
         growth = cost if replaced is None else cost - self._cost(key, replaced)
         if self.bytes + growth > self.limit:
             # Replacing keeps the entry's place in the policy, so that a new value counts as a use and not as
@@ -195,25 +202,16 @@ class Store:
                 most += MOST_SPARE
                 spare = min(self.limit >> SPARE_SHIFT, MOST_SPARE * growth)
             left = self._make_room(growth, segment, min(most, MAX_EVICTIONS), spare)
-            if replaced is not None and policy.peek(key) is None:
+            if slot and not segment.table.holds(slot):
                 replaced = None
                 growth = cost
                 self._make_room(growth, segment, left)
         if replaced is None:
-            if cold:
-                policy.add_coldest(key, packed)
-            else:
-                policy.add(key, packed)
-            segment.count += 1
+            segment.add(key, position, packed, cost, cold)
             self._count += 1
         else:
-            if replaced < segment.expiry.limit or replaced[FLAGS]:
-                segment.unindex(key, replaced)
-            policy.replace(key, packed)
+            segment.replace(slot, replaced, packed, growth)
         self.bytes += growth
-        segment.bytes += growth
-        if packed < segment.expiry.soonest or packed[FLAGS]:
-            segment.index(key, packed)
         stats = self.stats
         stats.sets += 1
         stats.written += cost
@@ -232,7 +230,7 @@ class Store:
 
     def drop(self, key: str) -> bool:
         """Like `delete`, but not counted in the statistics as a deletion."""
-        if self._remove(self._segments[hash(key) >> self._shift], key) is None:
+        if not self._remove(key):
             return False
         if hash(key) < self.curve.below:
             self.curve.delete(key)
@@ -240,7 +238,7 @@ class Store:
 
     def warm(self, key: str) -> None:
         """Notes a use of the entry, which counts as no hit."""
-        self._segments[hash(key) >> self._shift].policy.get(key)
+        self._segments[hash(key) >> self._shift].get(key, hash(key))
 
     def part_of(self, key: str) -> str:  # noqa: ARG002
         """The name in `parts` of the one that the key belongs to."""
@@ -277,36 +275,26 @@ class Store:
     def upkeep(self, now: int) -> bool:
         """Does one step of the background work, in a millisecond or two; returns True if more is waiting.
 
-        It evicts entries if large ones exceeded the limit, removes expired entries, and indexes those that
-        expire soon. Must be called at least every second.
+        It evicts entries if large ones exceeded the limit, and removes expired entries. Must be called at
+        least every second.
         """
         if self.bytes > self.limit:
             self._make_room(0, self._segments[0], MAX_EVICTIONS)
             return True
-        for _ in self._upkeep_of_curve:
-            return True
         while self._looked_at < len(self._segments):
             segment = self._segments[self._looked_at]
-            due = segment.expiry.take_due(now, EXPIRED_AT_A_TIME)
-            if due:
+            if segment.expiry.has_due(now):
+                due = segment.keys(segment.expiry.due(now, EXPIRED_AT_A_TIME))
                 for key in due:
-                    self._remove(segment, key)
-                    if hash(key) < self.curve.below:
-                        self.curve.delete(key)
+                    self.drop(key)
                 self.stats.expired_unseen += len(due)
                 sort_freed_memory()
-                return True
-            if segment.expiry.is_outdated(now):
-                if self._looked_at == 0:
-                    self._upkeep_of_curve = self.curve.drop_dead(now)
-                if not segment.expiry.advance(now):
-                    segment.expiry.refresh(segment.policy.items(), now)
                 return True
             self._looked_at += 1
             if self._looked_at % LOOKED_AT_AT_A_TIME == 0:
                 return True
         self._looked_at = 0
-        return False
+        return self.curve.drop_dead(now)
 
     def compact(self) -> Iterator[None]:
         """Copies keys and small entries to newly allocated memory, one segment per step."""
@@ -321,7 +309,7 @@ class Store:
         A step costs a look-up, and a deletion for each of up to REMOVALS_AT_A_TIME entries.
         """
         for segment in self._each_segment():
-            yield from self._invalidate(segment.tags.keys(tag), version)
+            yield from self._invalidate(segment.keys(segment.tags.slots(tag)), version)
 
     def invalidate_prefix(self, prefix: str, version: int) -> Iterator[list[RemovedEntry]]:
         """Removes the entries whose key begins with `prefix` and whose version is at most `version`, and
@@ -330,8 +318,7 @@ class Store:
         A step looks at every key of one segment, and removes up to REMOVALS_AT_A_TIME entries.
         """
         for segment in self._each_segment():
-            keys = [key for key, _ in segment.policy.items() if key.startswith(prefix)]
-            yield from self._invalidate(keys, version)
+            yield from self._invalidate(segment.keys(segment.slots_with(prefix)), version)
 
     def scan(self, prefix: str, now: int, start: int = 0) -> Iterator[tuple[int, list[FoundEntry]]]:
         """Yields the entries whose key begins with `prefix` in the order of hashes, from position `start`.
@@ -344,8 +331,8 @@ class Store:
             dead = self._dead_by(now)
             found = [
                 (_position(key), key, packed)
-                for key, packed in segment.policy.items()
-                if packed >= dead and key.startswith(prefix) and _position(key) >= start
+                for key, packed in segment.items(segment.slots_with(prefix))
+                if packed >= dead and _position(key) >= start
             ]
             found.sort()
             yield end, found
@@ -362,7 +349,7 @@ class Store:
         """
         for position, segment in self._segments_from(start):
             first, last = ceil(segment.count * begin), ceil(segment.count * end)
-            yield position, list(islice(segment.policy.hottest(), first, last))
+            yield position, segment.items(segment.policy.hottest()[first:last])
 
     def counts(self, start: int = 0) -> Iterator[tuple[int, int]]:
         """Yields the positions of `walk` with the number of entries, without looking at these."""
@@ -379,7 +366,7 @@ class Store:
     def __iter__(self) -> Iterator[str]:
         """Yields all keys in no particular order, including expired ones that are not removed yet."""
         for segment in self._each_segment():
-            yield from [key for key, _ in segment.policy.items()]
+            yield from segment.keys()
 
     def _dead_by(self, now: int) -> bytes:
         """Upper bound to compare packed entries with: exactly those that are dead at `now` are less."""
@@ -406,28 +393,21 @@ class Store:
             yield segment
             position += 1 << HASH_BITS - segment.depth
 
-    def _remove(self, segment: Segment, key: str) -> bytes | None:
-        packed = segment.policy.pop(key)
-        if packed is not None:
-            self._strike(segment, key, packed)
-        return packed
-
-    def _strike(self, segment: Segment, key: str, packed: bytes) -> None:
-        """Updates the counts and indexes for an entry that was removed from the table."""
-        cost = self._cost(key, packed)
-        self.bytes -= cost
-        segment.bytes -= cost
-        segment.count -= 1
-        self._count -= 1
-        if packed < segment.expiry.limit or packed[FLAGS]:
-            segment.unindex(key, packed)
+    def _remove(self, key: str) -> bool:
+        position: i64 = hash(key)
+        segment = self._segments[position >> self._native_shift]
+        slot = segment.table.find(key, position)
+        if slot:
+            self.bytes -= segment.remove(slot, key)
+            self._count -= 1
+        return slot > 0
 
     def _invalidate(self, keys: Sequence[str], version: int) -> Iterator[list[RemovedEntry]]:
         for start in range(0, len(keys) or 1, REMOVALS_AT_A_TIME):
             removed: list[RemovedEntry] = []
             for key in keys[start : start + REMOVALS_AT_A_TIME]:
                 # The segment may have been split since the previous step.
-                packed = self._segments[hash(key) >> self._shift].policy.peek(key)
+                packed = self._segments[hash(key) >> self._shift].peek(key, hash(key))
                 if packed is not None and version_of(packed) <= version and self.drop(key):
                     removed.append((key, version_of(packed)))
             self.stats.invalidated += len(removed)
@@ -446,12 +426,16 @@ class Store:
         before, left = self.bytes, most
         over = before + extra + spare - self.limit
         while over > 0 and left and self.bytes:
-            freed, evicted = self._fuller(segment).evict(over, min(left, FROM_ONE_SEGMENT), self._cost)
-            self.bytes -= freed
-            self._count -= evicted
-            self.stats.evictions += evicted
-            over -= freed
-            left -= evicted
+            fuller = self._fuller(segment)
+            for _ in range(min(left, FROM_ONE_SEGMENT, fuller.count)):
+                freed = fuller.evict()
+                self.bytes -= freed
+                self._count -= 1
+                self.stats.evictions += 1
+                left -= 1
+                over -= freed
+                if over <= 0:
+                    break
         overdraft = self.bytes - self.limit
         if overdraft > min(MAX_OVERDRAFT, self.max_bytes // 8) and extra > before - self.bytes:
             raise Overloaded(
@@ -473,7 +457,7 @@ class Store:
             self._segments = [each for each in self._segments for _ in range(2)]
             self._shift -= 1
             self._native_shift = self._shift
-        upper = segment.split(self._cost)
+        upper = segment.split()
         span = 1 << HASH_BITS - segment.depth - self._shift
         first = (position >> self._shift) // (2 * span) * 2 * span
         self._segments[first + span : first + 2 * span] = [upper] * span

@@ -4,41 +4,52 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cacheservice.store.slots import Renumbering
+
 
 class TagIndex:
-    """Keys by tag. Most tags occur on a single entry of a segment; such a tag costs one place in a dict."""
+    """Slots by tag. Most tags occur on a single entry of a segment; such a tag costs one place in a dict."""
 
-    __slots__ = ("_keys",)
+    __slots__ = ("_slots",)
 
     def __init__(self) -> None:
-        self._keys: dict[str, str | dict[str, None]] = {}
+        self._slots: dict[str, int | dict[int, None]] = {}
 
-    def add(self, key: str, tags: Iterable[str]) -> None:
+    def add(self, slot: int, tags: Iterable[str]) -> None:
         for tag in tags:
-            held = self._keys.get(tag)
-            if held is None or held == key:
-                self._keys[tag] = key
-            elif isinstance(held, dict):
-                held[key] = None
-            else:
-                self._keys[tag] = {held: None, key: None}
-
-    def remove(self, key: str, tags: Iterable[str]) -> None:
-        for tag in tags:
-            held = self._keys.get(tag)
+            held = self._slots.get(tag)
             if isinstance(held, dict):
-                held.pop(key, None)
-                if not held:
-                    del self._keys[tag]
-            elif held == key:
-                del self._keys[tag]
+                held[slot] = None
+            elif held is None or held == slot:
+                self._slots[tag] = slot
+            else:
+                self._slots[tag] = {held: None, slot: None}
 
-    def keys(self, tag: str) -> list[str]:
-        """Keys of the entries that have `tag`."""
-        held = self._keys.get(tag)
+    def remove(self, slot: int, tags: Iterable[str]) -> None:
+        for tag in tags:
+            held = self._slots.get(tag)
+            if isinstance(held, dict):
+                held.pop(slot, None)
+                if not held:
+                    del self._slots[tag]
+            elif held == slot:
+                del self._slots[tag]
+
+    def slots(self, tag: str) -> list[int]:
+        """Slots of the entries that have `tag`."""
+        held = self._slots.get(tag)
         if held is None:
             return []
-        return [held] if isinstance(held, str) else list(held)
+        return list(held) if isinstance(held, dict) else [held]
+
+    def copy(self, renumbering: Renumbering) -> TagIndex:
+        """Returns an index of the slots that `renumbering` keeps."""
+        copy = TagIndex()
+        for tag in self._slots:
+            for slot in self.slots(tag):
+                if renumbering[slot]:
+                    copy.add(renumbering[slot], (tag,))
+        return copy
 
     def __len__(self) -> int:
-        return len(self._keys)
+        return len(self._slots)

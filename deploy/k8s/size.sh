@@ -17,7 +17,7 @@ case $1 in *GiB) mib=$((mib * 1024)) ;; esac
 # In thousandths of a MiB.
 process=$((mib * 1150 + 64000 + (mib > 512 ? mib * 125 : 64000)))
 container=$(((process * 11 + 639999) / 640000 * 64))
-drain=$(((mib + 89) / 90 * 10))
+drain=$(((mib + 49) / 50 * 10))
 drain=$((drain < 30 ? 30 : drain > 3600 ? 3600 : drain))
 
 cat <<END

@@ -52,7 +52,7 @@ def test_limit_and_policy(log: Path) -> None:
 
 
 def test_a_bound_in_bytes_evicts(log: Path) -> None:
-    small = simulate("--trace", str(log), "--max-memory", "64KiB")
+    small = simulate("--trace", str(log), "--max-memory", "32KiB")
     large = simulate("--trace", str(log), "--max-memory", "4MiB")
     assert small["evictions"] > large["evictions"] == 0
     assert small["miss_ratio"] > large["miss_ratio"]

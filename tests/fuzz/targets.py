@@ -52,7 +52,7 @@ METHOD = "/test.Test/Method"
 
 def new_shard() -> Shard:
     clock = ManualClock(NOW)
-    return Shard("n1", Store(STORE_BYTES, now=NOW), clock, Namespaces(), Random(1))
+    return Shard("n1", Store(STORE_BYTES), clock, Namespaces(), Random(1))
 
 
 def exchange(message: pb.ExchangeRequest) -> None:

@@ -51,7 +51,7 @@ class Cluster:
         config: NodeConfig | None = None,
         namespaces: Namespaces = NO_NAMESPACES,
     ) -> Node:
-        store = Store(1 << 16, now=self.clock.now_ms())
+        store = Store(1 << 16)
         return Node(
             config or NodeConfig(name),
             Shard(name, store, self.clock, namespaces, Random(1)),

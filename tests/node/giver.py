@@ -127,7 +127,7 @@ class Others(NoTransport):
 
 
 def new_shard(node_id: str, clock: Clock, max_bytes: int = 1 << 30) -> Shard:
-    store = Store(max_bytes, now=clock.now_ms())
+    store = Store(max_bytes)
     return Shard(node_id, store, clock, Namespaces(), Random(1))
 
 

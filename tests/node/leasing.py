@@ -28,7 +28,7 @@ class Fixture:
 
     def __init__(self, policy: NamespacePolicy = POLICY) -> None:
         self.clock = ManualClock()
-        store = Store(1 << 20, now=self.clock.now_ms())
+        store = Store(1 << 20)
         self.shard = Shard("n1", store, self.clock, Namespaces(policy), Random(1))
 
     def do(self, operation: Operation) -> Result:

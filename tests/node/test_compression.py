@@ -55,7 +55,7 @@ class Fixture:
         max_bytes: int = 1 << 24,
     ) -> None:
         self.clock = ManualClock()
-        self.store = Store(max_bytes, now=self.clock.now_ms())
+        self.store = Store(max_bytes)
         self.compression = Compression(self.store, namespaces, learn, SAMPLE_BYTES, rarer=2)
         self.shard = Shard("n1", self.store, self.clock, namespaces, Random(1), compression=self.compression)
 
@@ -164,7 +164,7 @@ def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch
     monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 0.999)
     estimates = []
     for namespaces in (COMPRESSED, Namespaces()):
-        at = Fixture(namespaces, max_bytes=60_000)
+        at = Fixture(namespaces, max_bytes=32_000)
         at.write("a", range(100))  # To learn from.
         at.shard.delete_many([f"a:{number}" for number in range(100)])
         for number in [*range(400)] * 4:

@@ -23,7 +23,7 @@ from cacheservice.store import Entry, Store
 class Fixture:
     def __init__(self) -> None:
         self.clock = ManualClock()
-        store = Store(1 << 16, now=self.clock.now_ms())
+        store = Store(1 << 16)
         self.shard = Shard("n1", store, self.clock, Namespaces(), Random(1))
         self.events = Events("n1", self.shard, self.clock, lambda: 7)
         self.woken = 0

@@ -139,7 +139,7 @@ class HotShard:
 
     def __init__(self, namespaces: Namespaces | None = None) -> None:
         clock = ManualClock()
-        store = Store(1 << 20, now=clock.now_ms())
+        store = Store(1 << 20)
         self.clock = clock
         self.shard = Shard("n1", store, clock, namespaces or Namespaces(), Random(1))
 

@@ -89,7 +89,7 @@ def test_an_hour_has_a_bound_in_bytes(length: int) -> None:
 
 def test_reads_count_and_writes_do_not() -> None:
     clock = ManualClock()
-    shard = Shard("n1", Store(1 << 24, now=clock.now_ms()), clock, Namespaces(), Random(1))
+    shard = Shard("n1", Store(1 << 24), clock, Namespaces(), Random(1))
     for _ in range(2):
         shard.apply(Set("written", b"v"))
         shard.apply(Delete("written"))
@@ -100,7 +100,7 @@ def test_reads_count_and_writes_do_not() -> None:
 
 def test_with_a_high_load_a_sample_stands_for_all() -> None:
     clock = ManualClock()
-    shard = Shard("n1", Store(1 << 24, now=clock.now_ms()), clock, Namespaces(), Random(1))
+    shard = Shard("n1", Store(1 << 24), clock, Namespaces(), Random(1))
     for _ in range(1_000):
         clock.advance(10)
         shard.get_many(["often"] * 90 + ["rare"] * 10)

@@ -37,7 +37,7 @@ class Starting:
 
     def __init__(self) -> None:
         self.clock = clock = ManualClock()
-        self.store = Store(MAX_BYTES, now=clock.now_ms())
+        self.store = Store(MAX_BYTES)
         self.shard = Shard("n1", self.store, clock, NAMESPACES, Random(1))
         self.node = Node(NodeConfig("n1"), self.shard, clock, NoTransport(), view_of())
         self.version = (clock.wall_ms() - 1_000) << LOGICAL_BITS

@@ -23,7 +23,7 @@ def fill(store: Store | PartitionedStore, prefix: str, count: int) -> None:
 
 @pytest.mark.parametrize("policy", POLICIES)
 def test_only_what_is_too_much_is_evicted(policy: str) -> None:
-    store = PartitionedStore(Store(1 << 24, policy, now=0), {"b": Store(1 << 24, policy, now=0)})
+    store = PartitionedStore(Store(1 << 24, policy), {"b": Store(1 << 24, policy)})
     for prefix in ("a:", "b:", "c:"):
         fill(store, prefix, 1_500)
     quota = Quota("shop", ("a:", "b:"), 1_000 * cost_in_bytes(policy)("a:0000", PACKED))
@@ -34,7 +34,7 @@ def test_only_what_is_too_much_is_evicted(policy: str) -> None:
 
 
 def test_what_is_used_stays() -> None:
-    store = Store(1 << 24, now=0)
+    store = Store(1 << 24)
     fill(store, "a:", 10)
     store.get("a:0000", 0)
     list(Quotas(store, ManualClock(), lambda: [Quota("shop", ("a:",), 2 * COST)], Counter()).enforce())
@@ -42,7 +42,7 @@ def test_what_is_used_stays() -> None:
 
 
 def test_entries_are_counted_rarely_unless_much_is_written() -> None:
-    store, clock = Store(800 * COST, now=0), ManualClock()
+    store, clock = Store(800 * COST), ManualClock()
     quotas = Quotas(store, clock, lambda: [Quota("shop", ("a",), 10 * COST)], Counter())
 
     def counts() -> bool:

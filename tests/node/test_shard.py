@@ -42,7 +42,7 @@ from cacheservice.store import Entry, Packed, Store, unpack
 class Fixture:
     def __init__(self, max_bytes: int = 1 << 20, namespaces: Namespaces | None = None) -> None:
         self.clock = ManualClock()
-        store = Store(max_bytes, now=self.clock.now_ms())
+        store = Store(max_bytes)
         self.shard = Shard("n1", store, self.clock, namespaces or Namespaces(), Random(1))
 
     def do(self, operation: Operation) -> Result:

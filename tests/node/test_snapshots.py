@@ -20,9 +20,19 @@ from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS, Fence, FenceKind
-from cacheservice.node.snapshots.blocks import SnapshotBlock
+from cacheservice.node.snapshots.blocks import ENTRIES as ENTRIES_KIND
+from cacheservice.node.snapshots.blocks import (
+    ENTRIES_PER_GROUP,
+    GROUP_BYTES,
+    GROUP_ROWS,
+    ROOM_PER_GROUP,
+    TOMBSTONES,
+    Regrouping,
+    SnapshotBlock,
+)
 from cacheservice.node.snapshots.capture import capture
 from cacheservice.node.snapshots.restoring import SnapshotTime, outlived_by, restore
+from cacheservice.node.snapshots.slices import regrouped
 from cacheservice.ring import Ring
 from cacheservice.store import Entry, Store
 from tests.node.cluster import NO_NAMESPACES
@@ -48,7 +58,7 @@ FENCES = st.builds(
 
 
 def node_with(clock: ManualClock) -> Node:
-    store = Store(1 << 24, now=clock.now_ms())
+    store = Store(1 << 24)
     shard = Shard("n1", store, clock, NO_NAMESPACES, Random(1))
     return Node(NodeConfig("n1"), shard, clock, NoTransport(), ClusterView(Ring(())))
 
@@ -114,6 +124,48 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
 
 def moved(entry: Entry, ms: int) -> Entry:
     return replace(entry, created=entry.created + ms, expires=entry.expires and entry.expires + ms)
+
+
+async def regrouped_from(
+    blocks: list[SnapshotBlock], entries: int, room: int = 1 << 40
+) -> list[SnapshotBlock]:
+    async def read() -> AsyncIterator[SnapshotBlock]:
+        for block in blocks:
+            yield block
+
+    return [block async for block in regrouped(read(), entries, room)]
+
+
+async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_within_their_place() -> None:
+    places = [(TOMBSTONES, 0), *[(ENTRIES_KIND, warmth) for warmth in (0, 1, 1, 1, 4)]]
+    written = [
+        SnapshotBlock(kind, warmth, [(f"{first}:{row}", b"%d" % row) for row in range(1_500)])
+        for first, (kind, warmth) in enumerate(places)
+    ]
+    assert await regrouped_from(written, 2 * ENTRIES_PER_GROUP - 1) == written
+    blocks = await regrouped_from(written, 4 * ENTRIES_PER_GROUP)
+    assert blocks[0] == written[0]
+    assert [block.place for block in blocks] == sorted(block.place for block in blocks)
+    before, after = (
+        sorted((one.place, row) for one in some for row in one.rows) for some in (written, blocks)
+    )
+    assert after == before
+    for block in blocks[1:]:
+        assert len({hash(key) >> 62 for key, _ in block.rows}) == 1
+        assert len(block.rows) <= GROUP_ROWS
+
+
+@pytest.mark.parametrize("size", [GROUP_BYTES // 10, 4 * GROUP_BYTES])
+def test_what_waits_to_be_regrouped_is_a_small_part_of_the_store_however_large_the_entries(size: int) -> None:
+    room, packed = 4 * ROOM_PER_GROUP, bytes(size)
+    regrouping = Regrouping(entries=10**12, room=room)
+    waiting = 0
+    for number in range(300):
+        blocks = list(regrouping.add(SnapshotBlock(ENTRIES_KIND, 1, [(str(number), packed)])))
+        assert all(len(block.rows) * size < GROUP_BYTES + size for block in blocks)
+        waiting += 1 - sum(len(block.rows) for block in blocks)
+        assert waiting * size <= room / 64
+    assert sum(len(block.rows) for block in regrouping.rest()) == waiting
 
 
 async def test_the_hottest_come_first_and_every_entry_once() -> None:

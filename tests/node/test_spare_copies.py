@@ -31,8 +31,9 @@ def full(store: Store | PartitionedStore, *namespaces: str) -> Shard:
 
 
 def test_the_coldest_spare_copies_go_and_nothing_else() -> None:
-    shard = full(Store(200_000, now=0), "")
-    before = list(shard.store)
+    shard = full(Store(200_000), "")
+    [(_, hottest)] = shard.store.walk()
+    before = [key for key, _ in reversed(hottest)]
     spare_copies = SpareCopies(shard, lambda key: "spare" in key)
     spare_copies.make_room("new", 1_000)
     assert shard.store.has_room("new", 1_000)
@@ -43,14 +44,14 @@ def test_the_coldest_spare_copies_go_and_nothing_else() -> None:
 
 
 def test_without_spare_copies_nothing_goes() -> None:
-    shard = full(Store(200_000, now=0), "")
+    shard = full(Store(200_000), "")
     before = list(shard.store)
     SpareCopies(shard, lambda _: False).make_room("new", 1_000)
     assert list(shard.store) == before
 
 
 def test_new_spare_copies_are_refused_only_until_the_node_has_left() -> None:
-    spare_copies = SpareCopies(full(Store(200_000, now=0), ""), lambda _: False)
+    spare_copies = SpareCopies(full(Store(200_000), ""), lambda _: False)
     for is_moving in (True, False):
         spare_copies.view_changed(is_moving=is_moving)
         assert not spare_copies.are_refused("new")
@@ -59,7 +60,7 @@ def test_new_spare_copies_are_refused_only_until_the_node_has_left() -> None:
 
 
 def test_a_namespace_with_memory_of_its_own_makes_its_own_room() -> None:
-    store = PartitionedStore(Store(100_000, now=0), {"a": Store(100_000, now=0)})
+    store = PartitionedStore(Store(100_000), {"a": Store(100_000)})
     shard = full(store, "a:", "")
     others = [key for key in store if not key.startswith("a:")]
     SpareCopies(shard, lambda key: "spare" in key).make_room("a:new", 1_000)
@@ -69,7 +70,7 @@ def test_a_namespace_with_memory_of_its_own_makes_its_own_room() -> None:
 
 def test_where_spare_copies_are_rare_few_entries_are_looked_at() -> None:
     """Each entry that needs room takes some, as those do that are handed over to a full node."""
-    shard = full(Store(20_000_000, now=0), "")
+    shard = full(Store(20_000_000), "")
     asked: Counter[bool] = Counter()
 
     def is_spare(key: str) -> bool:

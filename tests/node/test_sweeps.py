@@ -22,7 +22,7 @@ LIMITS = Limits(100, 1 << 20)
 
 @pytest.fixture
 def store() -> Store:
-    return Store(1 << 30, now=0)
+    return Store(1 << 30)
 
 
 @pytest.fixture

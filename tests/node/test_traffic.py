@@ -19,7 +19,7 @@ from cacheservice.store import Store
 
 def shard_of(clock: ManualClock, *names: str) -> Shard:
     namespaces = Namespaces(by_name=dict.fromkeys(names, NamespacePolicy()))
-    return Shard("n1", Store(1 << 24, now=clock.now_ms()), clock, namespaces, Random(1))
+    return Shard("n1", Store(1 << 24), clock, namespaces, Random(1))
 
 
 @pytest.fixture

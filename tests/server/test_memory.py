@@ -2,7 +2,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
+import platform
 import resource
+import subprocess
+import sys
 from functools import partial
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
@@ -31,7 +35,7 @@ class Filled:
     """A store that is written to without end, and its keeper."""
 
     def __init__(self) -> None:
-        self.store = Store(MAX_BYTES, now=0)
+        self.store = Store(MAX_BYTES)
         self.keeper = MemoryKeeper(self.store)
         self._number = 0
 
@@ -156,3 +160,36 @@ def test_the_collector_no_longer_sees_what_was_made_before() -> None:
         assert gc.get_freeze_count() >= before + len(kept)
     finally:
         gc.unfreeze()
+
+
+GROWS = """
+import resource
+from cacheservice.server.process.memory import growing_heap, resident_bytes, settle_allocator
+
+def faults():
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+
+settle_allocator()
+before, held, taken = resident_bytes(), [], 0
+with growing_heap({size}) as provide:
+    for number in range(1, 256):
+        provide()
+        taken -= faults()
+        held.append(bytes([number]) * 200_000)
+        taken += faults()
+assert [set(value) for value in held] == [{{number}} for number in range(1, 256)]
+print(taken, resident_bytes() - before - 255 * 200_000)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have no such heap")
+def test_a_growing_heap_is_provided_with_pages_ahead_but_not_far() -> None:
+    def grow(size: int) -> list[int]:
+        command = [sys.executable, "-c", GROWS.format(size=size)]
+        return list(
+            map(int, subprocess.check_output(command, env=os.environ | {"GLIBC_TUNABLES": ""}).split())
+        )
+
+    (usual_faults, _), (faults, unused) = grow(0), grow(512 * MiB)
+    assert faults <= usual_faults / 4
+    assert unused < (512 / 64 + 2) * MiB

@@ -41,7 +41,7 @@ class SlowNode(Node):
 
     def __init__(self) -> None:
         clock = ManualClock()
-        shard = Shard("n1", Store(1 << 16, now=clock.now_ms()), clock, Namespaces(), Random(1))
+        shard = Shard("n1", Store(1 << 16), clock, Namespaces(), Random(1))
         super().__init__(NodeConfig("n1"), shard, clock, NoTransport(), ClusterView(Ring(())))
         self.started = asyncio.Semaphore(0)
         self.let_go = asyncio.Event()

@@ -22,7 +22,7 @@ KEYS = [f"k{number}" for number in range(3_000)]
 """The hottest first."""
 WEIGHTS = list(accumulate((rank + 1) ** -0.9 for rank in range(len(KEYS))))
 VALUE = bytes(100)
-NODE_BYTES = 95_000
+NODE_BYTES = 60_000
 """Of each node: all together hold about half of the keys once, or a quarter of them twice."""
 TIMEOUT_MS = 2_000
 

@@ -89,7 +89,7 @@ class SimNode:
         )
         self.core = Membership(local, config, Random(world.rng.random()), clock.now_ms())
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
-        store = Store(world.max_bytes, now=clock.now_ms())
+        store = Store(world.max_bytes)
         self.node = Node(
             NodeConfig(node_id),
             Shard(

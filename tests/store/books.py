@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from cacheservice.store import Store, tags_of
 from cacheservice.store.entry import dead_at
+from cacheservice.store.expiry import LAST_TICK, TICK_MS
 from cacheservice.store.segment import HASH_BITS, Segment
 
 SMALL_SEGMENT = 4
@@ -28,21 +29,22 @@ def check_books(store: Store) -> None:
         span = 1 << HASH_BITS - segment.depth
         indexes = range(first >> store._shift, first + span >> store._shift)
         assert all(store._segments[index] is segment for index in indexes)
-        held = dict(segment.policy.items())
+        held = dict(segment.items())
         assert all(first <= hash(key) % (1 << HASH_BITS) < first + span for key in held)
-        assert segment.count == len(segment.policy) == len(held)
+        assert segment.count == len(held)
+        assert sorted(segment.policy.hottest()) == segment.table.slots()
         assert segment.bytes == sum(store._cost(key, packed) for key, packed in held.items())
-        near = {key for key, packed in held.items() if dead_at(packed) < segment.expiry.horizon}
-        noted = [key for bucket in segment.expiry._buckets.values() for key in bucket]
-        assert len(noted) == len(near)
-        assert set(noted) == near
-        assert segment.expiry.limit <= segment.expiry.soonest
-        assert all(packed >= segment.expiry.soonest for key, packed in held.items() if key not in near)
-        for tag in segment.tags._keys:
-            assert sorted(segment.tags.keys(tag)) == sorted(
+        ticks = {key: dead_at(packed) // TICK_MS for key, packed in held.items()}
+        noted = {slot: tick for slot, tick in enumerate(segment.expiry._ticks) if tick < LAST_TICK}
+        assert dict(zip(segment.keys(list(noted)), noted.values(), strict=True)) == {
+            key: tick for key, tick in ticks.items() if tick < LAST_TICK
+        }
+        assert all(tick >= segment.expiry._soonest for tick in ticks.values())
+        for tag in segment.tags._slots:
+            assert sorted(segment.keys(segment.tags.slots(tag))) == sorted(
                 key for key, packed in held.items() if tag in tags_of(packed)
             )
-        assert {tag for packed in held.values() for tag in tags_of(packed)} == set(segment.tags._keys)
+        assert {tag for packed in held.values() for tag in tags_of(packed)} == set(segment.tags._slots)
         total += segment.bytes
         entries += segment.count
     assert store.bytes == total

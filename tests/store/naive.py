@@ -2,35 +2,29 @@
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from copy import deepcopy
+from itertools import count
 
-from xxhash import xxh64_intdigest
+from librt.vecs import vec
+from mypy_extensions import i32
 
 from cacheservice.store import lfu
 from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
+from cacheservice.store.segment import HASH_BITS
 
 ROOMY_PLACES = 1 << 16
 
 
-class Key(str):
-    """A key whose hash is the same in every process, and may be chosen.
+def position_of(key: str) -> int:
+    """Where the key stands in a store. That differs from process to process, as Python's hashes do."""
+    return hash(key) % (1 << HASH_BITS)
 
-    Where a key stands in the store follows from its hash, and Python's own differs from run to run.
-    """
 
-    __slots__ = ("position",)
-
-    position: int
-
-    def __new__(cls, text: str, position: int | None = None) -> Key:
-        key = super().__new__(cls, text)
-        key.position = xxh64_intdigest(text.encode()) if position is None else position
-        return key
-
-    def __hash__(self) -> int:
-        return self.position - (1 << 64) if self.position >> 63 else self.position
+def key_at(leading: int, bits: int) -> str:
+    """A key whose position begins with these bits."""
+    keys = (f"key{number}" for number in count())
+    return next(key for key in keys if position_of(key) >> HASH_BITS - bits == leading)
 
 
 class ExactGhosts:
@@ -50,15 +44,15 @@ class ExactGhosts:
 
 def make_room(ghosts: Ghosts) -> None:
     """Gives the memory places enough for keys that do not collide, so that it is exact with them."""
-    ghosts._table = array("I", [0]) * ROOMY_PLACES
+    ghosts._table = vec[i32]([0] * ROOMY_PLACES)
     ghosts._mask = ROOMY_PLACES - 1
 
 
-def keys_that_do_not_collide(count: int) -> list[str]:
+def keys_that_do_not_collide(wanted: int) -> list[str]:
     """Keys that each have a place of their own in a roomy memory, and cannot be taken for one another."""
     keys: dict[int, str] = {}
     number = 0
-    while len(keys) < count:
+    while len(keys) < wanted:
         key = f"key{number}"
         ghost = hash(key) & FINGERPRINT
         if ghost >= ROOMY_PLACES:
@@ -68,49 +62,41 @@ def keys_that_do_not_collide(count: int) -> list[str]:
 
 
 class NaivePolicy:
-    """The entries of a policy, and what all policies have in common."""
+    """The keys of a policy, and what all policies have in common."""
 
     def __init__(self) -> None:
-        self.entries: dict[str, bytes] = {}
+        self.keys: set[str] = set()
 
-    def get(self, key: str) -> bytes | None:
-        if key in self.entries:
+    def use(self, key: str) -> bool:
+        if key in self.keys:
             self.used(key)
-        return self.entries.get(key)
+        return key in self.keys
 
-    def peek(self, key: str) -> bytes | None:
-        return self.entries.get(key)
-
-    def add(self, key: str, packed: bytes) -> None:
-        self.entries[key] = packed
+    def add(self, key: str) -> None:
+        self.keys.add(key)
         self.came(key)
 
-    def replace(self, key: str, packed: bytes) -> None:
-        self.entries[key] = packed
-        self.used(key)
+    def remove(self, key: str) -> bool:
+        if key not in self.keys:
+            return False
+        self.left(key)
+        self.keys.remove(key)
+        return True
 
-    def pop(self, key: str) -> bytes | None:
-        if key in self.entries:
-            self.left(key)
-        return self.entries.pop(key, None)
-
-    def evict(self) -> tuple[str, bytes]:
+    def evict(self) -> str:
         key = self.victim()
-        packed = self.entries[key]
-        self.pop(key)
-        return key, packed
+        self.remove(key)
+        return key
 
-    def split(self, goes: Callable[[str], bool]) -> NaivePolicy:
-        other = deepcopy(self)
-        for key in list(self.entries):
-            (self if goes(key) else other).pop(key)
-        return other
-
-    def items(self) -> Iterator[tuple[str, bytes]]:
-        return iter(self.entries.items())
+    def copy(self, keeps: Callable[[str], bool]) -> NaivePolicy:
+        copy = deepcopy(self)
+        for key in self.keys:
+            if not keeps(key):
+                copy.remove(key)
+        return copy
 
     def __len__(self) -> int:
-        return len(self.entries)
+        return len(self.keys)
 
     def came(self, key: str) -> None:
         raise NotImplementedError
@@ -184,17 +170,17 @@ class NaiveLFU(NaivePolicy):
         if self.since_halving > lfu.USES_PER_AGE * len(self.order):
             self.since_halving = 0
             self.order.sort(key=self.counts.__getitem__)
-            self.counts = {key: max(1, count // 2) for key, count in self.counts.items()}
+            self.counts = {key: max(1, uses // 2) for key, uses in self.counts.items()}
         least = min(self.counts.values())
-        self.counts = {key: count - least + 1 for key, count in self.counts.items()}
+        self.counts = {key: uses - least + 1 for key, uses in self.counts.items()}
         return min(self.order, key=self.counts.__getitem__)
 
-    def split(self, goes: Callable[[str], bool]) -> NaivePolicy:
-        other = super().split(goes)
-        assert isinstance(other, NaiveLFU)
-        self.since_halving //= 2
-        other.since_halving = self.since_halving
-        return other
+    def copy(self, keeps: Callable[[str], bool]) -> NaivePolicy:
+        copy = super().copy(keeps)
+        assert isinstance(copy, NaiveLFU)
+        if self.keys:
+            copy.since_halving = self.since_halving * len(copy) // len(self)
+        return copy
 
 
 class NaiveS3FIFO(NaivePolicy):

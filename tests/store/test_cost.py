@@ -1,14 +1,12 @@
 from __future__ import annotations
 
-from sys import getsizeof
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.store import POLICIES, Entry, cost_of_one, pack
-from cacheservice.store.entry import ENTRY_OVERHEAD, TAG_OVERHEAD, cost_in_bytes
-from cacheservice.v1.cache_pb2 import GetRequest
+from cacheservice.store.entry import ENTRY_OVERHEAD, LARGE_OVERHEAD, TAG_OVERHEAD, cost_in_bytes
+from cacheservice.store.table import SMALL_BYTES
 
 POLICY_NAMES = st.sampled_from(sorted(POLICIES))
 
@@ -18,14 +16,14 @@ def test_every_policy_has_its_overhead() -> None:
 
 
 @pytest.mark.parametrize("key", ["key", "schlüssel", "ключ", "🔑", ""])
-def test_a_key_costs_the_same_whatever_was_done_with_it(key: str) -> None:
-    cost, packed = cost_in_bytes("lru"), pack(Entry(b"v", 1, 0))
-    fresh = cost(key, packed)
-    # This keeps the UTF-8 form in the str, and getsizeof counts it from then on.
-    GetRequest(key=key)
-    header_of_a_str = getsizeof("")
-    assert cost(key, packed) == fresh
-    assert fresh >= ENTRY_OVERHEAD["lru"] + getsizeof(key) - header_of_a_str + len(packed)
+def test_a_key_costs_its_bytes(key: str) -> None:
+    packed = pack(Entry(b"v", 1, 0))
+    assert cost_in_bytes("lru")(key, packed) == ENTRY_OVERHEAD["lru"] + len(key.encode()) + len(packed)
+
+
+def test_an_entry_that_is_too_large_for_a_page_costs_its_object() -> None:
+    cost = cost_in_bytes("lru")
+    assert cost("key", bytes(SMALL_BYTES + 1)) == cost("key", bytes(SMALL_BYTES)) + 1 + LARGE_OVERHEAD
 
 
 @given(POLICY_NAMES, st.text(max_size=20), st.binary(max_size=50))

@@ -32,28 +32,28 @@ def test_the_estimate_is_what_such_a_store_would_do(policy: str, monkeypatch: py
     monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 1 / 32)
     requests = zipf_requests(150_000, keys=60_000, seed=1)
     max_bytes = 3_000_000
-    store = Store(max_bytes, policy, now=0)
+    store = Store(max_bytes, policy)
     hit_ratio = run(store, requests)
     for factor in FACTORS:
-        true = run(Store(int(max_bytes * factor), policy, now=0), requests)
+        true = run(Store(int(max_bytes * factor), policy), requests)
         assert store.curve.estimate(factor, hit_ratio) == pytest.approx(true, abs=0.04)
 
 
 def test_without_reads_nothing_is_gained() -> None:
-    assert Store(1 << 20, now=0).curve.estimate(2.0, 0.5) == 0.5
+    assert Store(1 << 20).curve.estimate(2.0, 0.5) == 0.5
 
 
 def test_more_memory_than_all_entries_need_gains_nothing() -> None:
-    store = Store(1 << 30, now=0)
+    store = Store(1 << 30)
     hit_ratio = run(store, zipf_requests(50_000, keys=5_000, seed=2))
     assert store.curve.estimate(2.0, hit_ratio) == pytest.approx(hit_ratio, abs=0.001)
 
 
 def test_the_sample_stays_small_however_large_the_store() -> None:
-    store = Store(1 << 40, now=0)
+    store = Store(1 << 40)
     for number in range(100_000):
         store.set(f"key{number}", ENTRY)
-    sizes = [len(size.entries) for size in store.curve._sizes.values()]
+    sizes = [size.entries.count for size in store.curve._sizes.values()]
     assert MAX_SAMPLED / 3 < sizes[1] <= MAX_SAMPLED
     assert max(sizes) <= 2 * MAX_SAMPLED
 
@@ -61,7 +61,7 @@ def test_the_sample_stays_small_however_large_the_store() -> None:
 @pytest.mark.parametrize("gone", ["deleted", "expired", "invalidated"])
 def test_what_is_gone_is_gone_from_the_sample(gone: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 1 / 4)
-    store = Store(1 << 30, now=0)
+    store = Store(1 << 30)
     keys = [f"key{number}" for number in range(2_000)]
     for key in keys:
         store.set(key, pack(Entry(b"", 1, 0, expires=1_000, tags=("t",))))

@@ -26,7 +26,7 @@ def pieces_to_sort(report: Path) -> int:
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_info"), reason="only glibc postpones this")
 def test_the_memory_of_expired_entries_is_sorted_on_the_way(tmp_path: Path) -> None:
-    store = Store(1 << 30, now=0)
+    store = Store(1 << 30)
     for number in range(ENTRIES):
         # Every other entry stays, so that the freed ones leave holes.
         store.set(f"key:{number}", pack(Entry(bytes(2_000 + number % 97 * 16), 1, 0, number % 2 * 10_000)))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from xxhash import xxh64_intdigest
 
 from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
 from cacheservice.store.segment import MAX_ENTRIES
-from tests.store.naive import ExactGhosts, Key, keys_that_do_not_collide, make_room
+from tests.store.naive import ExactGhosts, keys_that_do_not_collide, make_room
 
 HORIZONS = [1, 10, 100, 1_000, 1_024, MAX_ENTRIES]
 NUMBERS = 1 << 16
@@ -16,7 +17,7 @@ NUMBERS = 1 << 16
 
 
 def fingerprint(key: str) -> int:
-    return hash(Key(key)) & FINGERPRINT
+    return xxh64_intdigest(key.encode()) & FINGERPRINT
 
 
 def remembered(ghosts: Ghosts, keys: range, horizon: int) -> int:

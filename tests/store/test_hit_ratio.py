@@ -12,7 +12,6 @@ import pytest
 
 from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack
 from cacheservice.store import store as store_module
-from tests.store.naive import Key
 
 PLAIN = pack(Entry(b"", 1, 0))
 
@@ -20,7 +19,7 @@ Reference = MutableMapping[str, bool]
 
 
 def counting_store(entries: int, policy: str) -> Store:
-    return Store(entries, policy, now=0, cost=cost_of_one)
+    return Store(entries, policy, cost=cost_of_one)
 
 
 def hits_of(store: Store, requests: Sequence[str]) -> int:
@@ -40,8 +39,8 @@ def hits_of_reference(cache: Reference, requests: Sequence[str]) -> int:
     return hits
 
 
-def zipf(keys: int, requests: int, alpha: float, seed: int) -> list[Key]:
-    names = [Key(f"key{number}") for number in range(keys)]
+def zipf(keys: int, requests: int, alpha: float, seed: int) -> list[str]:
+    names = [f"key{number}" for number in range(keys)]
     weights = accumulate((rank + 1) ** -alpha for rank in range(keys))
     return Random(seed).choices(names, cum_weights=list(weights), k=requests)
 
@@ -86,20 +85,20 @@ def test_splitting_costs_next_to_no_hits(monkeypatch: pytest.MonkeyPatch, policy
 
 @pytest.mark.parametrize(("policy", "kept"), [("lru", 0), ("fifo", 0), ("s3fifo", 50), ("adaptive", 50)])
 def test_a_scan_does_not_drive_out_what_is_in_use(policy: str, kept: int) -> None:
-    working_set = [Key(f"used{number}") for number in range(50)]
+    working_set = [f"used{number}" for number in range(50)]
     store = counting_store(100, policy)
     hits_of(store, 4 * working_set)
     for number in range(1_000):
-        store.set(Key(f"scan{number}"), PLAIN)
+        store.set(f"scan{number}", PLAIN)
     assert sum(store.peek(key, 0) is not None for key in working_set) == kept
 
 
 def test_lfu_keeps_what_is_in_use_through_a_scan_as_long_as_its_memory_lasts() -> None:
-    working_set = [Key(f"used{number}") for number in range(50)]
+    working_set = [f"used{number}" for number in range(50)]
     store = counting_store(100, "lfu")
     hits_of(store, 4 * working_set)
     left = []
     for number in range(1_000):
-        store.set(Key(f"scan{number}"), PLAIN)
+        store.set(f"scan{number}", PLAIN)
         left.append(sum(store.peek(key, 0) is not None for key in working_set))
     assert (left[199], left[-1]) == (50, 0)

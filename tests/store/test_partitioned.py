@@ -16,8 +16,8 @@ def packed(size: int = 100, *, expires: int = 0, tags: tuple[str, ...] = ()) -> 
 
 @pytest.fixture
 def store() -> PartitionedStore:
-    parts = {"user": Store(64 * KiB, "fifo", now=0), "session": Store(32 * KiB, "adaptive", now=0)}
-    return PartitionedStore(Store(128 * KiB, now=0), parts)
+    parts = {"user": Store(64 * KiB, "fifo"), "session": Store(32 * KiB, "adaptive")}
+    return PartitionedStore(Store(128 * KiB), parts)
 
 
 def test_a_namespace_fills_its_own_part_and_no_other(store: PartitionedStore) -> None:

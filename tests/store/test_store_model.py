@@ -22,17 +22,18 @@ from cacheservice.errors import EntryTooLarge
 from cacheservice.store import POLICIES, Entry, Packed, Store, pack, unpack
 from cacheservice.store import store as store_module
 from cacheservice.store.entry import MAX_TIME, dead_at, version_of
-from cacheservice.store.expiry import HORIZON_MS, TICK_MS
+from cacheservice.store.expiry import TICK_MS
 from cacheservice.store.segment import HASH_BITS, Segment
 from cacheservice.store.store import FoundEntry, RemovedEntry
 from tests.store.books import SMALL_SEGMENT, check_books, places
-from tests.store.naive import Key
+from tests.store.naive import position_of
 
-ALL_KEYS = [Key(f"{kind}{number}") for kind in ("a:", "b:", "ключ", "🔑") for number in range(8)]
+LONG_MS = 32_000
+ALL_KEYS = [f"{kind}{number}" for kind in ("a:", "b:", "ключ", "🔑") for number in range(8)]
 KEYS = st.sampled_from(ALL_KEYS)
 PREFIXES = st.sampled_from(["", "a:", "a:1", "ключ", "none"])
 TAGS = st.sampled_from(["red", "green", "ä"])
-LIFETIMES = st.one_of(st.just(0), st.integers(1, 10_000), st.integers(1, 3 * HORIZON_MS))
+LIFETIMES = st.one_of(st.just(0), st.integers(1, 10_000), st.integers(1, 3 * LONG_MS))
 SIZES = st.one_of(st.integers(0, 60), st.integers(0, 3_000))
 
 
@@ -55,7 +56,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
         self.patch.setattr(store_module, "MAX_ENTRIES", SMALL_SEGMENT)
         self.now = 10_000
         self.version = 0
-        self.written: dict[Key, bytes] = {}
+        self.written: dict[str, bytes] = {}
         self.scan: Iterator[tuple[int, list[FoundEntry]]] | None = None
 
     def teardown(self) -> None:
@@ -63,43 +64,43 @@ class StoreAgainstDict(RuleBasedStateMachine):
 
     @initialize(max_bytes=st.integers(500, 8_000))
     def make(self, max_bytes: int) -> None:
-        self.store = Store(max_bytes, self.policy, now=self.now)
+        self.store = Store(max_bytes, self.policy)
 
     @rule(key=KEYS, size=SIZES, ttl=LIFETIMES, stale=st.integers(0, 2_000), tags=st.sets(TAGS))
-    def write(self, key: Key, size: int, ttl: int, stale: int, tags: set[str]) -> None:
+    def write(self, key: str, size: int, ttl: int, stale: int, tags: set[str]) -> None:
         self._set(key, size, ttl, stale, tuple(tags))
 
     @rule(random=st.randoms(use_true_random=False))
     def write_all(self, random: Random) -> None:
         for key in random.sample(ALL_KEYS, len(ALL_KEYS)):
-            ttl = random.choice([0, random.randrange(1, 10_000), random.randrange(1, 3 * HORIZON_MS)])
+            ttl = random.choice([0, random.randrange(1, 10_000), random.randrange(1, 3 * LONG_MS)])
             tags = random.sample(["red", "green"], random.randrange(3))
             self._set(key, random.randrange(30), ttl, tags=tuple(tags))
 
     @rule(key=KEYS)
-    def get(self, key: Key) -> None:
+    def get(self, key: str) -> None:
         self._get([key], many=False)
 
     @rule(keys=st.lists(KEYS, max_size=12))
-    def get_many(self, keys: list[Key]) -> None:
+    def get_many(self, keys: list[str]) -> None:
         self._get(keys, many=True)
 
     @rule(key=KEYS)
-    def delete(self, key: Key) -> None:
+    def delete(self, key: str) -> None:
         held = self.held()
         assert self.store.delete(key) is (key in held)
         held.pop(key, None)
         assert self.held() == held
 
     @rule(key=KEYS)
-    def drop(self, key: Key) -> None:
+    def drop(self, key: str) -> None:
         held, deletes = self.held(), self.store.stats.deletes
         assert self.store.drop(key) is (key in held)
         held.pop(key, None)
         assert self.held() == held
         assert self.store.stats.deletes == deletes
 
-    @rule(ms=st.one_of(st.integers(0, 3_000), st.integers(0, HORIZON_MS)))
+    @rule(ms=st.one_of(st.integers(0, 3_000), st.integers(0, LONG_MS)))
     def wait(self, ms: int) -> None:
         self.now += ms
 
@@ -133,7 +134,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
     @rule(prefix=PREFIXES, page=st.integers(1, 5))
     def scan_by_pages(self, prefix: str, page: int) -> None:
         expected = sorted(
-            (key.position, key, packed)
+            (position_of(key), key, packed)
             for key, packed in self.held().items()
             if key.startswith(prefix) and dead_at(packed) > self.now
         )
@@ -146,13 +147,13 @@ class StoreAgainstDict(RuleBasedStateMachine):
             start = found[-1][0] + 1 if found else 0
         assert found == expected
 
-    @rule(start=st.one_of(st.just(0), KEYS.map(lambda key: key.position)))
+    @rule(start=st.one_of(st.just(0), KEYS.map(position_of)))
     def walk_on_from_each_step(self, start: int) -> None:
         places_there = [place for place in places(self.store) if place[0] + span_of(place[1]) > start]
         for first, segment in places_there:
             end, found = next(self.store.walk(max(start, first)))
             assert end == first + span_of(segment)
-            assert found == list(segment.policy.hottest())
+            assert found == segment.items(segment.policy.hottest())
         steps = list(self.store.walk(start))
         assert [end for end, _ in steps] == [first + span_of(segment) for first, segment in places_there]
         assert list(self.store.counts(start)) == [(end, len(found)) for end, found in steps]
@@ -166,11 +167,11 @@ class StoreAgainstDict(RuleBasedStateMachine):
     @rule(prefix=PREFIXES)
     def begin_a_scan(self, prefix: str) -> None:
         self.scan = self.store.scan(prefix, self.now)
-        self.scanned: list[Key] = []
+        self.scanned: list[str] = []
         self.all_the_time = {
             key
             for key, packed in self.held().items()
-            if key.startswith(prefix) and dead_at(packed) > self.now + 10 * HORIZON_MS
+            if key.startswith(prefix) and dead_at(packed) > self.now + 10 * LONG_MS
         }
 
     @precondition(lambda self: self.scan is not None)
@@ -179,7 +180,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
         assert self.scan is not None
         step = next(self.scan, None)
         if step is not None:
-            self.scanned += [Key(key) for _, key, _ in step[1]]
+            self.scanned += [key for _, key, _ in step[1]]
             return
         self.scan = None
         assert len(self.scanned) == len(set(self.scanned))
@@ -206,12 +207,10 @@ class StoreAgainstDict(RuleBasedStateMachine):
             living = packed if packed is not None and dead_at(packed) > self.now else None
             assert self.store.peek(key, self.now) == living
 
-    def held(self) -> dict[Key, bytes]:
-        return {
-            Key(key): packed for _, segment in places(self.store) for key, packed in segment.policy.items()
-        }
+    def held(self) -> dict[str, bytes]:
+        return {key: packed for _, segment in places(self.store) for key, packed in segment.items()}
 
-    def _set(self, key: Key, size: int, ttl: int = 0, stale: int = 0, tags: tuple[str, ...] = ()) -> None:
+    def _set(self, key: str, size: int, ttl: int = 0, stale: int = 0, tags: tuple[str, ...] = ()) -> None:
         self.version += 1
         expires = self.now + ttl if ttl else 0
         packed = pack(Entry(bytes(size), self.version, self.now, expires, stale, 0, tags))
@@ -232,15 +231,13 @@ class StoreAgainstDict(RuleBasedStateMachine):
         assert len(held) - len(now_held) <= evicted <= len(held) - len(now_held) + 1
         assert not (has_room and evicted)
 
-    def _get(self, keys: list[Key], *, many: bool) -> None:
+    def _get(self, keys: list[str], *, many: bool) -> None:
         hits, misses = self.store.stats.hits, self.store.stats.misses
         expired = self.store.stats.expired_on_access
         held = self.held()
         expected = [self.store.peek(key, self.now) for key in keys]
         found = (
-            self.store.get_many(list[str](keys), self.now)
-            if many
-            else [self.store.get(key, self.now) for key in keys]
+            self.store.get_many(keys, self.now) if many else [self.store.get(key, self.now) for key in keys]
         )
         assert found == expected
         dead = {key for key in keys if key in held and dead_at(held[key]) <= self.now}
@@ -249,10 +246,10 @@ class StoreAgainstDict(RuleBasedStateMachine):
         assert self.store.stats.misses - misses == found.count(None)
         assert self.store.stats.hits - hits == len(keys) - found.count(None)
 
-    def _up_to(self, version: int) -> set[Key]:
+    def _up_to(self, version: int) -> set[str]:
         return {key for key, packed in self.held().items() if unpack(Packed(packed)).version <= version}
 
-    def _invalidate(self, steps: Iterator[list[RemovedEntry]], keys: set[Key]) -> None:
+    def _invalidate(self, steps: Iterator[list[RemovedEntry]], keys: set[str]) -> None:
         held, invalidated = self.held(), self.store.stats.invalidated
         assert sorted(each for step in steps for each in step) == sorted(
             (key, version_of(held[key])) for key in keys
@@ -293,7 +290,7 @@ def test_the_store_beside_a_dict_on_a_long_run(policy: str) -> None:
 def take_a_step(machine: StoreAgainstDict, random: Random) -> None:
     key, tag = random.choice(ALL_KEYS), random.choice(["red", "green", "ä"])
     prefix = random.choice(["", "a:", "ключ"])
-    ttl = random.choice([0, random.randrange(1, 10_000), random.randrange(1, 3 * HORIZON_MS)])
+    ttl = random.choice([0, random.randrange(1, 10_000), random.randrange(1, 3 * LONG_MS)])
     steps: list[tuple[int, Callable[[], object]]] = [
         (30, lambda: machine.write(key, random.randrange(100), ttl, random.randrange(2_000), {tag})),
         (10, lambda: machine.get(key)),
@@ -302,7 +299,7 @@ def take_a_step(machine: StoreAgainstDict, random: Random) -> None:
         (2, lambda: machine.drop(key)),
         (2, lambda: machine.walk_on_from_each_step(0)),
         (3, machine.wait_for_the_next_death),
-        (1, lambda: machine.wait(random.choice([1_000, HORIZON_MS // 2]))),
+        (1, lambda: machine.wait(random.choice([1_000, LONG_MS // 2]))),
         (3, machine.upkeep),
         (1, lambda: machine.invalidate_tag(tag, random.randrange(3))),
         (1, lambda: machine.invalidate_prefix(f"{prefix}{random.randrange(8)}", random.randrange(3))),

@@ -6,38 +6,44 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.store.tags import TagIndex
 
-KEYS = st.sampled_from("abcdef")
+SLOTS = st.integers(8, 13)
 TAGS = st.lists(st.sampled_from(["red", "green", "blue", "ä"]), max_size=4)
 
 
 class TagsAgainstDict(RuleBasedStateMachine):
-    """The index beside a dict of each key's tags, which may name one twice."""
+    """The index beside a dict of each slot's tags, which may name one twice."""
 
     def __init__(self) -> None:
         super().__init__()
         self.index = TagIndex()
-        self.tags: dict[str, list[str]] = {}
+        self.tags: dict[int, list[str]] = {}
 
-    @rule(key=KEYS, tags=TAGS)
-    def write(self, key: str, tags: list[str]) -> None:
-        self.remove(key)
-        self.index.add(key, tags)
-        self.tags[key] = tags
+    @rule(slot=SLOTS, tags=TAGS)
+    def write(self, slot: int, tags: list[str]) -> None:
+        self.remove(slot)
+        self.index.add(slot, tags)
+        self.tags[slot] = tags
 
-    @rule(key=KEYS)
-    def remove(self, key: str) -> None:
-        self.index.remove(key, self.tags.pop(key, []))
+    @rule(slot=SLOTS)
+    def remove(self, slot: int) -> None:
+        self.index.remove(slot, self.tags.pop(slot, []))
 
-    @rule(key=KEYS, tags=TAGS)
-    def remove_what_is_not_there(self, key: str, tags: list[str]) -> None:
-        if key not in self.tags:
-            self.index.remove(key, tags)
+    @rule(slot=SLOTS, tags=TAGS)
+    def remove_what_is_not_there(self, slot: int, tags: list[str]) -> None:
+        if slot not in self.tags:
+            self.index.remove(slot, tags)
+
+    @rule(dropped=st.sets(SLOTS))
+    def go_on_with_a_copy(self, dropped: set[int]) -> None:
+        renumbering = [0 if slot in dropped else 21 - slot for slot in range(14)]
+        self.index = self.index.copy(renumbering)
+        self.tags = {renumbering[slot]: tags for slot, tags in self.tags.items() if renumbering[slot]}
 
     @invariant()
-    def finds_exactly_the_keys_with_a_tag(self) -> None:
+    def finds_exactly_the_slots_with_a_tag(self) -> None:
         for tag in ("red", "green", "blue", "ä", "unknown"):
-            keys = self.index.keys(tag)
-            assert sorted(keys) == sorted(key for key, tags in self.tags.items() if tag in tags)
+            slots = self.index.slots(tag)
+            assert sorted(slots) == sorted(slot for slot, tags in self.tags.items() if tag in tags)
         assert len(self.index) == len({tag for tags in self.tags.values() for tag in tags})
 
 
@@ -47,9 +53,9 @@ TestTagsAgainstDict = TagsAgainstDict.TestCase
 
 def test_what_is_found_may_be_removed_while_it_is_gone_through() -> None:
     index = TagIndex()
-    for key in "abc":
-        index.add(key, ["red"])
-    for key in index.keys("red"):
-        index.remove(key, ["red"])
-    assert index.keys("red") == []
+    for slot in range(8, 11):
+        index.add(slot, ["red"])
+    for slot in index.slots("red"):
+        index.remove(slot, ["red"])
+    assert index.slots("red") == []
     assert len(index) == 0

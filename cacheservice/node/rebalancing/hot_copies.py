@@ -60,9 +60,9 @@ class HotCopies:
         Raises PeerUnreachable if a replica does not answer.
         """
         by_node: dict[str, list[Change]] = {}
-        for _, found in self._shard.store.walk():
+        for _, found in self._shard.store.walk(end=1 / HOT_PART):
             owners = self._peers.view.owners
-            for change in self._shard.changes_in(found[: len(found) // HOT_PART]):
+            for change in self._shard.changes_in(found):
                 first, *replicas = owners(change.key) or ("",)
                 if first == self._peers.node_id:
                     for node_id in replicas:

@@ -16,8 +16,7 @@ def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
     """Returns the number of rows, the size of all texts, the length of each text in characters and of each
     data in bytes, then the texts and the data.
 
-    All texts are encoded as one. Some ways to encode a str by itself leave a copy of the result in it for as
-    long as it lives, so that the store would grow with each snapshot.
+    All texts are encoded as one, which takes less time.
     """
     texts: list[str] = []
     parts: list[bytes] = []

@@ -11,11 +11,13 @@ from itertools import islice, starmap
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
+from mypy_extensions import i64
+
 from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.store import HeldEntry, Packed, dead_before, shifted, version_of, versions_of
+from cacheservice.store import HASH_BITS, HeldEntry, Packed, dead_before, shifted, version_of, versions_of
 
 FENCES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
@@ -46,6 +48,13 @@ Smaller blocks are slower, too: a thread needs that lock several times for each 
 """
 BLOCK_ROWS: Final = 1_500
 """Number of entries from which a block is complete, however small they are."""
+ENTRIES_PER_GROUP: Final = 30_000
+"""Least number of a snapshot's entries for each group of hashes in `Regrouping`: some thirty segments."""
+GROUP_ROWS: Final = 500
+GROUP_BYTES: Final = 256 * 1024
+"""Number of entries, and size of keys and entries in bytes, from which a group is a block."""
+ROOM_PER_GROUP: Final = 64 * GROUP_BYTES
+"""Least size of the store in bytes for each group."""
 
 _VERSION: Final = Struct(">Q")
 _FENCE: Final = Struct(">BQ")
@@ -92,6 +101,51 @@ class Level:
         """Removes the entries that are in no block yet, and returns theirs. It may be empty."""
         entries, self._entries, self._size = self._entries, {}, 0
         return SnapshotBlock(ENTRIES, self._warmth, entries.items())
+
+
+class Regrouping:
+    """Sorts the entries of a snapshot's blocks into new ones, each with keys whose hashes are close together.
+
+    Hashes differ from process to process, so the rows of a file belong all over the store, and storing one
+    would mean waiting for a dozen places in memory. Those of a new block go into a few segments. Blocks
+    keep the order of their places. What waits here takes at most a sixty-fourth of the store's size.
+    """
+
+    def __init__(self, entries: int, room: int) -> None:
+        """`entries` is the number in the snapshot, `room` the size of the store in bytes."""
+        groups = max(1, min(entries // ENTRIES_PER_GROUP, room // ROOM_PER_GROUP))
+        self._bits: i64 = groups.bit_length() - 1
+        """Number of leading bits that the hashes of a group have in common."""
+        self._groups: list[dict[str, bytes]] = [{} for _ in range(1 << self._bits)]
+        self._sizes = [0] * len(self._groups)
+        self._warmth = KEPT
+
+    def add(self, block: SnapshotBlock) -> Iterator[SnapshotBlock]:
+        """Takes the next block, and yields those that are complete."""
+        if block.kind != ENTRIES or not self._bits:
+            yield block
+            return
+        if block.warmth != self._warmth:
+            yield from self.rest()
+            self._warmth = block.warmth
+        groups, sizes = self._groups, self._sizes
+        for key, packed in block.rows:
+            position: i64 = hash(key)
+            group = position >> HASH_BITS - self._bits
+            groups[group][key] = packed
+            sizes[group] += len(key) + len(packed)
+            if len(groups[group]) >= GROUP_ROWS or sizes[group] >= GROUP_BYTES:
+                yield self._take(group)
+
+    def rest(self) -> Iterator[SnapshotBlock]:
+        """Yields the entries that are in no new block yet."""
+        for group in range(len(self._groups)):
+            if self._groups[group]:
+                yield self._take(group)
+
+    def _take(self, group: int) -> SnapshotBlock:
+        rows, self._groups[group], self._sizes[group] = self._groups[group], {}, 0
+        return SnapshotBlock(ENTRIES, self._warmth, rows.items())
 
 
 def alive_in(found: list[SnapshotRow], entries: list[Packed | HeldEntry], now: int) -> list[HeldRow]:

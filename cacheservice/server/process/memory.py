@@ -12,7 +12,7 @@ import gc
 import logging
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import chain
 from pathlib import Path
@@ -39,6 +39,12 @@ happen each time that the queues of an overloaded node fill again."""
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _M_TRIM_THRESHOLD = -1
+_M_TOP_PAD = -2
+_USUAL_TOP_PAD = 128 << 10
+_MOST_AHEAD = 64 << 20
+_MADV_POPULATE_WRITE = 23
+_PROVIDED_AT_A_TIME = 2 << 20
+"""Meanwhile, no other thread can map memory."""
 _DONE = object()
 _MMAP_THRESHOLD = 256 << 10
 _TRIM_THRESHOLD = 16 << 20
@@ -84,6 +90,39 @@ def return_free_memory() -> None:
     with suppress(OSError, AttributeError):
         # By its name, because the container image replaces the function for all others; see no_trim.c.
         ctypes.CDLL("libc.so.6").malloc_trim(0)
+
+
+@contextmanager
+def growing_heap(size: int) -> Iterator[Callable[[], None]]:
+    """For a time in which the heap grows by about `size` bytes. Yields a function that another thread should
+    call often: it has the system provide the pages that are used next.
+
+    The system clears each new page when it is first written to, which is a third of the time of a restore.
+    The process is larger by a sixty-fourth of `size` meanwhile, and by 64 MiB at most. Large values go into
+    that room, too, and are not mapped separately. Without glibc, or before Linux 5.14, nothing is provided.
+    """
+    libc = ctypes.CDLL(None)
+    ahead = min(size >> 6, _MOST_AHEAD) // _PAGE_BYTES * _PAGE_BYTES
+    if ahead < _USUAL_TOP_PAD or not hasattr(libc, "mallopt"):
+        yield lambda: None
+        return
+    libc.sbrk.restype = ctypes.c_size_t
+    libc.sbrk.argtypes = (ctypes.c_ssize_t,)
+    libc.madvise.argtypes = (ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int)
+    provided = libc.sbrk(0) // _PAGE_BYTES * _PAGE_BYTES
+
+    def provide() -> None:
+        nonlocal provided
+        start, provided = provided, libc.sbrk(0) // _PAGE_BYTES * _PAGE_BYTES
+        for piece in range(start, provided, _PROVIDED_AT_A_TIME):
+            # This changes no content, and only fails if the heap has shrunk since.
+            libc.madvise(piece, min(_PROVIDED_AT_A_TIME, provided - piece), _MADV_POPULATE_WRITE)
+
+    libc.mallopt(_M_TOP_PAD, ahead)
+    try:
+        yield provide
+    finally:
+        libc.mallopt(_M_TOP_PAD, _USUAL_TOP_PAD)
 
 
 def resident_bytes() -> int:
@@ -185,6 +224,6 @@ class MemoryKeeper:
     def compact(self) -> bool:
         """Moves some entries closer together, for a few milliseconds. Returns whether there is more to do.
 
-        A single key left over from many keeps the memory around it from being used for larger values.
+        A single page left over from many keeps the memory around it from being used for larger values.
         """
         return next(self._compaction, _DONE) is not _DONE

@@ -17,6 +17,8 @@ from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.prefetch import prefetched
 from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import SnapshotTime, ahead_of, let_ahead, outlived_by, restore
+from cacheservice.node.snapshots.slices import regrouped
+from cacheservice.server.process.memory import growing_heap
 from cacheservice.server.snapshots.file import UnusableSnapshot
 from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.server.snapshots.found import FoundFiles
@@ -28,6 +30,8 @@ _log = logging.getLogger(__name__)
 
 READ_AHEAD = 4
 """Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
+USUAL_EXPANSION = 4
+"""Size of entries in memory relative to that in a file."""
 
 
 @dataclass(slots=True)
@@ -129,13 +133,17 @@ class Restorer:
         late = None
         journal_size = await in_thread(lambda: found.journal_size)
         if not outlived():
-            taken = latest
+            taken, entries, size = latest, 0, 0
             if found.snapshot is not None:
-                taken = found.snapshot.record.taken
+                taken, entries = found.snapshot.record.taken, found.snapshot.record.entries
+                size = USUAL_EXPANSION * sum(block.size for block in found.snapshot.record.blocks)
                 await in_thread(found.snapshot.verify)
-                node.shard.store.reserve(found.snapshot.record.entries)
-            blocks = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
-            changes = await files.enter_async_context(aclosing(_read(found.changes())))
+                node.shard.store.reserve(entries)
+            room = sum(part.max_bytes for part in node.shard.store.parts.values())
+            provide = files.enter_context(growing_heap(min(size, room)))
+            written = await files.enter_async_context(aclosing(_read(found.blocks(outlived), provide)))
+            blocks = await files.enter_async_context(aclosing(regrouped(written, entries, room)))
+            changes = await files.enter_async_context(aclosing(_read(found.changes(), provide)))
             wait = partial(self._let_ahead, members)
             late = await restore(node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait)
         if late is None and (who := outlived()):
@@ -175,11 +183,15 @@ class Restorer:
         _log.info("restored %d entries from %s in %.1f s", self.stats.entries, found, seconds)
 
 
-async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
-    """Yields what the iterator does, which reads a file. A thread reads on meanwhile."""
+async def _read(items: Iterator[_Item], prepare: Callable[[], None]) -> AsyncGenerator[_Item]:
+    """Yields what the iterator does, which reads a file. A thread reads on meanwhile, and calls `prepare`."""
+
+    def read_some() -> list[_Item]:
+        prepare()
+        return list(islice(items, READ_AHEAD))
 
     async def several() -> AsyncGenerator[list[_Item]]:
-        while some := await in_thread(lambda: list(islice(items, READ_AHEAD))):
+        while some := await in_thread(read_some):
             yield some
 
     async with aclosing(prefetched(several())) as coming:

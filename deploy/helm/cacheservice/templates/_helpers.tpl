@@ -53,11 +53,11 @@ max_memory or 64 MiB by default), and a tenth for what the kernel counts besides
 {{- end -}}
 
 {{/*
-Full pods under load hand small entries over at 9 MiB a second (docs/kubernetes.md); in tens of seconds, from half a
+Full pods under load hand small entries over at 5 MiB a second (docs/kubernetes.md); in tens of seconds, from half a
 minute, which a busy machine may need even for few, to an hour.
 */}}
 {{- define "cacheservice.handoffSeconds" -}}
-{{- max 30 (min 3600 (mul 10 (divf (include "cacheservice.mib" .Values.maxMemory) 90 | ceil | int))) -}}
+{{- max 30 (min 3600 (mul 10 (divf (include "cacheservice.mib" .Values.maxMemory) 50 | ceil | int))) -}}
 {{- end -}}
 
 {{- define "cacheservice.drainSeconds" -}}

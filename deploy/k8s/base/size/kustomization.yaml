@@ -6,8 +6,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - CACHESERVICE_MAX_MEMORY=1GiB
-      - CACHESERVICE_DRAIN_SECONDS=120
-      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=600
+      - CACHESERVICE_DRAIN_SECONDS=210
+      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=630
 patches:
   - patch: |
       apiVersion: apps/v1
@@ -15,10 +15,10 @@ patches:
       metadata:
         name: cacheservice
       spec:
-        minReadySeconds: 40
+        minReadySeconds: 70
         template:
           spec:
-            terminationGracePeriodSeconds: 150
+            terminationGracePeriodSeconds: 240
             containers:
               - name: cacheservice
                 resources:

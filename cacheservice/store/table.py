@@ -1,0 +1,245 @@
+"""A hash table of keys and packed entries, without an object for each of them."""
+
+from __future__ import annotations
+
+import ctypes
+from typing import Final
+
+from librt.vecs import extend, vec
+from mypy_extensions import i16, i64
+
+from cacheservice.errors import EntryTooLarge
+from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.store.slots import FIRST_SLOT, PAGE_SHIFT, PAGE_SLOTS, capacity_for
+
+SMALL_BYTES: Final = 512
+"""Maximum size of a packed entry that is kept in a page. A larger one stays an object of its own: that adds
+little to it, and neither a read nor a write of its neighbours has to copy it."""
+LONGEST_KEY_BYTES: Final = 3 * MAX_KEY_BYTES
+"""With keys up to this size, every offset in a page fits into an i16."""
+_WIDEST_CHARACTER_BYTES: Final = 4
+
+# The fields of a slot's row.
+_NEXT: Final = 0
+"""The next slot of the same bucket; for a free slot, the next free one."""
+_HASH: Final = 1
+"""The lowest bits of the key's hash, or _FREE."""
+_START: Final = 2
+"""Offset of the key in its page. The packed entry follows it."""
+_KEY_SIZE: Final = 3
+_SIZE: Final = 4
+"""Size of the packed entry if it is in the page, otherwise 0."""
+_FIELDS: Final = 5
+
+_HASH_MASK: Final = 0x7FFF
+_FREE: Final = -1
+
+
+class Table:
+    """Finds the slot of a key, and holds the key and the packed entry of each slot.
+
+    A `str` and a `bytes` in a dict cost 120 bytes beside their contents. Here the keys and small entries of
+    eight slots are joined in one `bytes`, a page, and the index consists of 16-bit numbers: 20 bytes in all.
+    Segcache (Yang, Yue and Vinayak, NSDI 2021) does so with far larger objects, which keep what was removed
+    until they are merged. A page is so small that it is copied for each change instead, and has no garbage.
+
+    Collisions are chained. Every operation is O(1), amortised. `key_hash` is always `hash(key)`. Packed
+    entries are never empty, and there must be fewer than MAX_SLOTS.
+    """
+
+    __slots__ = ("_buckets", "_free", "_large", "_mask", "_pages", "_rows", "end")
+
+    def __init__(self) -> None:
+        self.end = FIRST_SLOT
+        """Upper bound of the slots that have been used."""
+        self._free = 0
+        self._rows = vec[i16]()
+        self._buckets = vec[i16]([0])
+        self._mask = 0
+        self._pages = _untracked_list()
+        self._large = _untracked_list()
+        """Large entries by slot. Only as long as these need it."""
+
+    def find(self, key: str, key_hash: i64) -> int:
+        """Returns the key's slot, or 0."""
+        rows = self._rows
+        bits: int = key_hash & _HASH_MASK
+        slot: int = self._buckets[bits & self._mask]
+        while slot:
+            row = slot * _FIELDS
+            if rows[row + _HASH] == bits:
+                start: int = rows[row + _START]
+                size: int = rows[row + _KEY_SIZE]
+                if self._pages[slot >> PAGE_SHIFT][start : start + size] == key.encode():
+                    break
+            slot = rows[row]
+        return slot
+
+    def holds(self, slot: int) -> bool:
+        """Whether a slot that has been used has an entry now."""
+        return self._rows[slot * _FIELDS + _HASH] != _FREE
+
+    def slots(self) -> list[int]:
+        """Returns the slots that have an entry, in ascending order."""
+        rows = self._rows
+        return [slot for slot in range(FIRST_SLOT, self.end) if rows[slot * _FIELDS + _HASH] != _FREE]
+
+    def key(self, slot: int) -> str:
+        row = slot * _FIELDS
+        start: int = self._rows[row + _START]
+        size: int = self._rows[row + _KEY_SIZE]
+        return self._pages[slot >> PAGE_SHIFT][start : start + size].decode()
+
+    def packed(self, slot: int) -> bytes:
+        rows, row = self._rows, slot * _FIELDS
+        size: int = rows[row + _SIZE]
+        if not size:
+            return self._large[slot]
+        start: int = rows[row + _START] + rows[row + _KEY_SIZE]
+        return self._pages[slot >> PAGE_SHIFT][start : start + size]
+
+    def add(self, key: str, key_hash: i64, packed: bytes) -> int:
+        """Adds an entry for a key that the table does not have, and returns its slot. See `check_key`."""
+        text = key.encode()
+        slot = self._free
+        if slot:
+            self._free = self._rows[slot * _FIELDS + _NEXT]
+        else:
+            slot = self.end
+            if slot * _FIELDS >= len(self._rows):
+                self._reserve(capacity_for(slot))
+            self.end = slot + 1
+        rows, row = self._rows, slot * _FIELDS
+        self._chain(slot, key_hash & _HASH_MASK)
+        rows[row + _KEY_SIZE] = len(text)
+        start: int = rows[row + _START]
+        self._splice(slot, start, start, text + self._placed(slot, packed))
+        return slot
+
+    def replace(self, slot: int, packed: bytes) -> None:
+        rows, row = self._rows, slot * _FIELDS
+        start: int = rows[row + _START] + rows[row + _KEY_SIZE]
+        size: int = rows[row + _SIZE]
+        if not size:
+            self._large[slot] = b""
+        small = self._placed(slot, packed)
+        if size or small:
+            self._splice(slot, start, start + size, small)
+
+    def remove(self, slot: int) -> None:
+        rows, row = self._rows, slot * _FIELDS
+        self._unchain(slot)
+        rows[row + _HASH] = _FREE
+        rows[row + _NEXT] = self._free
+        self._free = slot
+        start: int = rows[row + _START]
+        size: int = rows[row + _KEY_SIZE] + rows[row + _SIZE]
+        if not rows[row + _SIZE]:
+            self._large[slot] = b""
+        self._splice(slot, start, start + size, b"")
+
+    def copy(self, slots: list[int]) -> Table:
+        """Returns a table in which `slots` have the numbers from FIRST_SLOT on, in that order."""
+        copy = Table()
+        copy._reserve(capacity_for(FIRST_SLOT + len(slots)))
+        rows, new_rows = self._rows, copy._rows
+        for first in range(0, len(slots), PAGE_SLOTS):
+            records: list[bytes] = []
+            offset = 0
+            for slot in slots[first : first + PAGE_SLOTS]:
+                row, new_row = slot * _FIELDS, copy.end * _FIELDS
+                start: int = rows[row + _START]
+                key_size: int = rows[row + _KEY_SIZE]
+                size: int = rows[row + _SIZE]
+                records.append(self._pages[slot >> PAGE_SHIFT][start : start + key_size + size])
+                copy._chain(copy.end, rows[row + _HASH])
+                new_rows[new_row + _START] = offset
+                new_rows[new_row + _KEY_SIZE] = key_size
+                new_rows[new_row + _SIZE] = size
+                if not size:
+                    copy._placed(copy.end, self._large[slot])
+                offset += key_size + size
+                copy.end += 1
+            copy._pages[copy.end - 1 >> PAGE_SHIFT] = b"".join(records)
+            copy._shift_after(copy.end - 1, offset)
+        return copy
+
+    def _placed(self, slot: int, packed: bytes) -> bytes:
+        """Notes where the packed entry is; returns what of it belongs in the page: all or nothing."""
+        if len(packed) <= SMALL_BYTES:
+            self._rows[slot * _FIELDS + _SIZE] = len(packed)
+            return packed
+        self._rows[slot * _FIELDS + _SIZE] = 0
+        if slot >= len(self._large):
+            self._large.extend([b""] * (capacity_for(slot) - len(self._large)))
+        self._large[slot] = packed
+        return b""
+
+    def _splice(self, slot: int, start: int, end: int, new: bytes) -> None:
+        """Replaces a part of the page that belongs to the slot."""
+        page = self._pages[slot >> PAGE_SHIFT]
+        is_last = start == len(page)
+        self._pages[slot >> PAGE_SHIFT] = page + new if is_last else page[:start] + new + page[end:]
+        if len(new) != end - start:
+            self._shift_after(slot, len(new) - (end - start))
+
+    def _shift_after(self, slot: int, distance: int) -> None:
+        """Moves the offsets of the later slots of the same page, whether they have an entry or not."""
+        rows = self._rows
+        last = slot | PAGE_SLOTS - 1
+        for field in range((slot + 1) * _FIELDS + _START, (last + 1) * _FIELDS, _FIELDS):
+            rows[field] += distance
+
+    def _chain(self, slot: int, bits: int) -> None:
+        """Adds the slot to the bucket for these bits of a hash."""
+        row, bucket = slot * _FIELDS, bits & self._mask
+        self._rows[row + _HASH] = bits
+        self._rows[row + _NEXT] = self._buckets[bucket]
+        self._buckets[bucket] = slot
+
+    def _unchain(self, slot: int) -> None:
+        rows, row = self._rows, slot * _FIELDS
+        bits: int = rows[row + _HASH]
+        before: int = self._buckets[bits & self._mask]
+        if before == slot:
+            self._buckets[bits & self._mask] = rows[row + _NEXT]
+            return
+        while rows[before * _FIELDS + _NEXT] != slot:
+            before = rows[before * _FIELDS + _NEXT]
+        rows[before * _FIELDS + _NEXT] = rows[row + _NEXT]
+
+    def _reserve(self, capacity: int) -> None:
+        """Makes room for the slots below `capacity`, with at least as many buckets."""
+        fields = capacity * _FIELDS
+        more = vec[i16]([0] * (fields - len(self._rows)))
+        self._rows = extend(extend(vec[i16](capacity=fields), self._rows), more)
+        self._pages.extend([b""] * ((capacity >> PAGE_SHIFT) - len(self._pages)))
+        if capacity > self._mask + 1:
+            self._mask = (1 << (capacity - 1).bit_length()) - 1
+            self._buckets = vec[i16]([0] * (self._mask + 1))
+            for slot in self.slots():
+                self._chain(slot, self._rows[slot * _FIELDS + _HASH])
+
+
+def check_key(key: str) -> None:
+    """Raises EntryTooLarge if the key has more than LONGEST_KEY_BYTES, so that no table may be given it."""
+    if len(key) > LONGEST_KEY_BYTES // _WIDEST_CHARACTER_BYTES and len(key.encode()) > LONGEST_KEY_BYTES:
+        raise EntryTooLarge(
+            f"a key of {len(key.encode()):,} bytes is too long for the store",
+            field="key",
+            bound=f"at most {LONGEST_KEY_BYTES} bytes",
+        )
+
+
+_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def _untracked_list() -> list[bytes]:
+    """Returns an empty list that the cyclic garbage collector does not look at.
+
+    A list of bytes cannot be part of a cycle. But a full collection would visit every item to find that out,
+    and stop the node for the longer the more it holds.
+    """
+    items: list[bytes] = []
+    _untrack(items)
+    return items
