@@ -31,7 +31,8 @@ from cacheservice.server.process.memory import resident_bytes, settle_allocator
 from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack
 from cacheservice.store.entry import cost_in_bytes
 
-ENTRIES = {100: (1_000_000,), 2_048: (200_000,)}
+ENTRIES = {100: 1_000_000, 2_048: 200_000}
+"""By size of the values: the number of entries."""
 RENEWALS = 3
 GOALS = {100: 1.0, 2_048: 0.9}
 """By size of the values: the most memory relative to Redis."""
@@ -96,25 +97,24 @@ def of_policies() -> None:
     print("bytes an entry, keys of 15 bytes, with times to live; r is the ratio to redis-server")
     head = f"{'':10}{'value':>7}{'entries':>11}{'filled':>9}{'r':>6}{'renewed':>9}{'r':>6}"
     print(f"{head}{'overhead':>10}{'accounted':>11}")
-    for value_bytes, counts in ENTRIES.items():
-        for entries in counts:
-            redis_filled, redis_renewed = measure_redis(value_bytes, entries)
+    for value_bytes, entries in ENTRIES.items():
+        redis_filled, redis_renewed = measure_redis(value_bytes, entries)
+        print(
+            f"{'redis':10}{value_bytes:7,}{entries:11,}{redis_filled:9.0f}{1:6.2f}{redis_renewed:9.0f}{1:6.2f}"
+        )
+        for policy in POLICIES:
+            row = f"measure({policy!r}, {value_bytes}, {entries})"
+            row = f"from benchmarks.store_memory import measure; {row}"
+            done = subprocess.run([sys.executable, "-c", row], check=True, capture_output=True, text=True)
+            filled, renewed, overhead, accounted = map(float, done.stdout.split())
+            goal = GOALS[value_bytes]
+            verdict = "PASS" if max(filled / redis_filled, renewed / redis_renewed) <= goal else "FAIL"
             print(
-                f"{'redis':10}{value_bytes:7,}{entries:11,}{redis_filled:9.0f}{1:6.2f}{redis_renewed:9.0f}{1:6.2f}"
+                f"{policy:10}{value_bytes:7,}{entries:11,}{filled:9.0f}{filled / redis_filled:6.2f}"
+                f"{renewed:9.0f}{renewed / redis_renewed:6.2f}{overhead:10.0f}{accounted:11.0f}"
+                f"  {verdict} (goal {goal})",
+                flush=True,
             )
-            for policy in POLICIES:
-                row = f"measure({policy!r}, {value_bytes}, {entries})"
-                row = f"from benchmarks.store_memory import measure; {row}"
-                done = subprocess.run([sys.executable, "-c", row], check=True, capture_output=True, text=True)
-                filled, renewed, overhead, accounted = map(float, done.stdout.split())
-                goal = GOALS[value_bytes]
-                verdict = "PASS" if max(filled / redis_filled, renewed / redis_renewed) <= goal else "FAIL"
-                print(
-                    f"{policy:10}{value_bytes:7,}{entries:11,}{filled:9.0f}{filled / redis_filled:6.2f}"
-                    f"{renewed:9.0f}{renewed / redis_renewed:6.2f}{overhead:10.0f}{accounted:11.0f}"
-                    f"  {verdict} (goal {goal})",
-                    flush=True,
-                )
 
 
 def empty_shard(compressed: str, max_bytes: int = 1 << 30, policy: str = "lru") -> Shard:
