@@ -26,21 +26,25 @@ class ExpiryIndex:
 
     def __init__(self) -> None:
         self._ticks = vec[i32]()
+        """By slot. Only as long as the entries that die need it."""
         self._soonest = LAST_TICK
 
     def note(self, slot: int, packed: bytes) -> None:
         """Must be called for each entry that is added or replaced."""
-        if slot >= len(self._ticks):
-            self._reserve(slot)
         # A packed entry begins with the time of its death. With a sign, "never" reads as -1.
         dead_at: i64 = read_i64_be(packed, 0)
         tick: int = dead_at // TICK_MS if 0 <= dead_at < LAST_TICK * TICK_MS else LAST_TICK
+        if slot >= len(self._ticks):
+            if tick == LAST_TICK:
+                return
+            self._reserve(slot)
         self._ticks[slot] = tick
         if tick < self._soonest:
             self._soonest = tick
 
     def remove(self, slot: int) -> None:
-        self._ticks[slot] = LAST_TICK
+        if slot < len(self._ticks):
+            self._ticks[slot] = LAST_TICK
 
     def has_due(self, now: int) -> bool:
         """Whether `due` may find anything. It takes longer only then."""
@@ -69,9 +73,12 @@ class ExpiryIndex:
     def copy(self, slots: list[int]) -> ExpiryIndex:
         """Returns an index in which `slots` have the numbers from FIRST_SLOT on, in that order."""
         copy = ExpiryIndex()
+        if not len(self._ticks):
+            return copy
         copy._reserve(FIRST_SLOT + len(slots))
         for place, slot in enumerate(slots):
-            copy._ticks[FIRST_SLOT + place] = self._ticks[slot]
+            if slot < len(self._ticks):
+                copy._ticks[FIRST_SLOT + place] = self._ticks[slot]
         copy._soonest = self._soonest
         return copy
 

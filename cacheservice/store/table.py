@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 from typing import Final
 
-from librt.vecs import extend, vec
+from librt.vecs import append, extend, pop, vec
 from mypy_extensions import i16, i64
 
 from cacheservice.errors import EntryTooLarge
@@ -28,7 +28,7 @@ _START: Final = 2
 """Offset of the key in its page. The packed entry follows it."""
 _KEY_SIZE: Final = 3
 _SIZE: Final = 4
-"""Size of the packed entry if it is in the page, otherwise 0."""
+"""Size of the packed entry if it is in the page, otherwise the complement (~) of its place in `_large`."""
 _FIELDS: Final = 5
 
 _HASH_MASK: Final = 0x7FFF
@@ -47,7 +47,7 @@ class Table:
     entries are never empty, and there must be fewer than MAX_SLOTS.
     """
 
-    __slots__ = ("_buckets", "_free", "_large", "_mask", "_pages", "_rows", "end")
+    __slots__ = ("_buckets", "_free", "_large", "_mask", "_pages", "_rows", "_vacant", "end")
 
     def __init__(self) -> None:
         self.end = FIRST_SLOT
@@ -58,7 +58,8 @@ class Table:
         self._mask = 0
         self._pages = _untracked_list()
         self._large = _untracked_list()
-        """Large entries by slot. Only as long as these need it."""
+        self._vacant = vec[i16]()
+        """The places in `_large` whose entries were removed."""
 
     def find(self, key: str, key_hash: i64) -> int:
         """Returns the key's slot, or 0."""
@@ -93,8 +94,8 @@ class Table:
     def packed(self, slot: int) -> bytes:
         rows, row = self._rows, slot * _FIELDS
         size: int = rows[row + _SIZE]
-        if not size:
-            return self._large[slot]
+        if size < 0:
+            return self._large[~size]
         start: int = rows[row + _START] + rows[row + _KEY_SIZE]
         return self._pages[slot >> PAGE_SHIFT][start : start + size]
 
@@ -119,9 +120,7 @@ class Table:
     def replace(self, slot: int, packed: bytes) -> None:
         rows, row = self._rows, slot * _FIELDS
         start: int = rows[row + _START] + rows[row + _KEY_SIZE]
-        size: int = rows[row + _SIZE]
-        if not size:
-            self._large[slot] = b""
+        size = self._vacate(slot)
         small = self._placed(slot, packed)
         if size or small:
             self._splice(slot, start, start + size, small)
@@ -133,10 +132,8 @@ class Table:
         rows[row + _NEXT] = self._free
         self._free = slot
         start: int = rows[row + _START]
-        size: int = rows[row + _KEY_SIZE] + rows[row + _SIZE]
-        if not rows[row + _SIZE]:
-            self._large[slot] = b""
-        self._splice(slot, start, start + size, b"")
+        key_size: int = rows[row + _KEY_SIZE]
+        self._splice(slot, start, start + key_size + self._vacate(slot), b"")
 
     def copy(self, slots: list[int]) -> Table:
         """Returns a table in which `slots` have the numbers from FIRST_SLOT on, in that order."""
@@ -151,13 +148,13 @@ class Table:
                 start: int = rows[row + _START]
                 key_size: int = rows[row + _KEY_SIZE]
                 size: int = rows[row + _SIZE]
+                new_rows[new_row + _SIZE] = size
+                if size < 0:
+                    size = len(copy._placed(copy.end, self._large[~size]))
                 records.append(self._pages[slot >> PAGE_SHIFT][start : start + key_size + size])
                 copy._chain(copy.end, rows[row + _HASH])
                 new_rows[new_row + _START] = offset
                 new_rows[new_row + _KEY_SIZE] = key_size
-                new_rows[new_row + _SIZE] = size
-                if not size:
-                    copy._placed(copy.end, self._large[slot])
                 offset += key_size + size
                 copy.end += 1
             copy._pages[copy.end - 1 >> PAGE_SHIFT] = b"".join(records)
@@ -169,11 +166,23 @@ class Table:
         if len(packed) <= SMALL_BYTES:
             self._rows[slot * _FIELDS + _SIZE] = len(packed)
             return packed
-        self._rows[slot * _FIELDS + _SIZE] = 0
-        if slot >= len(self._large):
-            self._large.extend([b""] * (capacity_for(slot) - len(self._large)))
-        self._large[slot] = packed
+        place: int = len(self._large)
+        if len(self._vacant):
+            self._vacant, place = pop(self._vacant)
+            self._large[place] = packed
+        else:
+            self._large.append(packed)
+        self._rows[slot * _FIELDS + _SIZE] = ~place
         return b""
+
+    def _vacate(self, slot: int) -> int:
+        """Lets go of the slot's packed entry if it is large; returns how many bytes of it are in the page."""
+        size: int = self._rows[slot * _FIELDS + _SIZE]
+        if size > 0:
+            return size
+        self._large[~size] = b""
+        self._vacant = append(self._vacant, ~size)
+        return 0
 
     def _splice(self, slot: int, start: int, end: int, new: bytes) -> None:
         """Replaces a part of the page that belongs to the slot."""

@@ -73,6 +73,7 @@ class TableAgainstDict(RuleBasedStateMachine):
         size = sum(len(key.encode()) + len(packed) for key, (_, packed) in self.model.items())
         assert sum(map(len, self.table._pages + self.table._large)) == size
         assert self.table.end <= FIRST_SLOT + len(ALL_KEYS)
+        assert len(self.table._large) <= len(ALL_KEYS)
 
 
 TableAgainstDict.TestCase.settings = settings(max_examples=100)
