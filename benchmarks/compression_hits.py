@@ -28,7 +28,13 @@ from matplotlib import pyplot
 from benchmarks.records import key_of, values
 from benchmarks.redis_server import redis_server
 from benchmarks.store_hits import REDIS_POLICIES, Table
-from benchmarks.store_memory import as_stream, empty_shard, redis_resident_bytes, streamed_entries
+from benchmarks.store_memory import (
+    CALLS_PER_UPKEEP,
+    as_stream,
+    empty_shard,
+    redis_resident_bytes,
+    streamed_entries,
+)
 from benchmarks.store_plot import COLOURS, memory_axis
 from benchmarks.workloads import Workload, load
 from cacheservice.node.shard.operations import Get, GetOutcome
@@ -65,7 +71,9 @@ def serve(compressed: str, max_bytes: int) -> None:
     shard = empty_shard(compressed, max_bytes, "adaptive")
     gc.collect()
     before = resident_bytes()
-    for key, value in streamed_entries():
+    for number, (key, value) in enumerate(streamed_entries()):
+        if number % CALLS_PER_UPKEEP == 0:
+            shard.compression.upkeep()
         answer = shard.get(Get(key))
         if answer.outcome == GetOutcome.HIT:
             assert answer.value == value

@@ -38,6 +38,8 @@ GOALS = {100: 1.0, 2_048: 0.9}
 """By size of the values: the most memory relative to Redis."""
 GOALS_WITH_COMPRESSION = {"json": 0.40, "JsonCodec": 0.40, "msgpack": 0.55}
 LONGEST_TTL_MS = 3_600_000
+CALLS_PER_UPKEEP = 500
+"""As in a node that gets 10,000 calls a second."""
 
 _SIZES = Struct("<II")
 
@@ -142,8 +144,10 @@ def measure_shard(compressed: str) -> None:
     shard = empty_shard(compressed)
     gc.collect()
     before = resident_bytes()
-    for key, value in streamed_entries():
+    for number, (key, value) in enumerate(streamed_entries()):
         shard.set_many([(key, value, 0, 0)], with_changes=False)
+        if number % CALLS_PER_UPKEEP == 0:
+            shard.compression.upkeep()
     gc.collect()
     print((resident_bytes() - before) / len(shard.store))
 

@@ -1,4 +1,4 @@
-"""The form of a value that is compressed with a dictionary, in a node's memory and on its way to a client.
+"""The form of a value that is compressed with a dictionary, in a node's memory and on the network.
 
 It has the dictionary's number, the size of the value, and the blocks of a zstandard frame (RFC 8878). The
 frame's header follows from the size, and is left out.
@@ -16,9 +16,13 @@ from typing import Final
 MAX_DICTIONARIES: Final = 64
 """Maximum number of dictionaries of a node, including earlier ones that entries still need."""
 DICTIONARY_BYTES: Final = 16 * 1024
+LEAST_PRESSED_BYTES: Final = 64
+"""Minimum size of a value that is compressed."""
 MAX_PRESSED_BYTES: Final = 16 * 1024
-"""Maximum size of a value that is compressed. It takes 50 us; larger values need no dictionary, and their
+"""Maximum size of a value that is compressed. It takes 100 us; larger values need no dictionary, and their
 writers can compress them."""
+MAX_EXPANDED_BYTES: Final = 1024 * 1024
+"""Maximum size, as they were written, of all values that a client has compressed in one batch."""
 
 _ABOUT: Final = Struct(">BH")
 """What is before the blocks: the dictionary's number, and the size of the value."""
@@ -28,11 +32,14 @@ _BARE_HEADER_BYTES: Final = 6
 _HEADER: Final = Struct("<5sI")
 _SINGLE_SEGMENT: Final = b"\x28\xb5\x2f\xfd\xa0"
 """The magic number, and that the size follows. Such a frame cannot ask for more memory than that."""
-
-
-def compressed_value(number: int, size: int, frame: bytes) -> bytes:
-    """Returns the form of a value of `size` bytes. Its frame must have a bare header."""
-    return _ABOUT.pack(number, size) + frame[_BARE_HEADER_BYTES:]
+_LEVEL: Final = 5
+_SEARCH_LOG: Final = 2
+_MATCH_BYTES: Final = 5
+"""With these, values are 2 % smaller than at level 3, in 1.6 times as long; level 6 has 4 % in 3 times."""
+_TABLE_LOG: Final = 13
+"""Size of the tables with the places of a dictionary: 144 KiB in all instead of 480, for one percent."""
+_WORTH_IT: Final = 8
+"""A value stays as it is if less than this part of it would be saved."""
 
 
 def dictionary_number(data: bytes, start: int = 0) -> int:
@@ -46,12 +53,57 @@ def expanded_size(data: bytes, start: int = 0) -> int:
     return size
 
 
-def can_expand() -> bool:
-    """Whether zstandard is installed, in a build that has all that `Expander` needs."""
+def has_zstandard() -> bool:
+    """Whether zstandard is installed, in a build that has all that `Compressor` and `Expander` need."""
     try:
-        return "multi_decompress_to_buffer" in getattr(import_module("zstandard"), "backend_features", ())
+        features = set(getattr(import_module("zstandard"), "backend_features", ()))
     except ImportError:
         return False
+    return features >= {"multi_compress_to_buffer", "multi_decompress_to_buffer"}
+
+
+class Compressor:
+    """Compresses values of 1 to MAX_PRESSED_BYTES with a dictionary. Not to be used by two threads at a time.
+
+    Raises ZstdError if the dictionary is damaged.
+    """
+
+    def __init__(self, dictionary: bytes, number: int) -> None:
+        from zstandard import ZstdCompressionDict, ZstdCompressionParameters, ZstdCompressor
+
+        parameters = ZstdCompressionParameters.from_level(
+            _LEVEL,
+            source_size=MAX_PRESSED_BYTES,
+            dict_size=len(dictionary),
+            search_log=_SEARCH_LOG,
+            min_match=_MATCH_BYTES,
+            hash_log=_TABLE_LOG,
+            chain_log=_TABLE_LOG,
+            write_content_size=False,
+            write_checksum=False,
+            write_dict_id=False,
+        )
+        digested = ZstdCompressionDict(dictionary)
+        digested.precompute_compress(compression_params=parameters)
+        self._number = number
+        self._compressor = ZstdCompressor(dict_data=digested, compression_params=parameters)
+        self._frame_of = self._compressor.compress
+
+    def compress(self, value: bytes) -> bytes | None:
+        """Returns None if the value would hardly become smaller."""
+        return self._from_frame(self._frame_of(value), len(value))
+
+    def compress_all(self, values: list[bytes]) -> list[bytes | None]:
+        """Same as `compress` for each value, but gives up Python's lock only once."""
+        if len(values) <= 1:
+            return [self.compress(value) for value in values]
+        frames = self._compressor.multi_compress_to_buffer([*values])
+        return [self._from_frame(frames[place].tobytes(), len(value)) for place, value in enumerate(values)]
+
+    def _from_frame(self, frame: bytes, size: int) -> bytes | None:
+        if len(frame) > size - size // _WORTH_IT:
+            return None
+        return _ABOUT.pack(self._number, size) + frame[_BARE_HEADER_BYTES:]
 
 
 class Expander:
@@ -68,6 +120,14 @@ class Expander:
     def expand(self, data: bytes, start: int = 0) -> bytes:
         """Expands the value that begins at `start`."""
         return self._decompressor.decompress(_frame(data, start))
+
+    def expand_checked(self, data: bytes) -> bytes:
+        """Expands a value that others have compressed. If that succeeds, it does for every reader, and the
+        value is larger than `data`."""
+        value = self._decompressor.decompress(_frame(data, 0), allow_extra_data=False)
+        if len(value) <= len(data):
+            raise ValueError(f"a value of {len(value)} bytes must not be compressed to {len(data)}")
+        return value
 
     def expand_all(self, values: Sequence[bytes]) -> list[bytes]:
         """Same as `expand` for each of at least one value, but gives up Python's lock only once.

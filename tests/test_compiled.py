@@ -21,6 +21,7 @@ PASSED_BY_EACH_KEY = (
     "compressed.py",
     "http2",
     "limits.py",
+    "namespace.py",
     "node",
     "server/codecs",
     "server/peers",

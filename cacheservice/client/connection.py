@@ -33,6 +33,7 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.results import Outcome, SetResult
 from cacheservice.client.values.values import Values
+from cacheservice.compressed import has_zstandard
 from cacheservice.errors import Unavailable, Unimplemented
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.v1 import cache_pb2 as pb
@@ -84,6 +85,7 @@ class ClusterConnection(Generic[Value]):
         codec: Codec[Value] | None = None,
         compress_above: int | None = None,
         expand_values: bool = True,
+        compress_writes: bool = False,
         near_cache: NearCache | None = None,
         hedged_reads: bool = False,
         telemetry: bool = True,
@@ -96,12 +98,16 @@ class ClusterConnection(Generic[Value]):
             raise ValueError(
                 f"timeout must be above 0 and at most {MAX_TIMEOUT_SECONDS:.0f} s, not {timeout}"
             )
+        if compress_writes and not has_zstandard():
+            raise ValueError(
+                "compress_writes needs the package zstandard: pip install 'cacheservice[zstandard]'"
+            )
         check_option("near_cache", near_cache, NearCache)
         check_option("tls", tls, Tls)
         targets = [targets] if isinstance(targets, str) else targets
         self._kind = type(self)
         """The class before `instrument.observe` has changed it."""
-        self._options = targets, zone, near_cache, tls, expand_values
+        self._options = targets, zone, near_cache, tls, expand_values, compress_writes
         self._is_direct = routing == "direct"
         self._timeout = timeout
         self._nearest = is_nearest(read_preference)
@@ -113,10 +119,17 @@ class ClusterConnection(Generic[Value]):
 
     def _begin(self) -> None:
         """Creates everything that belongs to an event loop."""
-        targets, zone, near_cache, tls, expand_values = self._options
+        targets, zone, near_cache, tls, expand_values, compress_writes = self._options
         certificates = None if tls is None else Certificates(tls)
         traceparent = traceparent_of_call if self._has_telemetry else str
-        self.nodes = Nodes(targets, self._timeout, certificates, traceparent, expands=expand_values)
+        self.nodes = Nodes(
+            targets,
+            self._timeout,
+            certificates,
+            traceparent,
+            expands=expand_values,
+            compresses=compress_writes,
+        )
         self.hot = KnownHotKeys()
         """Keys that nodes have recently reported as hot. docs/hot-keys.md explains how they are read."""
         nodes = self.nodes

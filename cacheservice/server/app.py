@@ -397,7 +397,7 @@ class NodeServer:
         begin_of_peer = self._telemetry.traced(peer.requests.begin)
 
         def serve_exchange(call: Stream) -> Receiver:
-            caller = caller_of(call, self._access, is_compressing=node.shard.compression.is_on)
+            caller = caller_of(call, self._access, node.shard.compression)
             serve = self._streams.handler(
                 cache_pb2.ExchangeRequest.FromString,
                 of_caller(begin, caller),
@@ -410,7 +410,7 @@ class NodeServer:
         def serve_peer(call: Stream) -> Receiver:
             serve = self._streams.handler(
                 peer_pb2.PeerServiceExchangeRequest.FromString,
-                self._access.checking_senders(call, begin_of_peer),
+                self._access.checking_senders(call, of_caller(begin_of_peer, peer.requests.expander())),
                 buffers=self._buffers.of_peers,
                 refusal=peer.requests.refusal,
                 watch=slow_calls.of_nodes(),

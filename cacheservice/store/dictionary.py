@@ -9,22 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from zstandard import (
-    ZstdCompressionDict,
-    ZstdCompressionParameters,
-    ZstdCompressor,
-    ZstdError,
-    train_dictionary,
-)
+from xxhash import xxh3_64_intdigest
+from zstandard import ZstdError, train_dictionary
 
-from cacheservice.compressed import (
-    DICTIONARY_BYTES,
-    MAX_PRESSED_BYTES,
-    Expander,
-    compressed_value,
-    dictionary_number,
-    expanded_size,
-)
+from cacheservice.compressed import DICTIONARY_BYTES, Compressor, Expander, dictionary_number, expanded_size
 from cacheservice.store.entry import Packed, exchanged, value_start, version_of
 
 LEAST_SAVING: Final = 1 / 4
@@ -32,55 +20,46 @@ LEAST_SAVING: Final = 1 / 4
 LEAST_GAIN: Final = 1 / 20
 """Minimum fraction by which values must become smaller with a new dictionary than with the present one."""
 
-_LEVEL: Final = 3
-_TABLE_LOG: Final = 13
-"""Size of the tables with the places of a dictionary: 144 KiB in all instead of 480, for one percent."""
 _SEGMENT_BYTES: Final = 200
 _MATCH_BYTES: Final = 6
 """With these given, training does not try others, and takes 50 ms instead of several hundred."""
 _HELD_OUT: Final = 8
 """One in so many samples is not learned from, but tells what the dictionary saves."""
-_WORTH_IT: Final = 8
-"""A value stays as it is if less than this part of it would be saved."""
 
 
 class Dictionary:
-    """Compresses values of entries, and expands them again. Not to be used by two threads at a time."""
+    """Compresses values of entries, and expands them again. Not to be used by two threads at a time.
 
-    def __init__(self, data: bytes, number: int = 0, serial: int = 0, prefix: str = "") -> None:
+    Raises ZstdError if the data is damaged.
+    """
+
+    def __init__(self, data: bytes, number: int = 0, namespace: str = "", generation: int = 0) -> None:
         self.data = data
+        self.id: int = xxh3_64_intdigest(data)
+        """The same on all nodes."""
         self.number = number
-        """What the entries refer to it by."""
-        self.serial = serial
-        """Tells it from others that have had the number."""
-        self.prefix = prefix
-        """What the keys of all values begin with that it may have excerpts of."""
+        """What the entries of one node refer to it by."""
+        self.namespace = namespace
+        """That of the values that it has excerpts of."""
+        self.generation = generation
+        """One more than that of the namespace's dictionary before it."""
         self.expander = Expander(data)
-        parameters = ZstdCompressionParameters.from_level(
-            _LEVEL,
-            source_size=MAX_PRESSED_BYTES,
-            dict_size=len(data),
-            hash_log=_TABLE_LOG,
-            chain_log=_TABLE_LOG,
-            write_content_size=False,
-            write_checksum=False,
-            write_dict_id=False,
-        )
-        digested = ZstdCompressionDict(data)
-        digested.precompute_compress(compression_params=parameters)
-        self._compress = ZstdCompressor(dict_data=digested, compression_params=parameters).compress
+        self._compressor: Compressor | None = None
+        """Made when it is needed: it takes three times as much memory as the rest."""
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Of the dictionaries for a namespace, nodes prefer that with the highest rank."""
+        return self.generation, self.id
 
     def press(self, packed: Packed) -> bytes:
         """Returns the entry with its value compressed, or as it is if that is hardly smaller.
 
-        The value must have at most MAX_PRESSED_BYTES.
+        The value must have 1 to MAX_PRESSED_BYTES.
         """
         start = value_start(packed)
-        size = len(packed) - start
-        frame = self._compress(packed[start:])
-        if len(frame) > size - size // _WORTH_IT:
-            return packed
-        return exchanged(packed, start, compressed_value(self.number, size, frame))
+        value = self._compress(packed[start:])
+        return packed if value is None else exchanged(packed, start, value)
 
     def expand(self, held: bytes) -> Packed:
         """Returns the entry that `press` was given."""
@@ -88,18 +67,31 @@ class Dictionary:
         return Packed(exchanged(held, start, self.expander.expand(held, start)))
 
     def share(self, values: Sequence[bytes]) -> float:
-        """Returns the compressed size of the values relative to their size."""
-        return sum(len(self._compress(value)) for value in values) / max(1, sum(map(len, values)))
+        """Returns the size of the values as they would be held, relative to their size."""
+        return sum(len(self._compress(value) or value) for value in values) / max(1, sum(map(len, values)))
+
+    def _compress(self, value: bytes) -> bytes | None:
+        if self._compressor is None:
+            self._compressor = Compressor(self.data, self.number)
+        return self._compressor.compress(value)
 
 
 class HeldEntry:
-    """A compressed entry with its dictionary, so that it can be read however long after it left the store."""
+    """A compressed entry with its dictionary, so that it can be read however long after it left the store,
+    and on any node."""
 
-    __slots__ = ("_dictionary", "_held")
+    __slots__ = ("_held", "_whole", "dictionary")
 
-    def __init__(self, held: bytes, dictionary: Dictionary) -> None:
+    def __init__(self, held: bytes, dictionary: Dictionary, whole: Packed | None = None) -> None:
+        """`whole` is the expanded entry, if that exists anyway."""
         self._held = held
-        self._dictionary = dictionary
+        self._whole = whole
+        self.dictionary = dictionary
+
+    @staticmethod
+    def of(whole: Packed, compressed: bytes, dictionary: Dictionary) -> HeldEntry:
+        """Returns the entry with that compressed form of its value."""
+        return HeldEntry(exchanged(whole, value_start(whole), compressed), dictionary, whole)
 
     @property
     def size(self) -> int:
@@ -110,8 +102,24 @@ class HeldEntry:
     def version(self) -> int:
         return version_of(self._held)
 
+    @property
+    def number(self) -> int:
+        """What the value refers to its dictionary by."""
+        return number_in(self._held)
+
     def expanded(self) -> Packed:
-        return self._dictionary.expand(self._held)
+        return self._whole or self.dictionary.expand(self._held)
+
+    def numbered(self, number: int) -> bytes:
+        """Returns the entry for a store in which its dictionary has that number."""
+        held = self._held
+        start = value_start(held)
+        return held if held[start] == number else held[:start] + bytes((number,)) + held[start + 1 :]
+
+    def as_sent(self) -> Packed:
+        """Returns an entry that has the compressed form as its value, as if that had been written."""
+        start = value_start(self._held)
+        return Packed(exchanged(self._held, start, self._held[start:]))
 
 
 def number_in(held: bytes) -> int:

@@ -23,6 +23,7 @@ class PartitionedStore:
         """Stores by namespace; the one for all other keys is under ""."""
         self._default = default
         self._stores = list(self.parts.values())
+        self.max_bytes = sum(store.max_bytes for store in self._stores)
 
     def get(self, key: str, now: int) -> bytes | None:
         return self._part(key).get(key, now)

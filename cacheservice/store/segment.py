@@ -75,6 +75,14 @@ class Segment:
         self._index(slot, packed)
         self.bytes += growth
 
+    def rewrite(self, slot: int, packed: bytes) -> int:
+        """Replaces the slot's entry by one with the same times and tags; returns how much more it costs."""
+        key = self.table.key(slot)
+        growth = self._cost(key, packed) - self._cost(key, self.table.packed(slot))
+        self.table.replace(slot, packed)
+        self.bytes += growth
+        return growth
+
     def remove(self, slot: int, key: str) -> int:
         """Removes the slot's entry, whose key is `key`, and returns its cost."""
         self.policy.remove(slot)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from cacheservice.namespace import namespace_of
 from cacheservice.store.dictionary import growth
 from cacheservice.store.entry import is_compressed
 from cacheservice.store.segment import Segment
@@ -56,8 +57,7 @@ def usage_of(segments: Sequence[Segment], cost: Callable[[str, bytes], int]) -> 
     for segment in counted:
         found: dict[str, list[float]] = {}
         for key, packed in segment.items():
-            namespace, colon, _ = key.partition(":")
-            tally = found.setdefault(namespace if colon else "", [0.0, 0.0, 0.0])
+            tally = found.setdefault(namespace_of(key), [0.0, 0.0, 0.0])
             tally[0] += scale
             tally[1] += scale * cost(key, packed)
             if is_compressed(packed):

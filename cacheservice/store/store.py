@@ -222,6 +222,16 @@ class Store:
         ):
             self._split(segment, _position(key))
 
+    def rewrite(self, key: str, reformed: Callable[[bytes], bytes]) -> None:
+        """Replaces the entry, if there is one, by what the function returns for it: the same entry in another
+        form. That is neither a use nor a write. If the store is too full then, `upkeep` evicts."""
+        segment = self._segments[hash(key) >> self._shift]
+        if slot := segment.table.find(key, hash(key)):
+            packed = reformed(segment.table.packed(slot))
+            self.bytes += segment.rewrite(slot, packed)
+            if hash(key) < self.curve.below:
+                self.curve.set(key, packed, is_new=False)
+
     def delete(self, key: str) -> bool:
         """Removes the entry; returns False if there was none."""
         is_removed = self.drop(key)
@@ -350,6 +360,11 @@ class Store:
         for position, segment in self._segments_from(start):
             first, last = ceil(segment.count * begin), ceil(segment.count * end)
             yield position, segment.items(segment.policy.hottest()[first:last])
+
+    def ranked_keys(self) -> Iterator[list[str]]:
+        """Yields the keys of `walk` without their entries, which is a fraction of the work."""
+        for _, segment in self._segments_from(0):
+            yield segment.keys(segment.policy.hottest())
 
     def counts(self, start: int = 0) -> Iterator[tuple[int, int]]:
         """Yields the positions of `walk` with the number of entries, without looking at these."""

@@ -1229,6 +1229,7 @@ class SetColumns(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     STALE_MS_FIELD_NUMBER: _builtins.int
+    COMPRESSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 10,000 keys."""
@@ -1245,6 +1246,14 @@ class SetColumns(_message.Message):
     def stale_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Milliseconds past the time to live during which the entry is served as STALE."""
 
+    @_builtins.property
+    def compressed(self) -> Global___CompressedValues:
+        """Present: the caller can compress values, and asks for the dictionaries of these keys' namespaces; see
+        `write_dictionary` of ExchangeResponse. It lists `namespace` and `id` of the latest one that it has got for
+        each of these namespaces, also if it has compressed nothing. The values that it has compressed must be
+        smaller than before, and may have had 1 MiB in all.
+        """
+
     def __init__(
         self,
         *,
@@ -1252,14 +1261,45 @@ class SetColumns(_message.Message):
         values: _abc.Iterable[_builtins.bytes] | None = ...,
         ttl_ms: _abc.Iterable[_builtins.int] | None = ...,
         stale_ms: _abc.Iterable[_builtins.int] | None = ...,
+        compressed: Global___CompressedValues | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "stale_ms", b"stale_ms", "ttl_ms", b"ttl_ms", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "keys", b"keys", "stale_ms", b"stale_ms", "ttl_ms", b"ttl_ms", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetColumns: _TypeAlias = SetColumns  # noqa: Y015
+
+@_typing.final
+class CompressedValues(_message.Message):
+    """Which values of a request are compressed, and with what. Dictionary describes their form."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    DICTIONARIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Their positions, from 0."""
+
+    @_builtins.property
+    def dictionaries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Dictionary]:
+        """At most 64."""
+
+    def __init__(
+        self,
+        *,
+        positions: _abc.Iterable[_builtins.int] | None = ...,
+        dictionaries: _abc.Iterable[Global___Dictionary] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dictionaries", b"dictionaries", "positions", b"positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompressedValues: _TypeAlias = CompressedValues  # noqa: Y015
 
 @_typing.final
 class DeleteColumns(_message.Message):
@@ -1540,19 +1580,33 @@ class Dictionary(_message.Message):
 
     NUMBER_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """0 to 63. Other nodes and streams have other dictionaries under the same numbers."""
     data: _builtins.bytes
     """A zstandard dictionary of at most 16 KiB."""
+    namespace: _builtins.str
+    """The namespace that it is for: what keys have before their first colon, and empty if they have none. Not set
+    for reads, like the fields below.
+    """
+    id: _builtins.int
+    """Tells it from all others, on any node."""
+    generation: _builtins.int
+    """Only between nodes, which prefer the dictionary with the higher generation, and then with the higher id."""
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
         data: _builtins.bytes = ...,
+        namespace: _builtins.str = ...,
+        id: _builtins.int = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "generation", b"generation", "id", b"id", "namespace", b"namespace", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1809,6 +1863,7 @@ class ExchangeResponse(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     DICTIONARY_FIELD_NUMBER: _builtins.int
+    WRITE_DICTIONARY_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """The request's batch_id."""
     ring_epoch: _builtins.int
@@ -1841,6 +1896,13 @@ class ExchangeResponse(_message.Message):
     def dictionary(self) -> Global___Dictionary:
         """Present: this message answers no batch, and has no other field."""
 
+    @_builtins.property
+    def write_dictionary(self) -> Global___Dictionary:
+        """Present: likewise. Only for callers that ask for it with `compressed` of SetColumns. They may compress the
+        values of its namespace with it, until the stream ends or brings another one for that namespace. Without
+        `data` there is none any more. It says nothing about the values of answers, whatever its number is.
+        """
+
     def __init__(
         self,
         *,
@@ -1853,10 +1915,11 @@ class ExchangeResponse(_message.Message):
         errors: _abc.Iterable[Global___ExchangeError] | None = ...,
         refused: _status_pb2.Status | None = ...,
         dictionary: Global___Dictionary | None = ...,
+        write_dictionary: Global___Dictionary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set", "write_dictionary", b"write_dictionary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set", "write_dictionary", b"write_dictionary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015

@@ -44,6 +44,7 @@ class PeerServiceExchangeRequest(_message.Message):
     OWNED_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
+    COMPRESSED_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Chosen by the caller, unique among its requests in flight on this stream."""
     timeout_ms: _builtins.int
@@ -107,6 +108,13 @@ class PeerServiceExchangeRequest(_message.Message):
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
+    @_builtins.property
+    def compressed(self) -> _cache_pb2.CompressedValues:
+        """The copies of `replicate` or `hand_over` whose values are compressed; only after an answer on this stream had
+        `takes_compressed`. Each value refers to a dictionary here by its number. One that was sent on this stream
+        before, as the last with its number, has only `number` and `id`.
+        """
+
     def __init__(
         self,
         *,
@@ -125,10 +133,11 @@ class PeerServiceExchangeRequest(_message.Message):
         owned: Global___OwnedRequest | None = ...,
         topics: Global___TopicsRequest | None = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
+        compressed: _cache_pb2.CompressedValues | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "fetch", "held", "hand_over", "handed_over", "reading", "invalidate", "scan", "fences", "owned", "topics"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -157,10 +166,13 @@ class PeerServiceExchangeResponse(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
+    TAKES_COMPRESSED_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """The request's request_id."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
+    takes_compressed: _builtins.bool
+    """True: the called node compresses values, and takes copies in that form."""
     @_builtins.property
     def forward(self) -> Global___ForwardResponse:
         """To a forward."""
@@ -231,10 +243,11 @@ class PeerServiceExchangeResponse(_message.Message):
         topics: Global___TopicsResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
+        takes_compressed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "fetch", "held", "hand_over", "handed_over", "reading", "invalidate", "scan", "fences", "owned", "topics", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015

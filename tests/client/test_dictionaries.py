@@ -67,22 +67,26 @@ class Compressing:
         assert is_compressed(held)
         return self.compression._dictionaries[number_in(held)]
 
+    def stop_learning(self) -> None:
+        self.compression._learn = lambda _learning, _then: None
+
     def forget(self, entries: dict[str, bytes]) -> None:
         """Deletes the entries of a namespace, and has their dictionaries dropped."""
         self.shard.delete_many(list(entries))
         self.compression._similar.clear()
-        for _ in self.compression._drop_unused():
+        self.compression._wants_search = True
+        while self.compression.upkeep():
             pass
         assert not self.compression.dictionaries
 
 
-@pytest.fixture
-async def node(stack: AsyncExitStack) -> Compressing:
+@pytest.fixture(name="node")
+async def node_fixture(stack: AsyncExitStack) -> Compressing:
     return Compressing(await started(stack, compression="dictionary"))
 
 
-@pytest.fixture
-async def relay(node: Compressing, stack: AsyncExitStack) -> Relay:
+@pytest.fixture(name="relay")
+async def relay_fixture(node: Compressing, stack: AsyncExitStack) -> Relay:
     return await Relay.start(node.server.port, stack)
 
 

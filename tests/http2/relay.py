@@ -14,7 +14,7 @@ class Relay:
         """The port for new connections."""
         self.port = 0
         self.connections = 0
-        self.answered_bytes = 0
+        self.asked_bytes = self.answered_bytes = 0
         """Number of bytes that have come back from the port."""
         self.swallows = False
         self.cuts = 0
@@ -50,6 +50,7 @@ class Relay:
     ) -> None:
         is_lost, times_forgotten = False, self._times_forgotten
         while data := await reader.read(65_536):
+            self.asked_bytes += len(data) * (not is_back)
             self.answered_bytes += len(data) * is_back
             if self.cuts and self.cuts_at in data:
                 self.cuts -= 1

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
-from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.shard.compression import (
     MAX_NAMESPACES,
     MOST_SAMPLED,
+    OTHERS,
     Compression,
     Learning,
     LearnThen,
@@ -71,8 +71,8 @@ class Fixture:
 
     def search(self) -> None:
         """Until all dictionaries that are not needed are dropped."""
-        for _ in range(10_000):
-            self.compression.upkeep()
+        while self.compression.upkeep():
+            pass
 
 
 @pytest.fixture
@@ -197,7 +197,7 @@ def test_other_values_get_another_dictionary_and_the_first_lives_as_long_as_it_i
     at: Fixture,
 ) -> None:
     at.write("a", range(100))
-    [first] = at.compression._dictionaries.values()
+    [first] = at.compression.dictionaries_of([at.store.peek("a:99", 0)]).values()
     at.write("a", range(100, 500), "animal")
     at.search()
     assert at.compression.dictionaries > 1
@@ -221,24 +221,43 @@ def test_an_entry_that_has_left_the_store_can_be_read_after_its_dictionary_is_go
     }
 
 
-async def test_a_snapshot_can_read_entries_that_are_removed_while_it_is_written(at: Fixture) -> None:
-    at.write("a", range(100))
+async def test_a_snapshot_has_the_values_that_were_there_all_the_time_as_they_were_written(
+    at: Fixture,
+) -> None:
+    at.write("a", range(200))
 
-    async def values() -> set[bytes]:
-        return {value_of(Packed(row[1])) async for block in capture(at.shard, at.clock) for row in block.rows}
+    async def rows() -> list[tuple[str, bytes]]:
+        blocks = capture(at.shard, at.clock)
+        return [(key, value_of(Packed(packed))) async for block in blocks for key, packed in block.rows]
 
-    capturing = asyncio.create_task(values())
+    capturing = asyncio.create_task(rows())
     await asyncio.sleep(0)
-    for number in range(100):
+    for number in range(1, 200, 2):
         at.store.drop(f"a:{number}")
-    at.compression._dictionaries.clear()
-    assert await capturing == set(map(record, range(100)))
+    at.write("a", range(200, 3_000), "animal")
+    found = await capturing
+    assert len(found) == len(dict(found))
+    assert dict(found).items() >= {(f"a:{number}", record(number)) for number in range(0, 200, 2)}
+
+
+def test_what_was_written_before_there_was_a_dictionary_is_compressed_later(at: Fixture) -> None:
+    at.write("plain", range(5))
+    at.write("a", range(100))
+    assert not at.is_pressed("a:0")
+    order, size, sets = list(at.store.ranked_keys()), at.store.bytes, at.store.stats.sets
+    at.search()
+    assert all(at.is_pressed(f"a:{number}") for number in range(100))
+    assert not at.is_pressed("plain:0")
+    assert at.store.bytes < size
+    assert (list(at.store.ranked_keys()), at.store.stats.sets) == (order, sets)
+    assert at.shard.get(Get("a:0")).value == record(0)
+    check_books(at.store)
 
 
 def test_namespaces_beyond_the_limit_share_a_dictionary(at: Fixture) -> None:
     for number in range(3 * MAX_NAMESPACES):
-        at.write(f"tenant{number}", range(20))
-    assert at.compression.dictionaries <= MAX_DICTIONARIES
+        at.write(f"tenant{number}", range(1 if number < MAX_NAMESPACES else 20))
+    assert [each.namespace for each in at.compression.in_use()] == [OTHERS]
     assert at.is_pressed(f"tenant{3 * MAX_NAMESPACES - 1}:19")
 
 

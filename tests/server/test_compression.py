@@ -65,3 +65,22 @@ async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path:
             command = [name, "order:0", "--json", "--target", address_of(server)]
             printed = json.loads((await asyncio.to_thread(CliRunner().invoke, app, command)).stdout)
             assert (printed["bytes"], printed["held_bytes"]) == (entry.size, entry.held_size)
+        stats = await asyncio.to_thread(CliRunner().invoke, app, ["stats", "--target", address_of(server)])
+        assert "uncompressed" in stats.stdout
+
+
+async def test_the_next_process_has_the_dictionary_though_it_has_too_little_to_learn_from(
+    tmp_path: Path,
+) -> None:
+    async with AsyncExitStack() as stack:
+        server, client = await node(stack, tmp_path)
+        await client.set_many(dict(list(VALUES.items())[:FIRST]))
+        await until(server._node.shard.compression.in_use)
+        [learned] = server._node.shard.compression.in_use()
+        await client.delete_many(list(VALUES)[:FIRST])
+        await client.set("order:one", record(1))
+    async with AsyncExitStack() as stack:
+        server, client = await node(stack, tmp_path)
+        assert [each.rank for each in server._node.shard.compression.in_use()] == [learned.rank]
+        found = await client.lookup("order:one")
+        assert 0 < found.held_size < found.size / 2

@@ -39,7 +39,7 @@ def reads(number: int, *keys: str, **options: Any) -> pb.ExchangeRequest:
     return pb.ExchangeRequest(batch_id=number, get=pb.GetColumns(keys=keys, **options))
 
 
-def writes(number: int, entries: dict[str, bytes], **columns: list[int]) -> pb.ExchangeRequest:
+def writes(number: int, entries: dict[str, bytes], **columns: Any) -> pb.ExchangeRequest:
     set_ = pb.SetColumns(keys=list(entries), values=list(entries.values()), **columns)
     return pb.ExchangeRequest(batch_id=number, set=set_)
 

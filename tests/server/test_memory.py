@@ -163,17 +163,23 @@ def test_the_collector_no_longer_sees_what_was_made_before() -> None:
 
 
 GROWS = """
-import resource
+import ctypes, resource
 from cacheservice.server.process.memory import growing_heap, resident_bytes, settle_allocator
 
 def faults():
-    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
 
+def without_pages():
+    return libc.sbrk(0) - resident_bytes()
+
+libc = ctypes.CDLL(None)
+libc.sbrk.restype = ctypes.c_size_t
 settle_allocator()
-before, held, taken = resident_bytes(), [], 0
-with growing_heap({size}) as provide:
+before, usual, held, taken = resident_bytes(), without_pages(), [], 0
+with growing_heap({size}):
     for number in range(1, 256):
-        provide()
+        while {size} and without_pages() > usual + 500_000:
+            pass
         taken -= faults()
         held.append(bytes([number]) * 200_000)
         taken += faults()

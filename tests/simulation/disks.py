@@ -34,6 +34,7 @@ from cacheservice.node.snapshots.restoring import (
     outlived_by,
     restore,
 )
+from cacheservice.store import Dictionary
 
 BLOCK_SECONDS = 0.001
 FLUSH_SECONDS = 0.5
@@ -46,6 +47,7 @@ class SavedSnapshot:
 
     taken: SnapshotTime
     blocks: list[tuple[tuple[int, int], str, int, bytes]]
+    dictionaries: list[Dictionary]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,8 @@ class Disks:
         """Time that it takes to read a block of entries that are not recent."""
         self.recent_seconds = BLOCK_SECONDS
         """The same for all other blocks."""
+        self.full: set[str] = set()
+        """Nodes whose disk takes nothing more."""
         self.late: dict[str, LateRestore] = {}
         """Of the last process of each node, if it serves before it has read everything."""
         self.snapshots: dict[str, SavedSnapshot] = {}
@@ -103,10 +107,13 @@ class Disks:
             journals.append(SavedJournal(taken, starts_over=False))
         begun = len(journals)
         blocks = []
-        async for block in capture(node.shard, clock):
+        dictionaries: dict[str, Dictionary] = {}
+        async for block in capture(node.shard, clock, dictionaries):
             blocks.append((block.place, block.kind, block.warmth, pack_rows(block.rows)))
             await asyncio.sleep(BLOCK_SECONDS)
-        self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks))
+        if node.node_id in self.full:
+            return
+        self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()])
         del journals[: max(0, begun - 1)]
 
     async def keep_journal(self, node: Node) -> None:
@@ -119,8 +126,10 @@ class Disks:
             notes = journal.take()
             blocks = [(block.kind, pack_rows(block.rows)) for block in blocks_of(notes)]
             await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
-            self.journals[node.node_id][-1].blocks.extend(blocks)
-            notes.settle()
+            journal.failure = "no space left on device" if node.node_id in self.full else ""
+            if not journal.failure:
+                self.journals[node.node_id][-1].blocks.extend(blocks)
+            notes.settle(journal.failure)
 
     async def restore(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> str:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
@@ -140,7 +149,10 @@ class Disks:
                 done = f"starts empty, because {who} knows better"
             else:
                 blocks, changes = self._blocks(node.node_id, outlived), self._changes(node.node_id)
-                taken = self.snapshots[node.node_id].taken if node.node_id in self.snapshots else latest
+                snapshot = self.snapshots.get(node.node_id)
+                taken = latest if snapshot is None else snapshot.taken
+                for dictionary in () if snapshot is None else snapshot.dictionaries:
+                    node.shard.compression.adopt(dictionary)
                 wait = partial(let_ahead, self.found_ms(node.node_id), members)
                 late = await restore(node, clock, taken, blocks, outlived, self.restore_ms, changes, wait)
                 if late:

@@ -256,6 +256,8 @@ async def story(seed: int, kind: str, seconds: float) -> list[str]:
         else:
             check_agreement(world, clients)
             check_collections(world, adding)
+        if kind == "topology":
+            check_that_dictionaries_travel(world)
         for client in clients:
             for node in list(world.nodes.values()):
                 for key in client.possible:
@@ -267,6 +269,12 @@ async def story(seed: int, kind: str, seconds: float) -> list[str]:
         raise
     finally:
         world.stop()
+
+
+def check_that_dictionaries_travel(world: World) -> None:
+    """Otherwise the story would show nothing about them."""
+    ids = [each.id for node in world.nodes.values() for each in node.node.shard.compression.in_use()]
+    assert len(set(ids)) < len(ids)
 
 
 async def _watch_bounds(world: World) -> None:

@@ -48,9 +48,9 @@ async def cut_the_power(world: World, random: Random, *, lose_a_disk: bool) -> N
         world.start(name)
 
 
-async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool) -> None:
+async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool, fill_a_disk: bool = False) -> None:
     random = Random(seed)
-    namespaces = Namespaces(NamespacePolicy(journal=mode))
+    namespaces = Namespaces(NamespacePolicy(journal=mode, is_compressed=bool(seed % 2)))
     world = World(seed, random.randint(3, 5), max_skew_ms=SKEW_MS, namespaces=namespaces)
     await world.until_whole(30)
     clients = [
@@ -69,7 +69,11 @@ async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool) -> None:
                     client.is_told_to_stop = True
                 await asyncio.gather(*working)
                 await asyncio.sleep(1)
+            if fill_a_disk:
+                world.disks.full.add(random.choice(list(world.nodes)))
+                await asyncio.sleep(random.uniform(0, 5))
             await cut_the_power(world, random, lose_a_disk=lose_a_disk)
+            world.disks.full.clear()
             if random.random() < 0.5:
                 # Again before everybody has what it owns.
                 await asyncio.sleep(random.uniform(0, 3))
@@ -97,6 +101,11 @@ async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool) -> None:
 @pytest.mark.parametrize("lose_a_disk", [False, True])
 def test_nothing_is_lost_that_was_acknowledged(seed: int, lose_a_disk: bool) -> None:
     run(story(seed, JournalMode.WRITE, lose_a_disk=lose_a_disk))
+
+
+@pytest.mark.parametrize("seed", [*range(2), *in_simulation(range(2, 20))])
+def test_nothing_is_lost_that_was_acknowledged_while_a_disk_was_full(seed: int) -> None:
+    run(story(seed, JournalMode.WRITE, lose_a_disk=False, fill_a_disk=True))
 
 
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 20))])

@@ -415,6 +415,7 @@ class Router:
                 self,
                 self._leased,
                 nearest=self._nearest,
+                compresses=self._nodes.compresses,
                 hedging=self._hedging,
             )
             if self.is_traced:

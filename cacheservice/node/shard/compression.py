@@ -1,8 +1,8 @@
 """Compresses the values of namespaces whose values resemble each other, each with a dictionary of its own.
 
-Nothing but the store has compressed entries: what leaves it for another node or a file is as it was written.
-So nodes need not agree on dictionaries, and an entry is readable as long as its node has it. Only a reader
-that asks for it gets values as they are held, each with its dictionary.
+An entry that leaves the store compressed takes its dictionary along (HeldEntry), so it can be read wherever
+it arrives. Nodes need not agree on dictionaries, but they come to: each adopts one that outranks its own, and
+then stores what others have compressed as it is.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, cast
 
-from cacheservice.compressed import MAX_DICTIONARIES, MAX_PRESSED_BYTES
+from cacheservice.compressed import LEAST_PRESSED_BYTES, MAX_DICTIONARIES, MAX_PRESSED_BYTES
+from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import (
     LEAST_SAVING,
@@ -33,8 +34,6 @@ SAMPLE_BYTES: Final = 1024 * 1024
 MOST_SAMPLED: Final = 4
 """Maximum size of the samples of all namespaces, relative to that. Then the one with the most is learned
 from."""
-LEAST_PRESSED_BYTES: Final = 64
-"""Minimum size of a value that is compressed."""
 MAX_NAMESPACES: Final = 32
 """Maximum number of namespaces without settings of their own that have a dictionary of their own."""
 OTHERS: Final = "*"
@@ -44,6 +43,12 @@ WORSE: Final = 1.2
 RARER: Final = 8
 """Factor by which the samples of a namespace become rarer each time that it has been learned from."""
 MOST_RARE: Final = 512
+MOST_EARLIER: Final = MAX_DICTIONARIES // 4
+"""Number of earlier dictionaries from which a node no longer exchanges one of its own for another node's."""
+PRESSED_AT_A_TIME: Final = 64 * 1024
+"""Size in bytes of the entries that are compressed in one step of the search, of about a millisecond."""
+LEAST_EFFORT: Final = 400
+"""Number of bytes that each entry counts for there beside its own."""
 
 Learning = Callable[[], bytes | None]
 """Learns a dictionary, which takes some 50 ms, and returns its data; None if it would save too little."""
@@ -60,6 +65,17 @@ def size_of(held: bytes) -> int:
     return len(held) + growth(held) if is_compressed(held) else len(held)
 
 
+def prefix_of(dictionary: Dictionary) -> str:
+    """Returns what the keys of all values begin with that the dictionary may have excerpts of."""
+    return "" if dictionary.namespace in ("", OTHERS) else f"{dictionary.namespace}:"
+
+
+def _may_be_pressed(held: bytes) -> bool:
+    return LEAST_PRESSED_BYTES <= value_size(held) <= MAX_PRESSED_BYTES and not (
+        is_collection(held) or is_compressed(held)
+    )
+
+
 class Similar:
     """The values of a namespace: their dictionary if it is worth one, and samples for the next."""
 
@@ -68,8 +84,9 @@ class Similar:
         "before",
         "dictionary",
         "is_learning",
+        "name",
         "one_in",
-        "prefix",
+        "rank",
         "sampled",
         "samples",
         "skip",
@@ -77,16 +94,17 @@ class Similar:
     )
 
     def __init__(self, name: str) -> None:
-        self.prefix = "" if name in ("", OTHERS) else f"{name}:"
-        """What all their keys begin with."""
+        self.name = name
         self.dictionary: Dictionary | None = None
+        self.rank = 0, 0
+        """That of its latest dictionary, even if that was given up."""
         self.samples: list[bytes] = []
         self.sampled = 0
         """Size of the samples in bytes."""
         self.skip = 0
         """Number of bytes to be written before the next sample."""
         self.one_in = 1
-        """One in so many bytes is sampled."""
+        """Number of written bytes that each byte of the samples stands for."""
         self.is_learning = False
         self.before = 0
         """Size of the values written in this window."""
@@ -133,9 +151,9 @@ class Compression:
         self._most_sampled = MOST_SAMPLED * sample_bytes
         self._dictionaries: dict[int, Dictionary] = {}
         """By number: those in use, and earlier ones that entries may need."""
-        self._serial = 0
-        """That of the latest dictionary."""
-        self._search: Iterator[None] = iter(())
+        self._search: Iterator[bool] = iter(())
+        self._wants_search = False
+        """Whether another search is to follow this one."""
 
     @property
     def dictionaries(self) -> int:
@@ -150,20 +168,44 @@ class Compression:
             for similar in self._similar.values()
         )
 
-    def press(self, key: str, packed: Packed) -> bytes:
-        """Returns what the store is to hold: the entry with its value compressed, if that is worth it."""
-        size = value_size(packed)
-        if not LEAST_PRESSED_BYTES <= size <= MAX_PRESSED_BYTES or is_collection(packed):
-            return packed
-        similar = self._similar_to(key)
+    def in_use(self) -> list[Dictionary]:
+        """Returns the dictionaries with which new entries are compressed."""
+        return [some.dictionary for some in self._similar.values() if some and some.dictionary]
+
+    def dictionary_for(self, namespace: str) -> Dictionary | None:
+        """Returns the one of these that is the namespace's own."""
+        similar = self._similar.get(namespace)
+        return None if similar is None else similar.dictionary
+
+    def adopt(self, dictionary: Dictionary) -> None:
+        """Uses a dictionary of another node or process from now on, if it outranks its namespace's."""
+        similar = self._similar_in(dictionary.namespace)
+        if similar is None or similar.name != dictionary.namespace or dictionary.rank <= similar.rank:
+            return
+        if similar.dictionary and len(self._dictionaries) - len(self.in_use()) >= MOST_EARLIER:
+            self._wants_search = True
+            return
+        if self._use(similar, dictionary.data, dictionary.generation) and not similar.is_learning:
+            self._sample_later(similar, max(similar.one_in, self._rarer))
+
+    def press(self, key: str, packed: Packed, sent: HeldEntry | None = None) -> bytes:
+        """Returns what the store is to hold: the entry with its value compressed, if that is worth it.
+
+        `sent` is the same entry as a client or another node has compressed it.
+        """
+        similar = self._similar_in(namespace_of(key)) if _may_be_pressed(packed) else None
         if similar is None:
             return packed
+        if sent is not None and (similar.dictionary is None or similar.dictionary.id != sent.dictionary.id):
+            self.adopt(sent.dictionary)
+        size = value_size(packed)
         similar.skip -= size
         if similar.skip < 0 and not similar.is_learning and self._sampled < self._most_sampled:
             self._sample(similar, packed[len(packed) - size :])
-        if similar.dictionary is None:
+        own = similar.dictionary
+        if own is None:
             return packed
-        held = similar.dictionary.press(packed)
+        held = sent.numbered(own.number) if sent and sent.dictionary.id == own.id else own.press(packed)
         similar.before += size
         similar.after += size - len(packed) + len(held)
         if similar.before >= self._sample_bytes:
@@ -206,16 +248,19 @@ class Compression:
         """Returns the sizes of entries of the store as they were written; 0 where there is none."""
         return [0 if held is None else size_of(held) for held in found]
 
-    def upkeep(self) -> None:
-        """Does one step of the search for dictionaries that no entry needs any more.
+    def upkeep(self) -> bool:
+        """Does one step of the search that follows each new dictionary; returns False if there is none.
 
-        It looks at one segment of the store. A search begins when a dictionary is replaced.
+        It compresses entries that have missed their dictionary, and drops dictionaries that no entry needs.
         """
-        next(self._search, None)
+        if next(self._search, False):
+            return True
+        if not self._wants_search:
+            return False
+        self._search, self._wants_search = self._revise(), False
+        return True
 
-    def _similar_to(self, key: str) -> Similar | None:
-        namespace, colon, _ = key.partition(":")
-        name = namespace if colon else ""
+    def _similar_in(self, name: str) -> Similar | None:
         similar = self._similar.get(name)
         if similar is not None or name in self._similar or not self._namespaces.default.is_compressed:
             return similar
@@ -223,7 +268,7 @@ class Compression:
         return self._similar.setdefault(name, Similar(name))
 
     def _sample(self, similar: Similar, value: bytes) -> None:
-        similar.skip = (similar.one_in - 1) * len(value)
+        similar.skip = (min(similar.one_in, self._rarer) - 1) * len(value)
         similar.samples.append(value)
         similar.sampled += len(value)
         self._sampled += len(value)
@@ -237,21 +282,26 @@ class Compression:
         similar.is_learning = True
         present = similar.dictionary
         learning = partial(learned, similar.samples, None if present is None else present.data)
-        self._learn(learning, partial(self._has_learned, similar))
+        self._learn(learning, partial(self._has_learned, similar, similar.rank))
 
-    def _has_learned(self, similar: Similar, data: bytes | None) -> None:
-        self._forget_samples(similar)
-        similar.one_in = min(similar.one_in * self._rarer, MOST_RARE)
+    def _has_learned(self, similar: Similar, rank: tuple[int, int], data: bytes | None) -> None:
+        """`rank` is that of the time when the learning began."""
+        self._sample_later(similar, min(similar.one_in * self._rarer, MOST_RARE))
         similar.is_learning = False
-        number = next((each for each in range(MAX_DICTIONARIES) if each not in self._dictionaries), None)
-        if data is not None and number is not None:
-            self._serial += 1
-            similar.dictionary = Dictionary(data, number, self._serial, similar.prefix)
-            self._dictionaries[number] = similar.dictionary
-            similar.before = similar.after = 0
-            similar.usual = 0.0
-        if data is not None:
-            self._search = self._drop_unused()
+        if data is not None and rank == similar.rank:
+            self._use(similar, data, rank[0] + 1)
+
+    def _use(self, similar: Similar, data: bytes, generation: int) -> bool:
+        """Gives the namespace a new dictionary; returns False if there are too many."""
+        self._wants_search = True
+        if len(self._dictionaries) >= MAX_DICTIONARIES:
+            return False
+        number = next(each for each in range(MAX_DICTIONARIES) if each not in self._dictionaries)
+        dictionary = self._dictionaries[number] = Dictionary(data, number, similar.name, generation)
+        similar.dictionary, similar.rank = dictionary, dictionary.rank
+        similar.before = similar.after = 0
+        similar.usual = 0.0
+        return True
 
     def _compare(self, similar: Similar) -> None:
         """Compares what the dictionary saves now with what it saved before."""
@@ -259,25 +309,52 @@ class Compression:
         similar.before = similar.after = 0
         if share > 1 - LEAST_SAVING:
             similar.dictionary = None
+            self._wants_search = True
         if similar.usual and share <= similar.usual * WORSE:
             return
         if similar.usual and not similar.is_learning:
             # The values are no longer those that were sampled.
-            self._forget_samples(similar)
-            similar.one_in = max(similar.one_in // self._rarer, self._rarer)
-            similar.skip = 0
+            self._sample_later(similar, max(similar.one_in // self._rarer, self._rarer))
         similar.usual = share
 
-    def _forget_samples(self, similar: Similar) -> None:
+    def _sample_later(self, similar: Similar, one_in: int) -> None:
+        """Forgets the samples. The next are taken from the end of the bytes that they stand for, so that they
+        are recent, and take no memory for most of the time."""
         self._sampled -= similar.sampled
-        similar.samples, similar.sampled = [], 0
+        similar.samples, similar.sampled, similar.one_in = [], 0, one_in
+        similar.skip = (one_in - self._rarer) * self._sample_bytes
 
-    def _drop_unused(self) -> Iterator[None]:
-        """Drops earlier dictionaries that no entry in the store needs. New entries never need one of them."""
-        present = [similar.dictionary for similar in self._similar.values() if similar is not None]
-        unused = self._dictionaries.keys() - {each.number for each in present if each is not None}
-        for _, found in self._store.walk():
-            unused -= {number_in(held) for _, held in found if is_compressed(held)}
-            yield
+    def _revise(self) -> Iterator[bool]:
+        """The search of `upkeep`. It may miss new entries, which never need an earlier dictionary."""
+        unused = self._dictionaries.keys() - {each.number for each in self.in_use()}
+        for part in self._store.parts.values():
+            for _, found in part.walk():
+                unused -= {number_in(held) for _, held in found if is_compressed(held)}
+                effort = 0
+                for key, held in [row for row in found if self._missed_by(*row)]:
+                    part.rewrite(key, partial(self._pressed_late, key))
+                    # The next search may find that the dictionary which it had is no longer needed.
+                    self._wants_search |= is_compressed(held)
+                    effort += LEAST_EFFORT + size_of(held)
+                    if effort >= PRESSED_AT_A_TIME:
+                        effort = 0
+                        yield True
+                yield True
         for number in unused:
             del self._dictionaries[number]
+
+    def _missed_by(self, key: str, held: bytes) -> Dictionary | None:
+        """Returns the dictionary of the entry's namespace if the entry should have it, and has not: it was
+        written before there was one, or with one that was learned at the same time on another node."""
+        if not (is_compressed(held) or _may_be_pressed(held)):
+            return None
+        similar = self._similar_in(namespace_of(key))
+        own = None if similar is None else similar.dictionary
+        if own is None or not is_compressed(held):
+            return own
+        its = self._dictionaries[number_in(held)]
+        return own if its is not own and its.generation == own.generation else None
+
+    def _pressed_late(self, key: str, held: bytes) -> bytes:
+        dictionary = self._missed_by(key, held)
+        return held if dictionary is None else dictionary.press(self.expand(held))

@@ -16,6 +16,7 @@ from cacheservice.node.shard.operations import Change, GetOutcome, NotStored
 from cacheservice.node.shard.tombstones import Fence, Fences, Tombstones
 from cacheservice.store import (
     Freshness,
+    HeldEntry,
     Packed,
     PartitionedStore,
     Store,
@@ -96,7 +97,7 @@ class VersionedEntries:
                 # The sender then sends the whole entry.
                 return 0 if current is None else version_of(current)
         try:
-            self.put(key, version, packed, cold)
+            self.put(key, version, packed, cold, change.held)
         except ResourceExhausted:
             # The older entry must not be served once the newer one is acknowledged elsewhere.
             self.store.delete(key)
@@ -213,14 +214,18 @@ class VersionedEntries:
         if entry is None:
             self.remove(change.key, newer)
             return Change(change.key, newer, None)
-        packed = pack(replace(entry, version=newer))
-        self.put(change.key, newer, packed)
-        return Change(change.key, newer, packed)
+        return Change(change.key, newer, self.put(change.key, newer, pack(replace(entry, version=newer))))
 
-    def put(self, key: str, version: int, packed: Packed, cold: bool = False) -> None:
-        """Stores an entry with a new version. Raises EntryTooLarge, and then has changed nothing."""
+    def put(
+        self, key: str, version: int, packed: Packed, cold: bool = False, sent: HeldEntry | None = None
+    ) -> Packed | HeldEntry:
+        """Stores an entry with a new version, and returns it as it is held.
+
+        For `sent`, see Compression.press. Raises EntryTooLarge, and then has changed nothing.
+        """
         compression = self.compression
-        self.store.set(key, compression.press(key, packed) if compression.is_on else packed, cold)
+        held = compression.press(key, packed, sent) if compression.is_on else packed
+        self.store.set(key, held, cold)
         # The key has a value again, so its tombstone and a lease to load it are obsolete.
         if self.tombstones.may_exist:
             self.tombstones.forget(key)
@@ -232,6 +237,7 @@ class VersionedEntries:
             self.journal.wrote(key, packed)
         if self.on_change is not None:
             self.on_change(key, version)
+        return packed if held is packed else compression.expand_later(held)
 
     def remove(self, key: str, version: int) -> None:
         """Removes the entry, if there is one, at a new version."""

@@ -420,6 +420,11 @@ class Change:
         return packed.expanded() if isinstance(packed, HeldEntry) else packed
 
     @property
+    def held(self) -> HeldEntry | None:
+        """The entry in its compressed form, if it has one."""
+        return self._packed if isinstance(self._packed, HeldEntry) else None
+
+    @property
     def size(self) -> int:
         """Size of the packed entry in bytes; 0 if the key was deleted."""
         packed = self._packed

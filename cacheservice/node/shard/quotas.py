@@ -49,7 +49,7 @@ class Quotas:
     ) -> None:
         """`quotas` returns the present ones. Evictions are counted in `evicted`, by application."""
         self._parts = list(store.parts.values())
-        self._urgent_bytes = URGENT_SHARE * sum(part.max_bytes for part in self._parts)
+        self._urgent_bytes = URGENT_SHARE * store.max_bytes
         self._clock = clock
         self._quotas = quotas
         self._evicted = evicted

@@ -13,7 +13,7 @@ from cacheservice.node.collections.held import NO_IDS
 from cacheservice.node.counters import added
 from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond
 from cacheservice.node.shard.collections import MAX_COLLECTION_BYTES, Collections
-from cacheservice.node.shard.columns import Errors, Reads, Row
+from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.entries import VersionedEntries, is_there, outcome_of
 from cacheservice.node.shard.hot_keys import HOT_MS, HotKeyDetector
@@ -53,6 +53,7 @@ from cacheservice.node.shard.traffic import DELETE, WRITE, Traffic, TrafficCount
 from cacheservice.store import (
     VIEWED_BYTES,
     Entry,
+    HeldEntry,
     Packed,
     PartitionedStore,
     Store,
@@ -229,7 +230,9 @@ class Shard(VersionedEntries):
         found = [peek(each.key, now) if isinstance(each, (Get, Release)) else None for each in operations]
         return self.compression.sizes(found)
 
-    def set_many(self, rows: Sequence[Row], *, with_changes: bool) -> tuple[list[int], Errors, list[Change]]:
+    def set_many(
+        self, rows: Sequence[Row], *, with_changes: bool, compressed: CompressedRows | None = None
+    ) -> tuple[list[int], Errors, list[Change]]:
         """Writes the rows in order.
 
         Returns the versions, 0 where there is an error; the errors by row; and, with `with_changes`, the
@@ -243,14 +246,15 @@ class Shard(VersionedEntries):
         for row, (key, value, ttl_ms, stale_ms) in enumerate(rows):
             version = versions[row]
             packed = pack(self._entry(key, value, version, now, ttl_ms, stale_ms))
+            sent = HeldEntry.of(packed, *compressed[row]) if compressed and row in compressed else None
             try:
-                self.put(key, version, packed)
+                held = self.put(key, version, packed, False, sent)
             except ResourceExhausted as error:
                 errors[row] = error.without_traceback()
                 versions[row] = 0
                 continue
             if with_changes:
-                changes.append(Change(key, version, packed))
+                changes.append(Change(key, version, held))
         return versions, errors, changes
 
     def delete_many(self, keys: Sequence[str]) -> tuple[list[int], list[Change]]:
@@ -475,9 +479,7 @@ class Shard(VersionedEntries):
 
     def _write(self, key: str, entry: Entry, value: Value = b"") -> Change:
         """Stores the entry; returns the change for the replicas. `value` is that of an entry without one."""
-        packed = Packed(pack(entry) + value)
-        self.put(key, entry.version, packed)
-        return Change(key, entry.version, packed)
+        return Change(key, entry.version, self.put(key, entry.version, Packed(pack(entry) + value)))
 
     def _terms(
         self, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0

@@ -9,6 +9,7 @@ from heapq import nlargest
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
+from cacheservice.namespace import namespace_of
 from cacheservice.node.collections.held import start_of
 from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -151,8 +152,7 @@ class Sweeps:
         largest: dict[str, int] = {}
         for sizes in self._value_sizes():
             for size, key in sizes:
-                namespace, colon, _ = key.partition(":")
-                name = _name_among(largest, namespace if colon else "")
+                name = _name_among(largest, namespace_of(key))
                 if size > largest.get(name, -1):
                     largest[name] = size
             await asyncio.sleep(0)

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from random import Random
 from typing import Final
 
+from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.hot_keys import HotKeyDetector
 from cacheservice.node.shard.hourly_reads import HourlyReads
 from cacheservice.node.shard.operations import GetOutcome
@@ -115,8 +116,7 @@ class Traffic(Sampler):
             self._hourly.count(read, weight, now)
             own = _counters(self.by_caller, caller)
             for key, kind, saved in zip(keys, kinds, saved_ms, strict=True):
-                namespace, colon, _ = key.partition(":")
-                _counters(self._by_name, namespace if colon else "").count(weight, kind, saved)
+                _counters(self._by_name, namespace_of(key)).count(weight, kind, saved)
                 own.count(weight, kind, saved)
         self._noted.clear()
         self._keys_noted = 0

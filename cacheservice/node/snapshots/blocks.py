@@ -13,11 +13,22 @@ from typing import Final, NamedTuple, TypeAlias
 
 from mypy_extensions import i64
 
+from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.store import HASH_BITS, HeldEntry, Packed, dead_before, shifted, version_of, versions_of
+from cacheservice.store import (
+    HASH_BITS,
+    Dictionary,
+    HeldEntry,
+    Packed,
+    Store,
+    dead_before,
+    shifted,
+    version_of,
+    versions_of,
+)
 
 FENCES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
@@ -116,7 +127,7 @@ class Regrouping:
         groups = max(1, min(entries // ENTRIES_PER_GROUP, room // ROOM_PER_GROUP))
         self._bits: i64 = groups.bit_length() - 1
         """Number of leading bits that the hashes of a group have in common."""
-        self._groups: list[dict[str, bytes]] = [{} for _ in range(1 << self._bits)]
+        self._groups: list[list[SnapshotRow]] = [[] for _ in range(1 << self._bits)]
         self._sizes = [0] * len(self._groups)
         self._warmth = KEPT
 
@@ -129,10 +140,11 @@ class Regrouping:
             yield from self.rest()
             self._warmth = block.warmth
         groups, sizes = self._groups, self._sizes
-        for key, packed in block.rows:
+        for row in block.rows:
+            key, packed = row
             position: i64 = hash(key)
             group = position >> HASH_BITS - self._bits
-            groups[group][key] = packed
+            groups[group].append(row)
             sizes[group] += len(key) + len(packed)
             if len(groups[group]) >= GROUP_ROWS or sizes[group] >= GROUP_BYTES:
                 yield self._take(group)
@@ -144,14 +156,21 @@ class Regrouping:
                 yield self._take(group)
 
     def _take(self, group: int) -> SnapshotBlock:
-        rows, self._groups[group], self._sizes[group] = self._groups[group], {}, 0
-        return SnapshotBlock(ENTRIES, self._warmth, rows.items())
+        rows, self._groups[group], self._sizes[group] = self._groups[group], [], 0
+        return SnapshotBlock(ENTRIES, self._warmth, rows)
 
 
-def alive_in(found: list[SnapshotRow], entries: list[Packed | HeldEntry], now: int) -> list[HeldRow]:
-    """Returns the keys of the store's rows with their `entries`, without those that are dead."""
-    dead = dead_before(now + 1)
-    return [(row[0], entries[place]) for place, row in enumerate(found) if row[1] >= dead]
+def held_rows(store: Store, compression: Compression, keys: list[str], now: int) -> list[HeldRow]:
+    """Returns the keys with their entries, without those that are dead or gone."""
+    found = [store.peek(key, now) for key in keys]
+    return [(keys[place], compression.expand_later(held)) for place, held in enumerate(found) if held]
+
+
+def note_dictionaries(rows: list[HeldRow], by_namespace: dict[str, Dictionary]) -> None:
+    """Adds the dictionaries of the entries, unless there is one with a higher rank."""
+    for dictionary in {held.dictionary for _, held in rows if isinstance(held, HeldEntry)}:
+        if by_namespace.get(dictionary.namespace, dictionary).rank <= dictionary.rank:
+            by_namespace[dictionary.namespace] = dictionary
 
 
 def by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[HeldRow]]:

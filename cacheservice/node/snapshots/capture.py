@@ -1,9 +1,9 @@
-"""Goes through everything that a node holds, in steps of a millisecond, while it serves."""
+"""Goes through everything that a node holds, in steps of a tenth of a millisecond, while it serves."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from itertools import chain, compress
 from operator import not_
 
@@ -18,11 +18,13 @@ from cacheservice.node.snapshots.blocks import (
     TOMBSTONES,
     Level,
     SnapshotBlock,
-    alive_in,
     by_age,
     fence_row,
+    held_rows,
+    note_dictionaries,
     tombstone_row,
 )
+from cacheservice.store import Dictionary, Store
 
 RECENT_MS = TOMBSTONE_MS
 """Age up to which an entry is recent. Snapshots that are further apart are not restored together."""
@@ -30,34 +32,33 @@ ROWS_AT_A_TIME = 1_000
 """Number of tombstones or fences in a block."""
 
 
-async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
-    """Yields the entries, then the tombstones and fences.
+async def capture(
+    shard: Shard, clock: Clock, dictionaries: dict[str, Dictionary] | None = None
+) -> AsyncGenerator[SnapshotBlock]:
+    """Yields the entries, then the tombstones and fences. Notes in `dictionaries`, by namespace, the one with
+    the highest rank that any of these entries was compressed with.
 
-    Each segment of the store is looked at once, so that every entry that exists all the time is in exactly
-    one block. Removals come last: of an entry that is removed meanwhile, at least the tombstone is found.
-    Not more than a block of each level waits for its remaining rows, and only the rows of one segment are
+    The keys of each segment are listed once, so that every entry that exists all the time is in exactly one
+    block. Removals come last: of an entry that is removed meanwhile, at least the tombstone is found.
+    Not more than a block of each level waits for its remaining rows, and only the keys of one segment are
     referred to besides.
     """
     levels = [Level(warmth) for warmth in range(OLDER + LEVELS)]
     since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
     namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
-    for _, found in shard.store.walk():
-        entries = shard.compression.expand_all_later([held for _, held in found])
-        # Finding the entries has taken as long as the rest will: hardly any is in the processor's caches.
-        await asyncio.sleep(0)
-        alive = alive_in(found, entries, clock.now_ms())
+    for store, level, keys in _keys_by_level(shard):
+        alive = held_rows(store, shard.compression, keys, clock.now_ms())
+        if dictionaries is not None and shard.compression.is_on:
+            note_dictionaries(alive, dictionaries)
         if has_journal:
             with_one = [bool(namespaces.of(key).journal) for key, _ in alive]
             for block in levels[KEPT].add(list(compress(alive, with_one))):
                 yield block
             alive = list(compress(alive, map(not_, with_one)))
-        await asyncio.sleep(0)
-        for part in range(LEVELS):
-            begin, end = (len(alive) * each // LEVELS for each in (part, part + 1))
-            recent, older = by_age(alive[begin:end], since)
-            for block in chain(levels[KEPT + 1 + part].add(recent), levels[OLDER + part].add(older)):
-                yield block
+        recent, older = by_age(alive, since)
+        for block in chain(levels[KEPT + 1 + level].add(recent), levels[OLDER + level].add(older)):
+            yield block
         await asyncio.sleep(0)
     for block in map(Level.take, levels):
         if block.rows:
@@ -72,3 +73,12 @@ async def capture(shard: Shard, clock: Clock) -> AsyncGenerator[SnapshotBlock]:
     for start in range(0, len(fences), ROWS_AT_A_TIME):
         yield SnapshotBlock(FENCES, 0, list(map(fence_row, fences[start : start + ROWS_AT_A_TIME])))
         await asyncio.sleep(0)
+
+
+def _keys_by_level(shard: Shard) -> Iterator[tuple[Store, int, list[str]]]:
+    """Yields the keys of each segment in LEVELS parts, the hottest first, each with its store and level."""
+    for store in shard.store.parts.values():
+        for keys in store.ranked_keys():
+            for level in range(LEVELS):
+                if some := keys[len(keys) * level // LEVELS : len(keys) * (level + 1) // LEVELS]:
+                    yield store, level, some

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
 from typing import Final, TypeVar, cast
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
-from cacheservice.node.shard.columns import Errors, Reads, Removals, Writes
+from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
 from cacheservice.node.shard.operations import Answer
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs.decode import Bounds
@@ -20,6 +20,8 @@ from cacheservice.wire_format import tag, varint, with_column
 Cell = TypeVar("Cell")
 ReadRow = tuple[int, bytes, int, int, int, CacheServiceError | None]
 WrittenRow = tuple[int, int, CacheServiceError | None]
+Expand = Callable[[list[str], list[bytes], pb.CompressedValues], CompressedRows]
+"""Is given keys and values, and replaces the compressed ones; see CompressedWrites."""
 
 _MAX_TTL_MS: Final = round(MAX_TTL_SECONDS * 1_000)
 _MAX_PLAIN_LENGTH: Final = MAX_KEY_BYTES // 4
@@ -56,6 +58,7 @@ class Entries:
         self.ttl_ms = ttl_ms
         self.stale_ms = stale_ms
         self.refused = refused
+        self.compressed: CompressedRows | None = None
 
 
 def keys(column: Sequence[str], denied: Errors | None = None) -> Keys:
@@ -71,8 +74,10 @@ def keys(column: Sequence[str], denied: Errors | None = None) -> Keys:
     return Keys(_without(found, refused), refused)
 
 
-def entries(columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None) -> Entries:
-    """Checks the entries, except for those that are `denied`.
+def entries(
+    columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None, expand: Expand | None = None
+) -> Entries:
+    """Checks the entries, except for those that are `denied`. Without `expand`, no value may be compressed.
 
     Raises InvalidArgument if the batch as a whole is out of bounds, or the columns' lengths do not match.
     """
@@ -87,6 +92,12 @@ def entries(columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None
     for field, column in (("ttl_ms", ttl_ms), ("stale_ms", stale_ms)):
         if len(column) not in (0, 1, size):
             raise InvalidArgument.of(field, f"none, one, or as many as keys, {size}", str(len(column)))
+    compressed = None
+    if columns.HasField("compressed"):
+        if expand is not None:
+            compressed = expand(found, values, columns.compressed)
+        elif columns.compressed.positions:
+            raise InvalidArgument.of("compressed.positions", "none, as no dictionary was sent", "some")
     if (
         are_plain(found)
         and max(map(len, values)) <= bounds.max_value_bytes
@@ -94,7 +105,9 @@ def entries(columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None
         and max(stale_ms, default=0) <= _MAX_TTL_MS
         and not denied
     ):
-        return Entries(found, values, ttl_ms, stale_ms, {})
+        valid = Entries(found, values, ttl_ms, stale_ms, {})
+        valid.compressed = compressed
+        return valid
     refused = {**_refused(found, values, ttl_ms, stale_ms, bounds), **(denied or {})}
     return Entries(
         _without(found, refused),

@@ -29,8 +29,9 @@ from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SL
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.shard.operations import Change
 from cacheservice.server.codecs import copies
+from cacheservice.server.codecs.compressed_copies import CopyCompressor
 from cacheservice.server.rpc.traces import TRACES
-from cacheservice.v1 import peer_pb2
+from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import from_status
 
 _log = logging.getLogger(__name__)
@@ -53,13 +54,15 @@ class PeerRequest:
     Requests with the same `kind` can be sent together; those with an empty `kind` are sent alone. `size` is
     the approximate payload in bytes. `to_request` creates the message from the rows of all requests in it,
     and `rows_of` returns the answer to each row, in order (or the whole answer, if `kind` is empty).
-    `failed`, if given, handles errors instead of raising them from `answer`.
+    `failed`, if given, handles errors instead of raising them from `answer`. With `has_copies`, the rows are
+    changes, whose values may be sent compressed.
     """
 
     __slots__ = (
         "answer",
         "deadline",
         "failed",
+        "has_copies",
         "kind",
         "rows",
         "rows_of",
@@ -79,6 +82,7 @@ class PeerRequest:
         to_request: Callable[[list[Any]], peer_pb2.PeerServiceExchangeRequest],
         rows_of: Callable[[peer_pb2.PeerServiceExchangeResponse], list[Any]],
         failed: Callable[[PeerRequest, Exception], None] | None = None,
+        has_copies: bool = False,
     ) -> None:
         self.kind = kind
         self.rows = rows
@@ -90,6 +94,7 @@ class PeerRequest:
         self.was_sent = False
         self.traces = TRACES.get()
         self.failed = failed
+        self.has_copies = has_copies
         self.deadline = 0.0
         """When the request times out, by the event loop's clock."""
 
@@ -161,6 +166,8 @@ class RequestBatcher:
         self._expiry: asyncio.TimerHandle | None = None
         """Fires at `_expires_at`, which is no later than any deadline. A timer for each would cost more."""
         self._expires_at = inf
+        self._compressor: CopyCompressor | None = None
+        """Exists once the peer has said on this stream that it takes compressed copies."""
         self._last_id = 0
         self._is_woken = False
 
@@ -241,7 +248,7 @@ class RequestBatcher:
                     self._counted[self._last_id] = requests[0].kind, self._loop.time()
                     if self._timer is None:
                         self._timer = self._loop.call_later(SLOW_SECONDS, self._look_for_slow)
-                message = requests[0].to_request([row for each in requests for row in each.rows])
+                message = self._message(requests[0], [row for each in requests for row in each.rows])
                 message.request_id = self._last_id
                 message.timeout_ms = max([each.timeout_ms for each in requests])
                 for each in requests:
@@ -251,6 +258,15 @@ class RequestBatcher:
         except Exception:
             _log.exception("bug in a stream to a peer; reopening it")
             call.cancel()
+
+    def _message(self, first: PeerRequest, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
+        if self._compressor is None or not first.has_copies:
+            return first.to_request(rows)
+        compressed = cache_pb2.CompressedValues()
+        message = first.to_request(self._compressor.compress(rows, compressed))
+        if compressed.positions:
+            message.compressed.CopyFrom(compressed)
+        return message
 
     def _take(self) -> list[PeerRequest]:
         """Removes and returns the first request that may be sent, with all others that can be sent with it.
@@ -290,6 +306,11 @@ class RequestBatcher:
             error = from_status(response.error)
         elif requests:
             rows = requests[0].rows_of(response)
+        if error is not None and requests and requests[0].has_copies:
+            # The request may have had a dictionary.
+            self._compressor = None
+        elif self._compressor is None and response.takes_compressed:
+            self._compressor = CopyCompressor()
         start = 0
         for request in requests:
             end = start + len(request.rows) if request.kind else len(rows)
@@ -318,7 +339,7 @@ class RequestBatcher:
         `maybe_done` tells whether the peer may have processed those that were sent. A node that stops in an
         orderly way first answers everything that it has read, so it has not processed the others.
         """
-        self._call = None
+        self._call = self._compressor = None
         requests = self.asked
         self._under_way.clear()
         self._counted.clear()
@@ -370,7 +391,7 @@ class CopyRequests:
         for change in changes:
             size += change.size
         request, failed = partial(self._request, node_id), partial(_failed, node_id)
-        return PeerRequest(_COPIES, list(changes), size, timeout_ms, request, _versions, failed)
+        return PeerRequest(_COPIES, list(changes), size, timeout_ms, request, _versions, failed, True)
 
     def _request(self, node_id: str, rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
         request = peer_pb2.PeerServiceExchangeRequest()

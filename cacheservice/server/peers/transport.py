@@ -190,7 +190,7 @@ class GrpcTransport:
             copies.fill(request.hand_over.copies, rows, self._clock.now_ms())
             return request
 
-        request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows)
+        request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows, has_copies=True)
         return await self._ask_or_give_up(node_id, request)
 
     async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:

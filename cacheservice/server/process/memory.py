@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import chain
 from pathlib import Path
+from threading import Event, Thread
 
 from cacheservice.http2.headers import trailers
 from cacheservice.http2.memory_budget import MemoryBudget
@@ -45,6 +46,7 @@ _MOST_AHEAD = 64 << 20
 _MADV_POPULATE_WRITE = 23
 _PROVIDED_AT_A_TIME = 2 << 20
 """Meanwhile, no other thread can map memory."""
+_HEAP_LOOK_SECONDS = 0.005
 _DONE = object()
 _MMAP_THRESHOLD = 256 << 10
 _TRIM_THRESHOLD = 16 << 20
@@ -93,9 +95,9 @@ def return_free_memory() -> None:
 
 
 @contextmanager
-def growing_heap(size: int) -> Iterator[Callable[[], None]]:
-    """For a time in which the heap grows by about `size` bytes. Yields a function that another thread should
-    call often: it has the system provide the pages that are used next.
+def growing_heap(size: int) -> Iterator[None]:
+    """For a time in which the heap grows by about `size` bytes: a thread has the system provide the pages
+    that are used next.
 
     The system clears each new page when it is first written to, which is a third of the time of a restore.
     The process is larger by a sixty-fourth of `size` meanwhile, and by 64 MiB at most. Large values go into
@@ -104,25 +106,34 @@ def growing_heap(size: int) -> Iterator[Callable[[], None]]:
     libc = ctypes.CDLL(None)
     ahead = min(size >> 6, _MOST_AHEAD) // _PAGE_BYTES * _PAGE_BYTES
     if ahead < _USUAL_TOP_PAD or not hasattr(libc, "mallopt"):
-        yield lambda: None
+        yield
         return
+    is_over = Event()
+    provider = Thread(target=_provide_pages, args=(libc, is_over), name="pages", daemon=True)
+    provider.start()
+    libc.mallopt(_M_TOP_PAD, ahead)
+    try:
+        yield
+    finally:
+        libc.mallopt(_M_TOP_PAD, _USUAL_TOP_PAD)
+        is_over.set()
+        provider.join()
+
+
+def _provide_pages(libc: ctypes.CDLL, is_over: Event) -> None:
+    """Has the system provide the pages by which the heap grows, until the event is set."""
     libc.sbrk.restype = ctypes.c_size_t
     libc.sbrk.argtypes = (ctypes.c_ssize_t,)
     libc.madvise.argtypes = (ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int)
     provided = libc.sbrk(0) // _PAGE_BYTES * _PAGE_BYTES
-
-    def provide() -> None:
-        nonlocal provided
-        start, provided = provided, libc.sbrk(0) // _PAGE_BYTES * _PAGE_BYTES
-        for piece in range(start, provided, _PROVIDED_AT_A_TIME):
+    while not is_over.is_set():
+        end = min(provided + _PROVIDED_AT_A_TIME, libc.sbrk(0) // _PAGE_BYTES * _PAGE_BYTES)
+        if end > provided:
             # This changes no content, and only fails if the heap has shrunk since.
-            libc.madvise(piece, min(_PROVIDED_AT_A_TIME, provided - piece), _MADV_POPULATE_WRITE)
-
-    libc.mallopt(_M_TOP_PAD, ahead)
-    try:
-        yield provide
-    finally:
-        libc.mallopt(_M_TOP_PAD, _USUAL_TOP_PAD)
+            libc.madvise(provided, end - provided, _MADV_POPULATE_WRITE)
+        else:
+            is_over.wait(_HEAP_LOOK_SECONDS)
+        provided = end
 
 
 def resident_bytes() -> int:
@@ -173,7 +184,7 @@ class MemoryKeeper:
         self.share = 1.0
         """Fraction of its limit that the store may use at present."""
         self._parts = list(store.parts.values())
-        self._max_bytes = sum(part.max_bytes for part in self._parts)
+        self._max_bytes = store.max_bytes
         self._target = self._max_bytes * MAX_GROWTH + SLACK_BYTES
         self._seen = 0
         self._trimmed = -self._max_bytes

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from itertools import chain
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from google.rpc.status_pb2 import Status
 
 from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.http2.memory_budget import SMALL_BYTES, MemoryBudget
+from cacheservice.http2.memory_budget import COPIES, SMALL_BYTES, ConnectionBudget, MemoryBudget
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.shard.columns import Errors, Reads, Removals, Writes
+from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
 from cacheservice.node.shard.operations import Answer, GetAnswer, Operation, ReleaseAnswer
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.server.codecs import columns as codec
@@ -22,7 +22,14 @@ from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import with_reads
 from cacheservice.server.codecs.decode import Bounds, batch_size, is_nearest, lease_wait_ms
 from cacheservice.server.codecs.operations import operation_from_proto
-from cacheservice.server.rpc.requests import Admission, MaybePending, PendingAnswer, completed
+from cacheservice.server.rpc.requests import (
+    LARGE_BYTES,
+    Admission,
+    LargeMessage,
+    MaybePending,
+    PendingAnswer,
+    completed,
+)
 from cacheservice.server.rpc.statuses import OVERLOAD_RETRY_MS, defect, no_room, too_late
 from cacheservice.server.services.exchange_caller import Denied, ExchangeCaller, Rights, SentDictionaries
 from cacheservice.v1 import cache_pb2 as pb
@@ -57,6 +64,7 @@ class BatchExecutor(Protocol):
         ttl_ms: Sequence[int],
         stale_ms: Sequence[int],
         timeout_ms: int,
+        compressed: CompressedRows | None,
     ) -> MaybeDeferred[Writes]: ...
 
     def delete(self, keys: Sequence[str], timeout_ms: int) -> MaybeDeferred[Removals]: ...
@@ -75,13 +83,15 @@ class Encoded:
 Encode: TypeAlias = Callable[[Any], Encoded]
 
 
+_Caller = TypeVar("_Caller")
+
 _ANYBODY: Final = ExchangeCaller()
 
 
 def of_caller(
-    begin: Callable[[Any, ExchangeCaller], MaybePending], caller: ExchangeCaller
+    begin: Callable[[Any, _Caller], MaybePending], caller: _Caller
 ) -> Callable[[Any], MaybePending]:
-    """Binds the last argument of `Exchange.begin`. A `partial` would copy its keywords for each batch."""
+    """Binds the last argument of a `begin`. A `partial` would copy its keywords for each batch."""
     return lambda request: begin(request, caller)
 
 
@@ -165,9 +175,13 @@ class Exchange:
                 )
                 return reads, keys.refused, _encode_reads if sent is None else partial(_encode_held, sent)
             case "set":
-                entries = codec.entries(request.set, self._bounds, denied)
-                writes = self._batches.set(
-                    entries.keys, entries.values, entries.ttl_ms, entries.stale_ms, timeout_ms
+                expand = None if caller.writes is None else caller.writes.expand
+                entries = codec.entries(request.set, self._bounds, denied, expand)
+                share = caller.share if expand is not None and request.set.compressed.positions else None
+                writes = (
+                    self._set(entries, timeout_ms)
+                    if share is None
+                    else self._set_counted(entries, timeout_ms, share)
                 )
                 return writes, entries.refused, _encode_writes
             case "delete":
@@ -175,6 +189,26 @@ class Exchange:
                 return self._batches.delete(keys.keys, timeout_ms), keys.refused, _encode_removals
             case _:
                 raise InvalidArgument.of("batch", "present", "none")
+
+    def _set(self, entries: codec.Entries, timeout_ms: int) -> MaybeDeferred[Writes]:
+        return self._batches.set(
+            entries.keys, entries.values, entries.ttl_ms, entries.stale_ms, timeout_ms, entries.compressed
+        )
+
+    def _set_counted(
+        self, entries: codec.Entries, timeout_ms: int, share: ConnectionBudget
+    ) -> MaybeDeferred[Writes]:
+        """For values that were expanded: they count as the message that they would have needed."""
+        size = sum(map(len, entries.values))
+        if size < LARGE_BYTES:
+            return self._set(entries, timeout_ms)
+        # The message itself may be among what is held.
+        if share.held - COPIES * size > share.buffers.of_one or share.is_overdrawn_by(size):
+            raise no_room()
+        writes = self._set(entries, timeout_ms)
+        if isinstance(writes, Deferred):
+            writes.future.add_done_callback(LargeMessage(share, size).ended)
+        return writes
 
     def _decoded(self, operations: Sequence[pb.KeyOperation], rights: Rights | None) -> decode.Decoded:
         """Checks the operations. There are fewer than in other batches, since each takes longer."""

@@ -6,10 +6,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from cacheservice.http2.memory_budget import ConnectionBudget
 from cacheservice.http2.stream import Stream
 from cacheservice.node.shard.columns import Errors, Reads
+from cacheservice.node.shard.compression import Compression, prefix_of
 from cacheservice.node.shard.operations import Operation
 from cacheservice.server.access.access import Access
+from cacheservice.server.services.compressed_writes import CompressedWrites
 from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD
@@ -37,7 +40,7 @@ class SentDictionaries:
         """`may_read` tells whether the caller may read all keys with a prefix."""
         self._send = send
         self._may_read = may_read
-        self._serials: dict[int, int] = {}
+        self._ids: dict[int, int] = {}
         """By number. Not the dictionaries themselves, which an idle stream would keep in memory."""
 
     def make_readable(self, reads: Reads) -> list[int]:
@@ -58,19 +61,19 @@ class SentDictionaries:
 
     def _share(self, dictionary: Dictionary) -> bool:
         """Sends the dictionary if that is necessary and allowed; returns whether the caller has it now."""
-        if self._serials.get(dictionary.number) == dictionary.serial:
+        if self._ids.get(dictionary.number) == dictionary.id:
             return True
-        if not self._may_read(dictionary.prefix):
+        if not self._may_read(prefix_of(dictionary)):
             return False
         message = pb.Dictionary(number=dictionary.number, data=dictionary.data)
         self._send(pb.ExchangeResponse(dictionary=message).SerializeToString())
-        self._serials[dictionary.number] = dictionary.serial
+        self._ids[dictionary.number] = dictionary.id
         return True
 
 
 class ExchangeCaller:
     """`name` is that under which the caller is counted. Without `rights` it may do everything, and without
-    `dictionaries` it gets values as they were written."""
+    `dictionaries` it gets values as they were written. Without `writes` it must send them so."""
 
     def __init__(
         self, name: str = "", rights: Rights | None = None, dictionaries: SentDictionaries | None = None
@@ -78,13 +81,20 @@ class ExchangeCaller:
         self.name = name
         self.rights = rights
         self.dictionaries = dictionaries
+        self.writes: CompressedWrites | None = None
+        self.share: ConnectionBudget | None = None
+        """The memory of its connection, if it has `writes`."""
 
 
-def caller_of(call: Stream, access: Access, *, is_compressing: bool) -> ExchangeCaller:
-    """Returns the caller of a new stream. `is_compressing` tells whether this node compresses any values."""
+def caller_of(call: Stream, access: Access, compression: Compression) -> ExchangeCaller:
+    """Returns the caller of a new stream."""
     caller = ExchangeCaller(access.name_of(call))
     if access.is_limited:
         caller.rights = Rights(partial(access.denied, call), partial(access.permit, call))
-    if is_compressing and call.headers.get(DICTIONARIES_HEADER) == ZSTANDARD:
-        caller.dictionaries = SentDictionaries(call.send, partial(access.may_read, call))
+    if compression.is_on:
+        may_read = partial(access.may_read, call)
+        caller.writes = CompressedWrites(compression, call.send, may_read)
+        caller.share = call.share
+        if call.headers.get(DICTIONARIES_HEADER) == ZSTANDARD:
+            caller.dictionaries = SentDictionaries(call.send, may_read)
     return caller

@@ -8,8 +8,11 @@ from functools import partial
 from itertools import chain, repeat
 from typing import Any
 
+from cachetools import LRUCache
+
 from cacheservice.clock import Clock
-from cacheservice.config import Settings
+from cacheservice.compressed import MAX_DICTIONARIES
+from cacheservice.config import PEER_SLACK, Settings
 from cacheservice.errors import (
     CacheServiceError,
     ClusterIdMismatch,
@@ -29,11 +32,13 @@ from cacheservice.node.shard.traffic import CALLER
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import copies, decode, encode
 from cacheservice.server.codecs import peer as peer_codec
+from cacheservice.server.codecs.compressed_copies import CopyExpander
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.operations import operation_from_proto
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.rpc.requests import Admission, MaybePending, PendingAnswer, completed
 from cacheservice.server.rpc.statuses import defect
+from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
@@ -123,12 +128,20 @@ class PeerExchange:
         self._bounds = bounds
         self._max_answer_bytes = int(settings.max_message_bytes)
         self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
+        self._takes_compressed = node.shard.compression.is_on
+        self._dictionaries = LRUCache[tuple[int, str, int], Dictionary](MAX_DICTIONARIES)
+        """Those that streams have brought lately. Most other streams bring the same."""
 
-    def begin(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
+    def expander(self) -> CopyExpander:
+        """Returns what `begin` needs for the requests of a new stream."""
+        max_bytes = self._max_answer_bytes + PEER_SLACK
+        return CopyExpander(self._dictionaries, self._bounds.max_value_bytes, max_bytes)
+
+    def begin(self, request: peer_pb2.PeerServiceExchangeRequest, expander: CopyExpander) -> MaybePending:
         try:
             match request.WhichOneof("request"):
                 case "replicate":
-                    return self._replicate(request)
+                    return self._replicate(request, expander)
                 case "owned":
                     return self._begin_owned(request)
                 case "fetch":
@@ -136,7 +149,7 @@ class PeerExchange:
                 case "held":
                     return self._held(request)
                 case "hand_over":
-                    return self._hand_over(request)
+                    return self._hand_over(request, expander)
                 case "handed_over":
                     response = _Answer(handed_over=self._handed_over(request.handed_over))
                 case "reading":
@@ -222,12 +235,14 @@ class PeerExchange:
 
         return PendingAnswer(later.future, partial(completed, later, answer, partial(self._refused, request)))
 
-    def _replicate(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
+    def _replicate(
+        self, request: peer_pb2.PeerServiceExchangeRequest, expander: CopyExpander
+    ) -> MaybePending:
         header = request.replicate.header
         self.check(header)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
-        held = self._take(
-            request.replicate.copies,
+        held = _take(
+            self._changes(request, request.replicate.copies, expander),
             lambda changes: self._node.replica.take_copies(
                 changes, header.from_node, header.ring_epoch, timeout_ms
             ),
@@ -243,7 +258,9 @@ class PeerExchange:
         held = self._node.replica.versions(keys, are_used=asked.are_used, timeout_ms=timeout_ms)
         return self._versions(request, held, _known)
 
-    def _hand_over(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
+    def _hand_over(
+        self, request: peer_pb2.PeerServiceExchangeRequest, expander: CopyExpander
+    ) -> MaybePending:
         sent = request.hand_over
         self.check(sent.header)
         take_in = partial(
@@ -253,7 +270,8 @@ class PeerExchange:
             sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
-        return self._versions(request, self._take(sent.copies, take_in), _taken_in)
+        changes = self._changes(request, sent.copies, expander)
+        return self._versions(request, _take(changes, take_in), _taken_in)
 
     def _versions(
         self,
@@ -298,29 +316,40 @@ class PeerExchange:
         copies.fill(response.copies, found, self._clock.now_ms())
         return response
 
-    def _take(
-        self, sent: peer_pb2.Copies, take: Callable[[list[Change]], MaybeDeferred[list[int]]]
-    ) -> MaybeDeferred[list[int]]:
-        """Stores the copies. Returns the version then held of each, or 0 for copies that violate a limit."""
+    def _changes(
+        self, request: peer_pb2.PeerServiceExchangeRequest, sent: peer_pb2.Copies, expander: CopyExpander
+    ) -> list[Change | None]:
+        """Decodes the request's copies, with None for those that violate a limit."""
         decode.batch_size("copies", range(copies.size_of(sent)))
         changes = copies.from_proto(sent, self._clock.now_ms(), self._bounds)
-        kept = [change for change in changes if change is not None]
-        held = take(kept)
-        if len(kept) == len(changes):
-            return held
-        if isinstance(held, Deferred):
-            return Deferred(held.future, lambda _: _with_refused(changes, held.result()))
-        return _with_refused(changes, held)
+        if request.HasField("compressed"):
+            expander.expand(changes, request.compressed)
+        return changes
 
     def _addressed(
         self, request: peer_pb2.PeerServiceExchangeRequest, response: peer_pb2.PeerServiceExchangeResponse
     ) -> bytes:
         response.request_id = request.request_id
         response.ring_epoch = self._ring_epoch()
+        if self._takes_compressed:
+            response.takes_compressed = True
         return response.SerializeToString()
 
     def _refused(self, request: peer_pb2.PeerServiceExchangeRequest, error: CacheServiceError) -> bytes:
         return self._addressed(request, _Answer(error=to_status(error)))
+
+
+def _take(
+    changes: list[Change | None], take: Callable[[list[Change]], MaybeDeferred[list[int]]]
+) -> MaybeDeferred[list[int]]:
+    """Stores the changes. Returns the version then held of each, or 0 where there is none."""
+    kept = [change for change in changes if change is not None]
+    held = take(kept)
+    if len(kept) == len(changes):
+        return held
+    if isinstance(held, Deferred):
+        return Deferred(held.future, lambda _: _with_refused(changes, held.result()))
+    return _with_refused(changes, held)
 
 
 def _known(versions: list[int]) -> _Answer:

@@ -23,6 +23,7 @@ from cacheservice.node.shard.hourly_reads import HourOfReads
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.snapshots.blocks import ENTRIES, KINDS, SnapshotBlock
 from cacheservice.node.snapshots.restoring import SnapshotTime
+from cacheservice.store import Dictionary
 
 TITLE: Final = b"cacheservice snapshot "
 FORMAT: Final = 1
@@ -66,6 +67,16 @@ class WrittenHour(BaseModel):
     """The keys and how often each was read, in the form of a block."""
 
 
+class WrittenDictionary(BaseModel):
+    """What the values of a namespace were compressed with in memory. Those in the file are not."""
+
+    model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64")
+
+    namespace: str
+    generation: NonNegativeInt
+    data: bytes
+
+
 class ClosingRecord(BaseModel):
     """What is known once everything has been written. Times are in milliseconds."""
 
@@ -85,6 +96,7 @@ class ClosingRecord(BaseModel):
 
     They are here and not among the blocks because earlier versions read only the kinds of blocks they know.
     """
+    dictionaries: tuple[WrittenDictionary, ...] = ()
 
     @property
     def taken(self) -> SnapshotTime:
@@ -127,7 +139,12 @@ class SnapshotWriter:
         self._write(written)
 
     def finish(
-        self, cluster_id: str, node_id: str, taken: SnapshotTime, hours: Iterable[HourOfReads] = ()
+        self,
+        cluster_id: str,
+        node_id: str,
+        taken: SnapshotTime,
+        hours: Iterable[HourOfReads] = (),
+        dictionaries: Iterable[Dictionary] = (),
     ) -> ClosingRecord:
         """Writes the closing record, and waits until everything is on the disk."""
         blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
@@ -141,6 +158,10 @@ class SnapshotWriter:
             hours=tuple(
                 WrittenHour(began_ms=hour.began, keys=self._compressor.compress(hour.packed))
                 for hour in hours
+            ),
+            dictionaries=tuple(
+                WrittenDictionary(namespace=each.namespace, generation=each.generation, data=each.data)
+                for each in dictionaries
             ),
         )
         text = record.model_dump_json().encode()
@@ -235,6 +256,12 @@ class SnapshotReader:
         """Returns the hours that the writer was given; none if that was an earlier version."""
         decompressor = ZstdDecompressor()
         return [HourOfReads(hour.began_ms, decompressor.decompress(hour.keys)) for hour in self.record.hours]
+
+    def dictionaries(self) -> list[Dictionary]:
+        """Returns the dictionaries that the writer was given; none if that was an earlier version."""
+        return [
+            Dictionary(each.data, 0, each.namespace, each.generation) for each in self.record.dictionaries
+        ]
 
     def _closing_record(self) -> ClosingRecord:
         first = self._read(0, len(FIRST_LINE))

@@ -29,6 +29,7 @@ from cacheservice.server.snapshots.file import (
     UnusableSnapshot,
 )
 from cacheservice.server.snapshots.journal_file import JournalReader, JournalWriter, OpeningRecord
+from cacheservice.store import Dictionary
 
 _log = logging.getLogger(__name__)
 
@@ -204,10 +205,14 @@ class SnapshotFolder:
             raise OSError(errno.ENOSPC, f"snapshots may use {self._allowed() >> 20:,} MiB of the volume")
 
     def complete(
-        self, writer: SnapshotWriter, taken: SnapshotTime, hours: Iterable[HourOfReads] = ()
+        self,
+        writer: SnapshotWriter,
+        taken: SnapshotTime,
+        hours: Iterable[HourOfReads] = (),
+        dictionaries: Iterable[Dictionary] = (),
     ) -> tuple[Path, ClosingRecord]:
         """Finishes the snapshot, which then replaces the oldest one. Raises OSError."""
-        record = writer.finish(self._cluster_id, self._node_id, taken, hours)
+        record = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries)
         path = writer.path.rename(writer.path.with_suffix(COMPLETE))
         self._sync()
         for old in self._complete()[: -self._kept]:

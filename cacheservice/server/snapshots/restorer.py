@@ -139,11 +139,13 @@ class Restorer:
                 size = USUAL_EXPANSION * sum(block.size for block in found.snapshot.record.blocks)
                 await in_thread(found.snapshot.verify)
                 node.shard.store.reserve(entries)
-            room = sum(part.max_bytes for part in node.shard.store.parts.values())
-            provide = files.enter_context(growing_heap(min(size, room)))
-            written = await files.enter_async_context(aclosing(_read(found.blocks(outlived), provide)))
+                for dictionary in found.snapshot.dictionaries():
+                    node.shard.compression.adopt(dictionary)
+            room = node.shard.store.max_bytes
+            files.enter_context(growing_heap(min(size, room)))
+            written = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
             blocks = await files.enter_async_context(aclosing(regrouped(written, entries, room)))
-            changes = await files.enter_async_context(aclosing(_read(found.changes(), provide)))
+            changes = await files.enter_async_context(aclosing(_read(found.changes())))
             wait = partial(self._let_ahead, members)
             late = await restore(node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait)
         if late is None and (who := outlived()):
@@ -183,15 +185,11 @@ class Restorer:
         _log.info("restored %d entries from %s in %.1f s", self.stats.entries, found, seconds)
 
 
-async def _read(items: Iterator[_Item], prepare: Callable[[], None]) -> AsyncGenerator[_Item]:
-    """Yields what the iterator does, which reads a file. A thread reads on meanwhile, and calls `prepare`."""
-
-    def read_some() -> list[_Item]:
-        prepare()
-        return list(islice(items, READ_AHEAD))
+async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
+    """Yields what the iterator does, which reads a file. A thread reads on meanwhile."""
 
     async def several() -> AsyncGenerator[list[_Item]]:
-        while some := await in_thread(read_some):
+        while some := await in_thread(lambda: list(islice(items, READ_AHEAD))):
             yield some
 
     async with aclosing(prefetched(several())) as coming:

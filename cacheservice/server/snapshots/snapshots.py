@@ -27,6 +27,7 @@ from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.server.snapshots.journal import JournalKeeper, JournalStats
 from cacheservice.server.snapshots.restorer import Restorer, RestoreStats
 from cacheservice.server.snapshots.worker import in_thread
+from cacheservice.store import Dictionary
 
 _log = logging.getLogger(__name__)
 
@@ -234,6 +235,7 @@ class Snapshots:
         began = self._clock.now_ms()
         taken = SnapshotTime.of(self._clock)
         begun: list[SnapshotWriter] = []
+        dictionaries: dict[str, Dictionary] = {}
         try:
             try:
                 # The thread goes on if a stopping node cancels this. What it has opened must be closed, too.
@@ -241,11 +243,11 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
-                async with aclosing(capture(node.shard, self._clock)) as blocks:
+                async with aclosing(capture(node.shard, self._clock, dictionaries)) as blocks:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
-                path, record = await in_thread(folder.complete, writer, taken, hours)
+                path, record = await in_thread(folder.complete, writer, taken, hours, dictionaries.values())
             except BaseException:
                 for writer in begun:
                     folder.discard(writer)

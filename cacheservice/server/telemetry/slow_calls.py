@@ -12,6 +12,7 @@ from heapq import heappush, heappushpop, nlargest
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from cacheservice.namespace import namespace_of
 from cacheservice.node.deferred import QUEUE, REASONS, CallWaits
 from cacheservice.node.shard.traffic import MAX_NAME_LENGTH, OTHERS
 from cacheservice.server.rpc.requests import Watch
@@ -75,8 +76,7 @@ class SlowCalls:
         if _are_slower(slowest, seconds):
             return
         method, key, caller = describe(request)
-        namespace, colon, _ = key.partition(":")
-        late = LateCall(seconds, now, method, _name(namespace if colon else ""), _name(caller), tuple(spent))
+        late = LateCall(seconds, now, method, _name(namespace_of(key)), _name(caller), tuple(spent))
         if len(slowest) < MOST_KEPT:
             heappush(slowest, late)
         else:

@@ -83,7 +83,7 @@ class NodeTelemetry:
         timed = TimedBatches(begin, self._durations.batches)
         return timed if self._tracing is None else self._tracing.batches(EXCHANGE[1:], "batch", timed)
 
-    def traced(self, begin: Callable[[Any], MaybePending]) -> Callable[[Any], MaybePending]:
+    def traced(self, begin: Callable[[Any, Any], MaybePending]) -> Callable[[Any, Any], MaybePending]:
         """Returns a function that does the same for requests of nodes, and reports them if necessary."""
         return begin if self._tracing is None else self._tracing.batches(PEER_EXCHANGE[1:], "request", begin)
 

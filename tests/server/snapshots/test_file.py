@@ -27,7 +27,7 @@ from cacheservice.server.snapshots.file import (
     SnapshotWriter,
     UnusableSnapshot,
 )
-from cacheservice.store import Entry, Packed, unpack
+from cacheservice.store import Dictionary, Entry, Packed, unpack
 
 TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
 
@@ -95,6 +95,17 @@ def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) 
     writer.finish("cluster", "n1", TAKEN, hours)
     reader = SnapshotReader(writer.path)
     assert reader.hours() == hours
+    reader.close()
+
+
+def test_so_are_the_dictionaries(tmp_path: Path) -> None:
+    written = Dictionary(bytes(range(256)), 5, "grün", 3)
+    writer = SnapshotWriter(tmp_path / "some.snapshot")
+    writer.finish("cluster", "n1", TAKEN, dictionaries=[written])
+    reader = SnapshotReader(writer.path)
+    assert [(each.data, each.namespace, each.rank) for each in reader.dictionaries()] == [
+        (written.data, "grün", written.rank)
+    ]
     reader.close()
 
 

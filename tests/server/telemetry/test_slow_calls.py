@@ -151,9 +151,9 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     def of_kind(kind: str) -> None:
         begin: Any = PeerExchange.begin
 
-        def late(self: PeerExchange, request: peer_pb2.PeerServiceExchangeRequest) -> Any:
+        def late(self: PeerExchange, request: peer_pb2.PeerServiceExchangeRequest, *more: Any) -> Any:
             if request.WhichOneof("request") != kind:
-                return begin(self, request)
+                return begin(self, request, *more)
             return PendingAnswer(asyncio.create_task(asyncio.sleep(LATE)), partial(begin, self, request))
 
         monkeypatch.setattr(PeerExchange, "begin", late)

@@ -1,0 +1,9 @@
+"""The namespace of a key, for which there are settings, rights, statistics and dictionaries."""
+
+from __future__ import annotations
+
+
+def namespace_of(key: str) -> str:
+    """Returns what the key has before its first colon; "" if it has none."""
+    namespace, colon, _ = key.partition(":")
+    return namespace if colon else ""
