@@ -33,7 +33,7 @@ from cacheservice.http2.memory_budget import (
 from cacheservice.http2.receiver import End, Receiver
 from cacheservice.http2.refused_streams import RefusedStreams
 from cacheservice.http2.sending import SendQueue
-from cacheservice.http2.stream import Stream
+from cacheservice.http2.stream import BY_RECEIVER, Stream
 
 WINDOW_OF_ALL_BYTES = 4 * WINDOW_BYTES
 """Flow-control window of the connection: bytes that the peer may send on all streams before an update."""
@@ -395,6 +395,9 @@ class Connection(FrameReader):
         if self._accept is not None:
             stream.end_receiving()
             return
+        # What a paused receiver has not taken yet would be lost. It is at most a window.
+        while stream.paused & BY_RECEIVER and not stream.has_ended:
+            stream.resume()
         self.forget(stream)
         stream._end(End(headers))
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 MAX_PARTS: Final = 1_024
 """Maximum number of parts of an incomplete message, unless they exceed this many bytes on average."""
 
-_BY_RECEIVER: Final = 1
+BY_RECEIVER: Final = 1
 _FOR_TURN: Final = 2
 _NOTHING: Final[deque[memoryview]] = deque(maxlen=0)
 COPIED_BYTES: Final = 16_384
@@ -176,11 +176,11 @@ class Stream:
 
     def pause(self) -> None:
         """Holds back messages until `resume`; meanwhile the peer can send at most one window."""
-        self.paused |= _BY_RECEIVER
+        self.paused |= BY_RECEIVER
 
     def resume(self) -> None:
-        if self.paused & _BY_RECEIVER:
-            self.paused -= _BY_RECEIVER
+        if self.paused & BY_RECEIVER:
+            self.paused -= BY_RECEIVER
             self._go_on()
         if self.window <= self._connection.low_window and not self.paused:
             self._acknowledge()

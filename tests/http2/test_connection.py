@@ -165,6 +165,16 @@ def narrow() -> Iterator[BothEnds]:
     made.close()
 
 
+def test_a_paused_client_gets_the_last_messages_before_the_end(ends: BothEnds) -> None:
+    (ours, heard), (theirs, _) = ends.opened()
+    ours.pause()
+    for message in (b"", b"1", b"2"):
+        theirs.send(message)
+    theirs.finish(trailers(CallStatus(7, "done")))
+    ends.deliver_all()
+    assert (heard.messages, len(heard.ends)) == ([b"", b"1", b"2"], 1)
+
+
 @pytest.mark.parametrize(
     "size", [0, 1, FIRST_FRAME_BYTES - 5, FIRST_FRAME_BYTES - 4, 65_530, 65_531, 1_000_000]
 )

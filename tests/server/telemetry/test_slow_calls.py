@@ -154,7 +154,9 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
         def late(self: PeerExchange, request: peer_pb2.PeerServiceExchangeRequest, *more: Any) -> Any:
             if request.WhichOneof("request") != kind:
                 return begin(self, request, *more)
-            return PendingAnswer(asyncio.create_task(asyncio.sleep(LATE)), partial(begin, self, request, *more))
+            return PendingAnswer(
+                asyncio.create_task(asyncio.sleep(LATE)), partial(begin, self, request, *more)
+            )
 
         monkeypatch.setattr(PeerExchange, "begin", late)
 
