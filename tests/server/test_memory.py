@@ -4,6 +4,7 @@ import asyncio
 import gc
 import os
 import platform
+import re
 import resource
 import subprocess
 import sys
@@ -162,8 +163,9 @@ def test_the_collector_no_longer_sees_what_was_made_before() -> None:
         gc.unfreeze()
 
 
+KERNEL = [int(number) for number in re.findall(r"\d+", platform.release())[:2]]
 GROWS = """
-import ctypes, resource
+import ctypes, resource, time
 from cacheservice.server.process.memory import growing_heap, resident_bytes, settle_allocator
 
 def faults():
@@ -176,10 +178,11 @@ libc = ctypes.CDLL(None)
 libc.sbrk.restype = ctypes.c_size_t
 settle_allocator()
 before, usual, held, taken = resident_bytes(), without_pages(), [], 0
+deadline = time.monotonic() + 60
 with growing_heap({size}):
     for number in range(1, 256):
         while {size} and without_pages() > usual + 500_000:
-            pass
+            assert time.monotonic() < deadline, "the pages were not provided"
         taken -= faults()
         held.append(bytes([number]) * 200_000)
         taken += faults()
@@ -189,6 +192,7 @@ print(taken, resident_bytes() - before - 255 * 200_000)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have no such heap")
+@pytest.mark.skipif(KERNEL < [5, 14], reason="earlier kernels provide no pages on request")
 def test_a_growing_heap_is_provided_with_pages_ahead_but_not_far() -> None:
     def grow(size: int) -> list[int]:
         command = [sys.executable, "-c", GROWS.format(size=size)]

@@ -108,8 +108,12 @@ def growing_heap(size: int) -> Iterator[None]:
     if ahead < _USUAL_TOP_PAD or not hasattr(libc, "mallopt"):
         yield
         return
+    libc.sbrk.restype = ctypes.c_size_t
+    libc.sbrk.argtypes = (ctypes.c_ssize_t,)
+    libc.madvise.argtypes = (ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int)
     is_over = Event()
-    provider = Thread(target=_provide_pages, args=(libc, is_over), name="pages", daemon=True)
+    # The heap may well have grown before the thread first runs, so it is told where to begin.
+    provider = Thread(target=_provide_pages, args=(libc, _heap_end(libc), is_over), name="pages", daemon=True)
     provider.start()
     libc.mallopt(_M_TOP_PAD, ahead)
     try:
@@ -120,14 +124,14 @@ def growing_heap(size: int) -> Iterator[None]:
         provider.join()
 
 
-def _provide_pages(libc: ctypes.CDLL, is_over: Event) -> None:
-    """Has the system provide the pages by which the heap grows, until the event is set."""
-    libc.sbrk.restype = ctypes.c_size_t
-    libc.sbrk.argtypes = (ctypes.c_ssize_t,)
-    libc.madvise.argtypes = (ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int)
-    provided = libc.sbrk(0) // _PAGE_BYTES * _PAGE_BYTES
+def _heap_end(libc: ctypes.CDLL) -> int:
+    return int(libc.sbrk(0)) // _PAGE_BYTES * _PAGE_BYTES
+
+
+def _provide_pages(libc: ctypes.CDLL, provided: int, is_over: Event) -> None:
+    """Has the system provide the pages by which the heap grows beyond an address, until the event is set."""
     while not is_over.is_set():
-        end = min(provided + _PROVIDED_AT_A_TIME, libc.sbrk(0) // _PAGE_BYTES * _PAGE_BYTES)
+        end = min(provided + _PROVIDED_AT_A_TIME, _heap_end(libc))
         if end > provided:
             # This changes no content, and only fails if the heap has shrunk since.
             libc.madvise(provided, end - provided, _MADV_POPULATE_WRITE)
