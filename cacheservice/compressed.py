@@ -33,11 +33,12 @@ _HEADER: Final = Struct("<5sI")
 _SINGLE_SEGMENT: Final = b"\x28\xb5\x2f\xfd\xa0"
 """The magic number, and that the size follows. Such a frame cannot ask for more memory than that."""
 _LEVEL: Final = 5
-_SEARCH_LOG: Final = 2
+_SEARCH_LOG: Final = 3
 _MATCH_BYTES: Final = 5
-"""With these, values are 2 % smaller than at level 3, in 1.6 times as long; level 6 has 4 % in 3 times."""
-_TABLE_LOG: Final = 13
-"""Size of the tables with the places of a dictionary: 144 KiB in all instead of 480, for one percent."""
+"""With these, values are 3 % smaller than at level 3, in under twice as long; level 6 takes 3 times."""
+_TABLE_LOG: Final = 14
+"""Size of the tables with the places of a dictionary: one for each of its bytes. With half as many, values
+are 1.6 % larger; more gain nothing."""
 _WORTH_IT: Final = 8
 """A value stays as it is if less than this part of it would be saved."""
 

@@ -6,7 +6,9 @@ and takes half or a third (zstandard, RFC 8878).
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -45,7 +47,7 @@ class Dictionary:
         """One more than that of the namespace's dictionary before it."""
         self.expander = Expander(data)
         self._compressor: Compressor | None = None
-        """Made when it is needed: it takes three times as much memory as the rest."""
+        """Made when it is needed: it takes four times as much memory as the rest."""
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -131,6 +133,26 @@ def growth(held: bytes) -> int:
     """Returns by how many bytes an entry with a compressed value grows when it is expanded."""
     start = value_start(held)
     return expanded_size(held, start) - (len(held) - start)
+
+
+class Samples:
+    """Values to learn from, in one buffer. As objects they would leave holes that entries cannot fill."""
+
+    def __init__(self) -> None:
+        self._data = bytearray()
+        self._ends = array("I", [0])
+
+    @property
+    def size(self) -> int:
+        """Size of all values in bytes."""
+        return len(self._data)
+
+    def add(self, value: bytes) -> None:
+        self._data.extend(value)
+        self._ends.append(len(self._data))
+
+    def values(self) -> list[bytes]:
+        return [bytes(self._data[start:end]) for start, end in pairwise(self._ends)]
 
 
 def learned(samples: Sequence[bytes], present: bytes | None) -> bytes | None:

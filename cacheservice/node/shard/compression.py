@@ -20,6 +20,7 @@ from cacheservice.store import (
     HeldEntry,
     Packed,
     PartitionedStore,
+    Samples,
     Store,
     growth,
     is_collection,
@@ -49,6 +50,8 @@ PRESSED_AT_A_TIME: Final = 64 * 1024
 """Size in bytes of the entries that are compressed in one step of the search, of about a millisecond."""
 LEAST_EFFORT: Final = 400
 """Number of bytes that each entry counts for there beside its own."""
+_BEFORE_ALL: Final = -1
+"""A time at which no entry is dead. Those that are still need their dictionary until they are removed."""
 
 Learning = Callable[[], bytes | None]
 """Learns a dictionary, which takes some 50 ms, and returns its data; None if it would save too little."""
@@ -87,7 +90,6 @@ class Similar:
         "name",
         "one_in",
         "rank",
-        "sampled",
         "samples",
         "skip",
         "usual",
@@ -98,9 +100,7 @@ class Similar:
         self.dictionary: Dictionary | None = None
         self.rank = 0, 0
         """That of its latest dictionary, even if that was given up."""
-        self.samples: list[bytes] = []
-        self.sampled = 0
-        """Size of the samples in bytes."""
+        self.samples = Samples()
         self.skip = 0
         """Number of bytes to be written before the next sample."""
         self.one_in = 1
@@ -269,19 +269,18 @@ class Compression:
 
     def _sample(self, similar: Similar, value: bytes) -> None:
         similar.skip = (min(similar.one_in, self._rarer) - 1) * len(value)
-        similar.samples.append(value)
-        similar.sampled += len(value)
+        similar.samples.add(value)
         self._sampled += len(value)
-        if similar.sampled >= self._sample_bytes:
+        if similar.samples.size >= self._sample_bytes:
             self._learn_from(similar)
         elif self._sampled >= self._most_sampled:
             sampled = [some for some in self._similar.values() if some is not None and not some.is_learning]
-            self._learn_from(max(sampled, key=lambda some: some.sampled))
+            self._learn_from(max(sampled, key=lambda some: some.samples.size))
 
     def _learn_from(self, similar: Similar) -> None:
         similar.is_learning = True
         present = similar.dictionary
-        learning = partial(learned, similar.samples, None if present is None else present.data)
+        learning = partial(learned, similar.samples.values(), None if present is None else present.data)
         self._learn(learning, partial(self._has_learned, similar, similar.rank))
 
     def _has_learned(self, similar: Similar, rank: tuple[int, int], data: bytes | None) -> None:
@@ -320,18 +319,22 @@ class Compression:
     def _sample_later(self, similar: Similar, one_in: int) -> None:
         """Forgets the samples. The next are taken from the end of the bytes that they stand for, so that they
         are recent, and take no memory for most of the time."""
-        self._sampled -= similar.sampled
-        similar.samples, similar.sampled, similar.one_in = [], 0, one_in
+        self._sampled -= similar.samples.size
+        similar.samples, similar.one_in = Samples(), one_in
         similar.skip = (one_in - self._rarer) * self._sample_bytes
 
     def _revise(self) -> Iterator[bool]:
         """The search of `upkeep`. It may miss new entries, which never need an earlier dictionary."""
         unused = self._dictionaries.keys() - {each.number for each in self.in_use()}
         for part in self._store.parts.values():
-            for _, found in part.walk():
-                unused -= {number_in(held) for _, held in found if is_compressed(held)}
+            for keys in part.ranked_keys():
                 effort = 0
-                for key, held in [row for row in found if self._missed_by(*row)]:
+                for key in keys:
+                    held = part.peek(key, _BEFORE_ALL)
+                    if held is not None and is_compressed(held):
+                        unused.discard(number_in(held))
+                    if held is None or not self._missed_by(key, held):
+                        continue
                     part.rewrite(key, partial(self._pressed_late, key))
                     # The next search may find that the dictionary which it had is no longer needed.
                     self._wants_search |= is_compressed(held)
