@@ -101,6 +101,11 @@ class HybridLogicalClock:
         self.too_far_ahead = 0
         """Number of readings from other nodes that were more than MAX_AHEAD_MS ahead of the wall clock."""
 
+    @property
+    def latest(self) -> int:
+        """The highest reading that was made or observed; 0 if there is none."""
+        return self._last
+
     def next_many(self, count: int) -> range:
         """Returns `count` consecutive readings, each as from `next`."""
         first = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS)

@@ -288,13 +288,16 @@ class Settings(LoadSettings, BaseSettings):
     folder named after its node_id. By default there are no snapshots."""
     snapshot_seconds: Seconds = 300
     """How often a node with a data_dir writes a snapshot, beside the one when it stops. With 0 there is only
-    that one, and it is removed once the node has started again."""
+    that one, and it is removed before the node serves again."""
     journal: Journaling = "none"
     """When a write is on the disks of the nodes that hold it: write means before it is acknowledged, second
     within a second, and none with the next snapshot. Needs a data_dir."""
     restore_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 3.0
     """How long a starting node restores its snapshot before it serves, beside the entries of its last ten
     minutes. The hottest entries come first, and the others follow while it serves."""
+    restore_wait_seconds: Annotated[float, Field(ge=0, le=300, allow_inf_nan=False)] = 30.0
+    """How long a node that has restored its snapshot waits for those that last served beside it, if none of
+    them is back, or no owner of some keys. They may know that its entries are out of date."""
     snapshots_kept: Annotated[int, Field(ge=1, le=1_000)] = 2
     """Number of snapshots that are kept."""
     snapshot_share: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.8

@@ -34,6 +34,8 @@ As long as an older node may be in the cluster, nodes must use only what all mem
 """
 OLDEST_PROTOCOL = 0
 """Lowest protocol of nodes that this version works with. 0: versions that do not announce theirs."""
+MAX_OUTLIVED = 16
+"""Maximum length of `Member.outlived`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +67,8 @@ class Member:
     """See PROTOCOL."""
     snapshot: int = 0
     """When the snapshot that its process found was begun, in milliseconds since 1970; 0 if there was none."""
+    outlived: tuple[int, ...] = ()
+    """Processes of other nodes whose files are out of date, as its own files said at its start."""
 
     @property
     def is_reachable(self) -> bool:
@@ -104,9 +108,10 @@ class Member:
             return self.incarnation > other.incarnation
         return self is not other and self._rest() > other._rest()
 
-    def _rest(self) -> tuple[int, int, int, str, str, int, str, str, int, int, int, int]:
+    def _rest(self) -> tuple[int, int, int, str, str, int, str, str, int, int, int, int, tuple[int, ...]]:
         rest = (self.state, self.phase, self.absences, self.address, self.zone, self.weight, self.version)
-        return (*rest, self.host, self.virtual_nodes, self.replication_factor, self.protocol, self.snapshot)
+        found = (self.snapshot, self.outlived)
+        return (*rest, self.host, self.virtual_nodes, self.replication_factor, self.protocol, *found)
 
     def with_state(self, state: State) -> Member:
         return replace(self, state=state)

@@ -159,6 +159,7 @@ class NodeServer:
             replication_factor=settings.replication_factor,
             protocol=PROTOCOL,
             snapshot=self._snapshots.restorer.found_ms,
+            outlived=self._snapshots.restorer.before.outlived,
         )
         core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
         self._core = core
@@ -470,7 +471,7 @@ class NodeServer:
     def _settled(self) -> None:
         """Defers the announcement until the current change has been processed."""
         self._readiness.changed()
-        self._snapshots.settled(self._core.members)
+        self._snapshots.settled()
         asyncio.get_running_loop().call_soon(self._gossip.settled)
 
     def _members_changed(self) -> None:

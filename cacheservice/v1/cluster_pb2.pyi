@@ -142,6 +142,7 @@ class Member(_message.Message):
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
+    OUTLIVED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Its identity on the ring, 1 to 253 bytes; stays when the address changes."""
     address: _builtins.str
@@ -184,6 +185,12 @@ class Member(_message.Message):
     """When the snapshot was taken that its process found when it started, in milliseconds since 1970; 0 when there
     was none.
     """
+    @_builtins.property
+    def outlived(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Processes of other nodes without which the cluster had gone on, by the files that its process found; at most 16.
+        Each is a hash of node_id and epoch. Their nodes start without their snapshots.
+        """
+
     def __init__(
         self,
         *,
@@ -203,10 +210,11 @@ class Member(_message.Message):
         replication_factor: _builtins.int = ...,
         protocol: _builtins.int = ...,
         snapshot: _builtins.int = ...,
+        outlived: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "outlived", b"outlived", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,7 +31,8 @@ from cacheservice.node.snapshots.blocks import (
     SnapshotBlock,
 )
 from cacheservice.node.snapshots.capture import capture
-from cacheservice.node.snapshots.restoring import SnapshotTime, outlived_by, restore
+from cacheservice.node.snapshots.companions import Companions, process_of
+from cacheservice.node.snapshots.restoring import SnapshotTime, missing_from, outlived_by, restore
 from cacheservice.node.snapshots.slices import regrouped
 from cacheservice.ring import Ring
 from cacheservice.store import Entry, Store
@@ -211,6 +212,9 @@ OTHER = Member("n2", "h:1", epoch=START)
         (replace(OTHER, epoch=5, phase=Phase.LEAVING), 0, False),
         (replace(OTHER, epoch=5, state=State.DEAD), 0, False),
         (replace(OTHER, epoch=5, phase=Phase.LEAVING), TOMBSTONE_MS, True),
+        (replace(OTHER, outlived=(process_of("n1", 4),), phase=Phase.JOINING), 0, True),
+        (replace(OTHER, outlived=(process_of("n1", 3), process_of("n3", 4))), 0, False),
+        (replace(OTHER, outlived=(process_of("n1", 4),), epoch=5, phase=Phase.LEAVING), 0, False),
         (OTHER, 2 * TOMBSTONE_MS, True),
         (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS), 0, False),
         (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS + 1), 0, True),
@@ -218,7 +222,18 @@ OTHER = Member("n2", "h:1", epoch=START)
     ],
 )
 def test_who_knows_better_than_a_snapshot(other: Member, later_ms: int, knows_better: bool) -> None:
-    """n2 served beside the node when its process had started at 5."""
+    """The process of n2 that had started at 5 served beside that of n1 that had started at 4."""
     own = Member("n1", "h:2", phase=Phase.JOINING, epoch=START)
-    found = outlived_by(TAKEN, {"n2": 5}, [own, other], START + later_ms)
+    found = outlived_by("n1", TAKEN, Companions({"n1": 4, "n2": 5}), [own, other], START + later_ms)
     assert found == ("n2" if knows_better else "")
+
+
+@pytest.mark.parametrize(
+    ("before", "back", "awaited"),
+    [("", "", ""), ("b", "", "b"), ("b", "x", "b"), ("b", "b", ""), ("bcd", "b", "cd"), ("bcd", "bd", "")],
+)
+def test_a_node_waits_for_a_companion_and_for_one_owner_of_each_key(
+    before: str, back: str, awaited: str
+) -> None:
+    members = [Member(node_id, "h:1", replication_factor=2) for node_id in f"a{back}"]
+    assert missing_from("a", Companions(dict.fromkeys(f"a{before}", 1)), members) == list(awaited)

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from math import inf
 from random import Random
 
 from cacheservice.clock import Clock
+from cacheservice.config import Settings
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
@@ -23,21 +23,25 @@ from cacheservice.node.snapshots.blocks import (
     blocks_of,
 )
 from cacheservice.node.snapshots.capture import capture
+from cacheservice.node.snapshots.companions import Companions, CompanionWatch
 from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import (
-    Companions,
+    AHEAD_SECONDS,
     JournalBlock,
     SnapshotTime,
-    companions_of,
+    ahead_of,
     is_left_out,
-    let_ahead,
+    missing_from,
     outlived_by,
     restore,
+    wait_for,
 )
+from cacheservice.server.snapshots.snapshots import LOOK_SECONDS
 from cacheservice.store import Dictionary
 
 BLOCK_SECONDS = 0.001
 FLUSH_SECONDS = 0.5
+WAIT_SECONDS = Settings.model_fields["restore_wait_seconds"].default
 SLOWEST_SYNC_SECONDS = 0.02
 
 
@@ -79,6 +83,7 @@ class Disks:
         self.journals: dict[str, list[SavedJournal]] = {}
         """Those that continue the snapshot."""
         self._companions: dict[str, Companions] = {}
+        self._watches: dict[Node, tuple[CompanionWatch, Callable[[], Collection[Member]]]] = {}
         self._rng = rng
 
     def lose(self, node_id: str) -> None:
@@ -97,10 +102,26 @@ class Disks:
         times = [] if snapshot is None else [snapshot.taken]
         return [*times, *(journal.taken for journal in self.journals.get(node_id, ()))]
 
-    def note(self, node_id: str, members: Collection[Member]) -> None:
-        self._companions[node_id] = companions_of(node_id, members)
+    def companions(self, node_id: str) -> Companions:
+        return self._companions.get(node_id, Companions())
+
+    def look(self, node: Node) -> None:
+        """Notes who serves beside the node."""
+        watch, members = self._watches[node]
+        watch.look(members())
+        if node.node_id not in self.full:
+            self._companions[node.node_id] = watch.companions
+
+    async def keep(self, node: Node) -> None:
+        """Keeps the node's files up to date, if it has any."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_journal(node))
+            while self.are_there or node.shard.journal is not None:
+                await asyncio.sleep(LOOK_SECONDS)
+                self.look(node)
 
     async def write(self, node: Node, clock: Clock) -> None:
+        self.look(node)
         taken = SnapshotTime.of(clock)
         journals = self.journals.get(node.node_id, [])
         if node.shard.journal is not None:
@@ -116,7 +137,7 @@ class Disks:
         self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()])
         del journals[: max(0, begun - 1)]
 
-    async def keep_journal(self, node: Node) -> None:
+    async def _keep_journal(self, node: Node) -> None:
         """Puts on the disk what the node notes; what it has noted since is lost when it crashes."""
         journal = node.shard.journal
         while journal is not None:
@@ -135,7 +156,7 @@ class Disks:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
         node.invalidations.expect_returns()
         times = self._found(node.node_id)
-        before = self._companions.get(node.node_id, {})
+        before = self.companions(node.node_id)
         done = "starts without a snapshot"
         restored = False
         self.late.pop(node.node_id, None)
@@ -143,7 +164,13 @@ class Disks:
             latest = max(times, key=lambda time: time.wall_ms)
 
             def outlived(since: SnapshotTime = latest) -> str:
-                return outlived_by(since, before, members(), clock.wall_ms())
+                return outlived_by(node.node_id, since, before, members(), clock.wall_ms())
+
+            async def wait() -> None:
+                await wait_for(lambda: missing_from(node.node_id, before, members()), outlived, WAIT_SECONDS)
+                await wait_for(
+                    lambda: ahead_of(self.found_ms(node.node_id), members()), outlived, AHEAD_SECONDS
+                )
 
             if who := outlived():
                 done = f"starts empty, because {who} knows better"
@@ -153,12 +180,12 @@ class Disks:
                 taken = latest if snapshot is None else snapshot.taken
                 for dictionary in () if snapshot is None else snapshot.dictionaries:
                     node.shard.compression.adopt(dictionary)
-                wait = partial(let_ahead, self.found_ms(node.node_id), members)
                 late = await restore(node, clock, taken, blocks, outlived, self.restore_ms, changes, wait)
                 if late:
                     self.late[node.node_id] = late
                 done = f"restores {len(node.shard.store)} entries"
                 restored = not outlived()
+        self._watches[node] = CompanionWatch(node, clock, before), members
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node.node_id, node.shard.namespaces)
             begun = SavedJournal(SnapshotTime.of(clock), starts_over=not restored)

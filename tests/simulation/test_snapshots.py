@@ -8,6 +8,7 @@ from itertools import compress
 
 import pytest
 
+from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.operations import Delete, Get, GetAnswer, GetOutcome, Set, SetAnswer
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.virtual_time import VirtualTimeLoop, run
@@ -228,9 +229,11 @@ def test_an_old_snapshot_among_later_ones_brings_nothing_back(seed: int) -> None
         await via.execute([Delete(key) for key in KEYS[:100]], timeout_ms=TIMEOUT_MS)
         await pass_time(10 * HOUR)
         await snapshot_all(world)
-        names = [*crash_all(world), "n4"]
-        world.rng.shuffle(names)
-        await start_all(world, names, pause=0.5)
+        # It is the first by far.
+        names = ["n4", *crash_all(world)]
+        world.start("n4")
+        await asyncio.sleep(20)
+        await start_all(world, names[1:], pause=0.5)
         await world.until_whole(30)
         for node in world.nodes.values():
             assert await read(node) == [None] * 100 + [b"old"] * 100
@@ -252,3 +255,87 @@ def test_a_node_that_lost_its_disk_gets_everything_from_the_others(seed: int) ->
             assert all(world.nodes[owner].node.shard.holds(key) for owner in owners), key
 
     simulate(seed, 4, story)
+
+
+async def come_back(world: World, names: list[str]) -> None:
+    world.rng.shuffle(names)
+    await start_all(world, names, pause=9)
+    await world.until_whole(30)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("crashes", [False, True])
+def test_nodes_that_went_one_after_the_other_bring_nothing_back(
+    seed: int, crashes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither what was replaced by values that have expired, nor what was deleted if tombstones were many."""
+    monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", 5 * tombstones.TOMBSTONE_BYTES)
+
+    async def story(world: World) -> None:
+        await write(world, KEYS, b"old")
+        await snapshot_all(world)
+        names = list(world.nodes)
+        for name, first in (("n3", 0), ("n2", 50)):
+            if crashes:
+                world.crash(name)
+            else:
+                await world.drain(world.nodes[name])
+            await world.until_whole(30)
+            brief = [Set(key, b"brief", ttl_ms=1_000) for key in KEYS[first : first + 25]]
+            deleted = map(Delete, KEYS[first + 25 : first + 50])
+            await world.nodes["n1"].node.execute([*brief, *deleted], timeout_ms=TIMEOUT_MS)
+            await asyncio.sleep(2)
+        await stop_all(world, pause=0)
+        await come_back(world, names)
+        for node in world.nodes.values():
+            assert await read(node) == [None] * 100 + [b"old"] * 100
+
+    simulate(seed, 3, story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_all_snapshots_count_if_nothing_was_written_while_nodes_went_one_after_the_other(seed: int) -> None:
+    """The last node has no room for everything."""
+
+    async def story(world: World) -> None:
+        await write(world, KEYS, b"v")
+        await asyncio.sleep(3)
+        names = list(world.nodes)
+        for name in names[:-1]:
+            await world.drain(world.nodes[name])
+            await world.until_whole(30)
+        for key in KEYS[::2]:
+            world.nodes[names[-1]].node.shard.store.drop(key)
+        await stop_all(world, pause=0)
+        await come_back(world, names)
+        assert await read(world.nodes["n1"]) == [b"v"] * len(KEYS)
+
+    simulate(seed, 3, story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("is_parted", [False, True])
+def test_snapshots_count_if_they_have_what_those_who_stayed_never_got(seed: int, is_parted: bool) -> None:
+    """Because both owners have crashed, or because it was written behind a partition."""
+
+    async def story(world: World) -> None:
+        names = list(world.nodes)
+        first, *others = world.nodes.values()
+        if is_parted:
+            world.network.part([first.address], [other.address for other in others])
+            await asyncio.sleep(30)
+            await first.node.execute([Set(key, b"v") for key in KEYS], timeout_ms=TIMEOUT_MS)
+        else:
+            await write(world, KEYS, b"v")
+            await snapshot_all(world)
+            world.crash("n1")
+            world.crash("n2")
+            await world.until_whole(90)
+        await others[-1].node.execute([Set(f"other:{key}", b"v") for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await snapshot_all(world)
+        crash_all(world)
+        world.network.cut.clear()
+        await come_back(world, names)
+        assert await read(world.nodes["n1"]) == [b"v"] * len(KEYS)
+
+    simulate(seed, 3, story)

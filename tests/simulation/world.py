@@ -86,6 +86,7 @@ class SimNode:
             virtual_nodes=world.virtual_nodes,
             replication_factor=world.replication_factor,
             snapshot=world.disks.found_ms(node_id),
+            outlived=world.disks.companions(node_id).outlived,
         )
         self.core = Membership(local, config, Random(world.rng.random()), clock.now_ms())
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
@@ -304,7 +305,7 @@ class SimNode:
             await asyncio.sleep(0.01)
         done = await self.world.disks.restore(self.node, self.clock, lambda: self.core.members)
         self.world.note(f"{self.node_id} {done}")
-        self.spawn(self.world.disks.keep_journal(self.node))
+        self.spawn(self.world.disks.keep(self.node))
         late = self.world.disks.late.get(self.node_id)
         if late is not None:
             self._reading = late, self.spawn(late.run())
@@ -313,7 +314,7 @@ class SimNode:
 
     def _settled(self) -> None:
         if self.is_open:
-            self.world.disks.note(self.node_id, self.core.members)
+            self.world.disks.look(self.node)
         if self.core.local.phase is Phase.WARMING:
             self.handle(Serve())
 

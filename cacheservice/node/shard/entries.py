@@ -134,6 +134,11 @@ class VersionedEntries:
         removed_at = self.tombstones.version(key)
         return Change(key, removed_at, None) if removed_at else None
 
+    @property
+    def latest_version(self) -> int:
+        """No write, removal or invalidation that this node has seen has a higher version."""
+        return self._versions.latest
+
     def reading(self) -> int:
         """Returns a version above all that were assigned or seen here."""
         return self._versions.next()

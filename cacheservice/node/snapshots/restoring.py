@@ -31,6 +31,7 @@ from cacheservice.node.snapshots.blocks import (
     fence_from,
     without_dead,
 )
+from cacheservice.node.snapshots.companions import Companions, process_of
 from cacheservice.node.snapshots.late import LateRestore, Unread
 from cacheservice.node.snapshots.slices import slices
 from cacheservice.store import version_of
@@ -65,31 +66,24 @@ class SnapshotTime:
 JournalBlock = tuple[SnapshotTime, SnapshotBlock]
 """A block of a journal, with the time to which those of its entries refer."""
 
-Companions = dict[str, int]
-"""Members that served beside a node: the start times of their processes, by id."""
 
+def outlived_by(
+    node_id: str, taken: SnapshotTime, before: Companions, members: Iterable[Member], wall_ms: int
+) -> str:
+    """Returns the id of a member that knows better than the node's snapshot; "" if there is none.
 
-def companions_of(node_id: str, members: Iterable[Member]) -> Companions:
-    """Returns who serves beside the node. It has to remember them for its next start."""
-    return {
-        member.node_id: member.epoch
-        for member in members
-        if member.is_in_ring and member.is_established and member.node_id != node_id
-    }
-
-
-def outlived_by(taken: SnapshotTime, before: Companions, members: Iterable[Member], wall_ms: int) -> str:
-    """Returns the id of a member that knows better than the snapshot; "" if there is none.
-
-    `before` are the companions of the node's last process. If one of them is still there, the cluster has
-    lived on in the meantime. If none is, a member knows better if it knows of a time so long after the
-    snapshot that removals from in between may be forgotten: because it has run for long, or has found a later
-    snapshot.
+    `before` is of the node's last process. If one of its companions is still there, the cluster has lived on
+    in the meantime. So it has for a while if the next process of one says so. Otherwise, a member knows
+    better if it knows of a time so long after the snapshot that removals from in between may be forgotten:
+    because it has run for long, or has found a later snapshot.
     """
+    last = process_of(node_id, before.epochs.get(node_id, 0))
     for member in members:
-        if not member.is_reachable:
+        if not member.is_reachable or member.node_id == node_id:
             continue
-        if member.is_in_ring and before.get(member.node_id) == member.epoch:
+        # Across a partition, each side has outlived the other. They are no companions then.
+        epoch = before.epochs.get(member.node_id)
+        if epoch is not None and (member.is_in_ring if epoch == member.epoch else last in member.outlived):
             return member.node_id
         has_lived = member.phase is not Phase.JOINING and wall_ms - member.epoch > TOMBSTONE_MS
         knows_until = wall_ms if has_lived else member.snapshot
@@ -107,16 +101,31 @@ def ahead_of(own_ms: int, members: Iterable[Member]) -> list[str]:
     ]
 
 
-async def let_ahead(own_ms: int, members: Callable[[], Iterable[Member]]) -> list[str]:
-    """Waits until the members of `ahead_of` are in the ring; returns those that took too long.
+def missing_from(node_id: str, before: Companions, members: Iterable[Member]) -> list[str]:
+    """Returns the companions of the node's last process that are not back, if it cannot do without them.
 
-    Before that, this node could not ask them, and would serve what they know to be out of date.
+    They may have outlived it, or have later snapshots. One of them, and one owner of each key, are enough.
+    """
+    present = {member.node_id: member for member in members if member.is_reachable}
+    companions = before.epochs.keys() - {node_id}
+    missing = sorted(companions - present.keys())
+    copies = max((member.replication_factor for member in present.values()), default=1)
+    return missing if len(missing) >= min(copies, len(companions)) else []
+
+
+async def wait_for(
+    awaited: Callable[[], list[str]], outlived: Callable[[], str], seconds: float
+) -> list[str]:
+    """Waits until nobody is `awaited`, or the node is `outlived`; returns those that took too long.
+
+    That is for `missing_from`, and then for `ahead_of`. Before they are in the ring, this node could not ask
+    them, and would serve what they know to be out of date.
     """
     with suppress(TimeoutError):
-        async with asyncio.timeout(AHEAD_SECONDS):
-            while ahead_of(own_ms, members()):  # noqa: ASYNC110
+        async with asyncio.timeout(seconds):
+            while awaited() and not outlived():  # noqa: ASYNC110
                 await asyncio.sleep(LOOK_SECONDS)
-    return ahead_of(own_ms, members())
+    return [] if outlived() else awaited()
 
 
 def is_left_out(block: SnapshotBlock, *, is_outlived: bool, starts_over: bool) -> bool:
@@ -146,7 +155,7 @@ async def restore(
 
     The fences of the journal must be among the first of these blocks: what they cover is then left out, which
     is faster than to remove it. The node must not have entered the ring. If `outlived` names a member
-    meanwhile, or while `others_first` waits (see `let_ahead`), everything is dropped again.
+    meanwhile, or while `others_first` waits (see `wait_for`), everything is dropped again.
     """
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS

@@ -12,21 +12,24 @@ import logging
 import os
 import shutil
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 from threading import Lock
-from typing import Final
+from typing import Annotated, Final
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import Field, TypeAdapter, ValidationError
 
 from cacheservice.files import stamp_of
 from cacheservice.node.shard.hourly_reads import HourOfReads
 from cacheservice.node.snapshots.blocks import SnapshotBlock
-from cacheservice.node.snapshots.restoring import Companions, SnapshotTime
+from cacheservice.node.snapshots.companions import Companions
+from cacheservice.node.snapshots.restoring import SnapshotTime
 from cacheservice.server.snapshots.file import (
     ClosingRecord,
     SnapshotReader,
     SnapshotWriter,
     UnusableSnapshot,
+    write_all,
 )
 from cacheservice.server.snapshots.journal_file import JournalReader, JournalWriter, OpeningRecord
 from cacheservice.store import Dictionary
@@ -39,6 +42,8 @@ UNFINISHED: Final = ".unfinished"
 SET_ASIDE: Final = ".unusable"
 LOCK: Final = "lock"
 _COMPANIONS: Final = "companions.json"
+_OUTLIVED: Final = "outlived.json"
+_PROCESSES: Final = TypeAdapter(tuple[Annotated[int, Field(ge=0, lt=2**64)], ...])
 _DIGITS: Final = 15
 JOURNAL_ROOM: Final = 16 << 20
 """Number of free bytes without which no journal is begun. Earlier snapshots are removed for them."""
@@ -112,16 +117,21 @@ class SnapshotFolder:
 
     def note_companions(self, companions: Companions) -> None:
         """Remembers them for the next process, also if this one is killed. Raises OSError."""
-        file = self._path / f"{_COMPANIONS}{UNFINISHED}"
-        file.write_text(json.dumps(companions))
-        file.rename(self._path / _COMPANIONS)
+        for name, content in ((_COMPANIONS, companions.epochs), (_OUTLIVED, companions.outlived)):
+            path = self._path / f"{name}{UNFINISHED}"
+            with path.open("wb", buffering=0) as file:
+                write_all(file, json.dumps(content).encode())
+                os.fsync(file.fileno())
+            path.rename(self._path / name)
+        self._sync()
 
     def companions(self) -> Companions:
-        """Returns what was noted last; nobody if that cannot be read."""
-        try:
-            return TypeAdapter(Companions).validate_json((self._path / _COMPANIONS).read_bytes())
-        except (OSError, ValidationError):
-            return {}
+        """Returns what was noted last, as far as that can be read."""
+        epochs: dict[str, int] = {}
+        with suppress(OSError, ValidationError):
+            epochs = TypeAdapter(dict[str, int]).validate_json((self._path / _COMPANIONS).read_bytes())
+            return Companions(epochs, _PROCESSES.validate_json((self._path / _OUTLIVED).read_bytes()))
+        return Companions(epochs)
 
     def begin(self, taken: SnapshotTime) -> SnapshotWriter:
         """Creates the file of a new snapshot. Raises OSError."""
@@ -226,9 +236,10 @@ class SnapshotFolder:
         writer.path.unlink(missing_ok=True)
 
     def clear(self) -> None:
-        """Removes all snapshots."""
+        """Removes all snapshots, also for after a power cut. Raises OSError."""
         for path in self._complete():
             path.unlink()
+        self._sync()
 
     def _complete(self) -> list[Path]:
         """Returns the snapshots in the order in which they were begun."""

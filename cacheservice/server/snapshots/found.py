@@ -86,4 +86,5 @@ class FoundFiles:
                 lost = "are damaged, so some of the latest changes are lost"
                 _log.error("%s: %d bytes %s", journal.path, journal.damaged_bytes, lost)
             if journal.torn_bytes:
-                _log.info("%s: the last %d bytes are no complete record", journal.path, journal.torn_bytes)
+                lost = "cannot be read: a crash has cut them short, or damage has cost their changes"
+                _log.warning("%s: the last %d bytes %s", journal.path, journal.torn_bytes, lost)

@@ -12,11 +12,21 @@ from itertools import islice
 from typing import TypeVar
 
 from cacheservice.clock import Clock
+from cacheservice.config import Settings
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.prefetch import prefetched
+from cacheservice.node.snapshots.companions import Companions
 from cacheservice.node.snapshots.late import LateRestore
-from cacheservice.node.snapshots.restoring import SnapshotTime, ahead_of, let_ahead, outlived_by, restore
+from cacheservice.node.snapshots.restoring import (
+    AHEAD_SECONDS,
+    SnapshotTime,
+    ahead_of,
+    missing_from,
+    outlived_by,
+    restore,
+    wait_for,
+)
 from cacheservice.node.snapshots.slices import regrouped
 from cacheservice.server.process.memory import growing_heap
 from cacheservice.server.snapshots.file import UnusableSnapshot
@@ -46,16 +56,17 @@ class RestoreStats:
 class Restorer:
     """Restores the latest snapshot and its journals: some before the node serves, the rest meanwhile."""
 
-    def __init__(self, folder: SnapshotFolder | None, clock: Clock, timeout_ms: float) -> None:
-        """`timeout_ms` is the time for older entries before the node serves. Raises OSError."""
+    def __init__(self, folder: SnapshotFolder | None, clock: Clock, settings: Settings) -> None:
+        """Raises OSError."""
         self.stats = RestoreStats()
         self._clock = clock
-        self._timeout_ms = timeout_ms
+        self._timeout_ms = settings.restore_timeout_seconds * 1_000
+        self._wait_seconds = settings.restore_wait_seconds
         self._found = FoundFiles(folder) if folder else None
         since = None if self._found is None else self._found.whole_since
         self.found_ms = 0 if since is None else since.wall_ms
         """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
-        self._before = folder.companions() if folder else {}
+        self.before = folder.companions() if folder else Companions()
         """The companions of the last process."""
         self._late: LateRestore | None = None
         self._reading: asyncio.Task[None] | None = None
@@ -127,7 +138,7 @@ class Restorer:
             return False
 
         def outlived(since: SnapshotTime = latest) -> str:
-            return outlived_by(since, self._before, members(), self._clock.wall_ms())
+            return outlived_by(node.node_id, since, self.before, members(), self._clock.wall_ms())
 
         began = self._clock.now_ms()
         late = None
@@ -146,7 +157,7 @@ class Restorer:
             written = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
             blocks = await files.enter_async_context(aclosing(regrouped(written, entries, room)))
             changes = await files.enter_async_context(aclosing(_read(found.changes())))
-            wait = partial(self._let_ahead, members)
+            wait = partial(self._let_ahead, node.node_id, members, outlived)
             late = await restore(node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait)
         if late is None and (who := outlived()):
             _log.info("starting without %s, because %s has later entries", found, who)
@@ -161,11 +172,23 @@ class Restorer:
         self._reading = asyncio.create_task(self._restore_late(late, found, began, files.pop_all()))
         return True
 
-    async def _let_ahead(self, members: Callable[[], Collection[Member]]) -> None:
-        if others := ahead_of(self.found_ms, members()):
-            _log.info("waiting for %s to restore later snapshots", ", ".join(others))
-            if others := await let_ahead(self.found_ms, members):
-                _log.warning("serving without %s, which may have later entries", ", ".join(others))
+    async def _let_ahead(
+        self, node_id: str, members: Callable[[], Collection[Member]], outlived: Callable[[], str]
+    ) -> None:
+        def missing() -> list[str]:
+            return missing_from(node_id, self.before, members())
+
+        def ahead() -> list[str]:
+            return ahead_of(self.found_ms, members())
+
+        for awaited, seconds, what in (
+            (missing, self._wait_seconds, "start again"),
+            (ahead, AHEAD_SECONDS, "restore later snapshots"),
+        ):
+            if awaited() and not outlived():
+                _log.info("waiting for %s to %s, for %g s at most", ", ".join(awaited()), what, seconds)
+                if others := await wait_for(awaited, outlived, seconds):
+                    _log.warning("serving without %s, which may have later entries", ", ".join(others))
 
     async def _restore_late(
         self, late: LateRestore, found: FoundFiles, began: int, files: AsyncExitStack

@@ -17,11 +17,8 @@ from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.snapshots.capture import capture
-from cacheservice.node.snapshots.restoring import (
-    Companions,
-    SnapshotTime,
-    companions_of,
-)
+from cacheservice.node.snapshots.companions import CompanionWatch
+from cacheservice.node.snapshots.restoring import SnapshotTime
 from cacheservice.server.snapshots.file import SnapshotWriter
 from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.server.snapshots.journal import JournalKeeper, JournalStats
@@ -36,6 +33,8 @@ LAST_SECONDS = 20.0
 GIVE_UP_SECONDS = 1.0
 """Time that a snapshot has to end after it was cancelled for lack of time."""
 UNSETTLED_PAUSE_SECONDS = 1.0
+LOOK_SECONDS = 1.0
+"""Time between two looks at who serves beside the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,12 +78,13 @@ class Snapshots:
                 settings.snapshot_share,
             )
         self._lock = self._folder.lock() if self._folder else None
-        self.restorer = Restorer(self._folder, clock, settings.restore_timeout_seconds * 1_000)
+        self.restorer = Restorer(self._folder, clock, settings)
         self.stats = SnapshotStats(self.restorer.stats)
-        self._companions = Companions()
+        self._watch: CompanionWatch | None = None
+        """Exists while the node takes part in the cluster, and knows what happens."""
+        self._members: Callable[[], Collection[Member]] = tuple
+        self._companions = self.restorer.before
         self._has_news = asyncio.Event()
-        self._is_in_use = False
-        """Whether the node takes part in the cluster, and knows what happens."""
         self._is_whole = False
         """Whether the node has held everything that it owns, so that a snapshot may replace earlier ones."""
         self._writing: asyncio.Task[WrittenSnapshot] | None = None
@@ -96,10 +96,19 @@ class Snapshots:
         self._has_journal = asyncio.Event()
 
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> None:
-        """Same as Restorer.restore. Then begins the journal, if any namespace has one."""
+        """Same as Restorer.restore. Then begins the journal, if any namespace has one.
+
+        Without a schedule, the snapshot of the last stop is removed; what is unread comes from the open file.
+        After a crash, it would bring back values from the time of that stop.
+        """
         self._is_whole = await self.restorer.restore(node, members)
+        if self._folder is not None and not self._seconds:
+            try:
+                await in_thread(self._folder.clear)
+            except OSError as error:
+                _log.error("the snapshot cannot be removed, and will be out of date after a crash: %s", error)
         self.stats.journal.size = self.restorer.stats.journal_size
-        self._is_in_use = True
+        self._watch, self._members = CompanionWatch(node, self._clock, self._companions), members
         namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():
             node.shard.journal = Journal(self._node_id, namespaces)
@@ -138,60 +147,55 @@ class Snapshots:
             os.close(self._lock)
             self._lock = None
 
-    def settled(self, members: Collection[Member]) -> None:
+    def settled(self) -> None:
         """Must be called when the node has received everything that it owns, after each ring change."""
-        if not self._is_in_use:
-            return
-        self._is_whole = True
-        companions = companions_of(self._node_id, members)
-        if companions != self._companions:
-            self._companions = companions
-            self._has_news.set()
+        if self._watch is not None:
+            self._is_whole = True
+            self._look()
 
     async def note_companions(self) -> None:
-        """Keeps the file with the companions up to date; never returns."""
-        while True:
-            await self._has_news.wait()
-            self._has_news.clear()
-            if self._folder is not None:
+        """Keeps the files with the companions up to date; never returns."""
+        while self._folder is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_SECONDS):
+                    await self._has_news.wait()
+            self._look()
+            if self._has_news.is_set():
+                self._has_news.clear()
                 try:
                     await in_thread(self._folder.note_companions, self._companions)
                 except OSError as error:
                     _log.error("cannot note which nodes serve beside this one: %s", error)
+        await asyncio.Event().wait()
 
     async def run(self, node: Node) -> None:
-        """Writes snapshots on schedule; never returns.
-
-        Without a schedule, the snapshot of the last stop is removed once the node has all that it owns, or
-        serves while it reads the open file. After a crash, it would bring back values from the time of that
-        stop.
-        """
+        """Writes snapshots on schedule; never returns."""
         pause = self._seconds
-        while self._folder is not None:
+        while self._folder is not None and self._seconds:
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause or UNSETTLED_PAUSE_SECONDS):
+                async with asyncio.timeout(pause):
                     await self._is_needed.wait()
             self._is_needed.clear()
             is_due = self._is_whole and node.is_settled and not self.restorer.is_reading
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
-            if (is_due or (self.restorer.serves_early and self._is_in_use)) and not self._seconds:
-                await in_thread(self._folder.clear)
-                break
             if is_due:
                 await self._try(node)
         await asyncio.Event().wait()
 
     async def write(self, node: Node) -> WrittenSnapshot:
-        """Writes a snapshot. If one is being written already, waits for that.
+        """Writes a snapshot that has all earlier writes: one that is being written already has to end first.
 
         Raises FailedPrecondition without data_dir, NotReady if the node has yet to receive entries, and
         ResourceExhausted if the file cannot be written.
         """
         if self._folder is None:
             raise FailedPrecondition("this node writes no snapshots, because it has no data_dir")
+        earlier = self._writing
+        if earlier is not None and not earlier.done():
+            await asyncio.wait((earlier,))
         if not self._is_whole or self.restorer.is_reading:
             raise NotReady("this node has yet to receive entries; its earlier snapshot has more")
-        if self._writing is None or self._writing.done():
+        if self._writing is None or self._writing is earlier:
             self._writing = asyncio.create_task(self._write(node, self._folder))
         try:
             return await asyncio.shield(self._writing)
@@ -200,7 +204,8 @@ class Snapshots:
 
     async def write_last(self, node: Node, until: float) -> None:
         """Writes a snapshot of a node that is about to stop, until that time of the loop or a bit longer."""
-        self._is_in_use = False
+        self._look()
+        self._watch = None
         if self._folder is None or not self._is_whole:
             return
         until = max(until, asyncio.get_running_loop().time() + LAST_SECONDS)
@@ -216,6 +221,13 @@ class Snapshots:
                 async with asyncio.timeout(GIVE_UP_SECONDS):
                     await self._give_up()
         self._is_whole = False
+
+    def _look(self) -> None:
+        if self._watch is not None and self._folder is not None:
+            self._watch.look(self._members())
+            if self._watch.companions != self._companions:
+                self._companions = self._watch.companions
+                self._has_news.set()
 
     async def _give_up(self) -> None:
         """Ends the snapshot that is being written, if any."""

@@ -51,7 +51,7 @@ def size_of(path: str) -> int:
 
 
 def files_in(folder: Path) -> list[Path]:
-    return sorted(folder.rglob("*.*"))
+    return sorted(folder.rglob("[0-9]*.*"))
 
 
 async def fill(_: NodeServer, client: Client) -> None:
@@ -217,11 +217,62 @@ async def test_snapshots_are_written_on_schedule(tmp_path: Path) -> None:
 
 
 async def test_without_a_schedule_the_snapshot_of_the_last_stop_counts_once(tmp_path: Path) -> None:
-    async def wait(_: NodeServer, __: Client) -> None:
-        await until(lambda: not files_in(tmp_path))
-
+    """It is gone before the node takes any write."""
     await use(tmp_path, fill)
-    assert await use(tmp_path, wait, snapshot_seconds=0) == VALUES
+    async with AsyncExitStack() as stack:
+        await started(stack, data_dir=tmp_path, snapshot_seconds=0)
+        assert not files_in(tmp_path)
+    assert await use(tmp_path, snapshot_seconds=0) == VALUES
+
+
+async def test_a_snapshot_has_what_was_written_before_it_was_asked_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Even if another one, which has passed these entries, is being written. Those who wait share one."""
+    begun, let_go, complete = threading.Event(), threading.Event(), SnapshotFolder.complete
+
+    def later(*arguments: Any) -> Any:
+        begun.set()
+        let_go.wait()
+        return complete(*arguments)
+
+    async def ask_meanwhile(server: NodeServer, client: Client) -> None:
+        asked = [asyncio.create_task(server._snapshots.write(server._node))]
+        try:
+            await until(begun.is_set)
+            await fill(server, client)
+            asked += [asyncio.create_task(server._snapshots.write(server._node)) for _ in range(2)]
+            await asyncio.sleep(0)
+        finally:
+            let_go.set()
+        first, second, third = await asyncio.gather(*asked)
+        assert (first.entries, second.entries) == (0, len(KEYS))
+        assert third is second
+
+    monkeypatch.setattr(SnapshotFolder, "complete", later)
+    await use(tmp_path, ask_meanwhile)
+
+
+async def test_a_node_that_went_before_the_others_does_not_bring_back_what_they_replaced(
+    tmp_path: Path,
+) -> None:
+    """The new value has expired, so nothing is left of it."""
+    async with AsyncExitStack() as stack:
+        staying = await started(stack, node_id="n2", data_dir=tmp_path)
+        client = await stack.enter_async_context(Client(address_of(staying), timeout=20))
+        async with AsyncExitStack() as first:
+            going = await started(first, data_dir=tmp_path, seeds=(address_of(staying),))
+            await until(
+                lambda: all(len(each._snapshots._companions.epochs) == 2 for each in (going, staying))
+            )
+            await fill(going, client)
+        await until(lambda: len(staying._snapshots._companions.epochs) == 1)
+        await client.set(KEYS[0], b"brief", ttl=0.001)
+        await until(lambda: not staying._node.shard.holds(KEYS[0]))
+    async with AsyncExitStack() as stack:
+        staying = await started(stack, node_id="n2", data_dir=tmp_path)
+        found = await use(tmp_path, seeds=(address_of(staying),))
+    assert found == {key: VALUES[key] for key in KEYS[1:]}
 
 
 async def test_a_folder_that_cannot_be_used_is_an_error_at_the_start(tmp_path: Path) -> None:
@@ -248,7 +299,7 @@ async def test_a_change_of_the_cluster_does_not_cost_a_stopping_node_its_last_sn
         await fill(server, client)
         stopping = asyncio.create_task(server._snapshots.write_last(server._node, 0))
         await asyncio.sleep(0)
-        server._snapshots.settled(())
+        server._snapshots.settled()
         await stopping
 
     await use(tmp_path, stop_with_others)
