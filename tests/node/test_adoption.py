@@ -8,7 +8,8 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cacheservice.node.shard.compression import MAX_NAMESPACES, MOST_EARLIER, Learning
+from cacheservice.compressed import MAX_DICTIONARIES
+from cacheservice.node.shard.compression import MAX_NAMESPACES, Learning
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.operations import Get, Set
 from cacheservice.node.snapshots.capture import capture
@@ -107,13 +108,13 @@ def test_other_nodes_dictionaries_leave_room_for_those_of_new_namespaces() -> No
     at = having_learned()
     for generation in range(2, 100):
         at.compression.adopt(Dictionary(record(generation), 0, "a", generation))
-    assert at.compression.dictionaries == MOST_EARLIER + 1
+    assert at.compression.dictionaries == MAX_DICTIONARIES // 2 + 1
     at.write("b", range(20))
     assert at.is_pressed("b:19")
 
 
 def test_all_namespaces_come_to_the_dictionaries_of_others_though_their_entries_stay() -> None:
-    names = [f"tenant{number}" for number in range(MOST_EARLIER + 8)]
+    names = [f"tenant{number}" for number in range(MAX_NAMESPACES)]
     at, rivals = Fixture(learn=lambda _learning, _then: None), {}
     for name in names:
         both = [Dictionary(record(number) * 2, 0, name, 1) for number in range(2)]

@@ -44,8 +44,10 @@ WORSE: Final = 1.2
 RARER: Final = 8
 """Factor by which the samples of a namespace become rarer each time that it has been learned from."""
 MOST_RARE: Final = 512
-MOST_EARLIER: Final = MAX_DICTIONARIES // 4
-"""Number of earlier dictionaries from which a node no longer exchanges one of its own for another node's."""
+LEAST_PAUSE: Final = 1_200
+"""Number of calls of `upkeep`, a minute's, after which earlier dictionaries are searched for again."""
+ENTRIES_PER_PAUSE: Final = 100
+"""The pause is one call longer for so many entries, so that large stores spend no more time on searching."""
 PRESSED_AT_A_TIME: Final = 64 * 1024
 """Size in bytes of the entries that are compressed in one step of the search, of about a millisecond."""
 LEAST_EFFORT: Final = 400
@@ -154,6 +156,8 @@ class Compression:
         self._search: Iterator[bool] = iter(())
         self._wants_search = False
         """Whether another search is to follow this one."""
+        self._paused = 0
+        """Number of calls of `upkeep` since the last search."""
 
     @property
     def dictionaries(self) -> int:
@@ -181,9 +185,6 @@ class Compression:
         """Uses a dictionary of another node or process from now on, if it outranks its namespace's."""
         similar = self._similar_in(dictionary.namespace)
         if similar is None or similar.name != dictionary.namespace or dictionary.rank <= similar.rank:
-            return
-        if similar.dictionary and len(self._dictionaries) - len(self.in_use()) >= MOST_EARLIER:
-            self._wants_search = True
             return
         if self._use(similar, dictionary.data, dictionary.generation) and not similar.is_learning:
             self._sample_later(similar, max(similar.one_in, self._rarer))
@@ -249,15 +250,18 @@ class Compression:
         return [0 if held is None else size_of(held) for held in found]
 
     def upkeep(self) -> bool:
-        """Does one step of the search that follows each new dictionary; returns False if there is none.
+        """Does one step of the search through all entries; returns False if there is none.
 
         It compresses entries that have missed their dictionary, and drops dictionaries that no entry needs.
+        One follows each new dictionary, and others follow from time to time while there are earlier ones.
         """
         if next(self._search, False):
             return True
-        if not self._wants_search:
+        self._paused += 1
+        is_time = self._paused >= LEAST_PAUSE + len(self._store) // ENTRIES_PER_PAUSE
+        if not (self._wants_search or (is_time and self._earlier())):
             return False
-        self._search, self._wants_search = self._revise(), False
+        self._search, self._wants_search, self._paused = self._revise(), False, 0
         return True
 
     def _similar_in(self, name: str) -> Similar | None:
@@ -285,15 +289,20 @@ class Compression:
 
     def _has_learned(self, similar: Similar, rank: tuple[int, int], data: bytes | None) -> None:
         """`rank` is that of the time when the learning began."""
-        self._sample_later(similar, min(similar.one_in * self._rarer, MOST_RARE))
+        one_in = min(similar.one_in * self._rarer, MOST_RARE)
         similar.is_learning = False
-        if data is not None and rank == similar.rank:
-            self._use(similar, data, rank[0] + 1)
+        if data is not None and rank == similar.rank and not self._use(similar, data, rank[0] + 1):
+            # The search will make room for the next attempt.
+            one_in = max(similar.one_in, self._rarer)
+        self._sample_later(similar, one_in)
 
     def _use(self, similar: Similar, data: bytes, generation: int) -> bool:
-        """Gives the namespace a new dictionary; returns False if there are too many."""
+        """Gives the namespace a new dictionary; returns False if there are too many.
+
+        The last numbers are for namespaces that have none.
+        """
         self._wants_search = True
-        if len(self._dictionaries) >= MAX_DICTIONARIES:
+        if len(self._dictionaries) >= MAX_DICTIONARIES or (similar.dictionary and self._are_numbers_short()):
             return False
         number = next(each for each in range(MAX_DICTIONARIES) if each not in self._dictionaries)
         dictionary = self._dictionaries[number] = Dictionary(data, number, similar.name, generation)
@@ -323,22 +332,29 @@ class Compression:
         similar.samples, similar.one_in = Samples(), one_in
         similar.skip = (one_in - self._rarer) * self._sample_bytes
 
+    def _earlier(self) -> set[int]:
+        """Returns the numbers of the dictionaries with which no new entries are compressed."""
+        return self._dictionaries.keys() - {each.number for each in self.in_use()}
+
+    def _are_numbers_short(self) -> bool:
+        """Whether earlier dictionaries have more numbers than are free."""
+        return len(self._earlier()) > MAX_DICTIONARIES - len(self._dictionaries)
+
     def _revise(self) -> Iterator[bool]:
         """The search of `upkeep`. It may miss new entries, which never need an earlier dictionary."""
-        unused = self._dictionaries.keys() - {each.number for each in self.in_use()}
+        unused, needs_numbers = self._earlier(), self._are_numbers_short()
         for part in self._store.parts.values():
             for keys in part.ranked_keys():
                 effort = 0
                 for key in keys:
                     held = part.peek(key, _BEFORE_ALL)
-                    if held is not None and is_compressed(held):
-                        unused.discard(number_in(held))
-                    if held is None or not self._missed_by(key, held):
+                    if held is None:
                         continue
-                    part.rewrite(key, partial(self._pressed_late, key))
-                    # The next search may find that the dictionary which it had is no longer needed.
-                    self._wants_search |= is_compressed(held)
-                    effort += LEAST_EFFORT + size_of(held)
+                    if self._is_to_be_pressed(key, held, needs_numbers):
+                        part.rewrite(key, partial(self._pressed_anew, key))
+                        effort += LEAST_EFFORT + size_of(held)
+                    elif is_compressed(held):
+                        unused.discard(number_in(held))
                     if effort >= PRESSED_AT_A_TIME:
                         effort = 0
                         yield True
@@ -346,18 +362,21 @@ class Compression:
         for number in unused:
             del self._dictionaries[number]
 
-    def _missed_by(self, key: str, held: bytes) -> Dictionary | None:
-        """Returns the dictionary of the entry's namespace if the entry should have it, and has not: it was
-        written before there was one, or with one that was learned at the same time on another node."""
-        if not (is_compressed(held) or _may_be_pressed(held)):
-            return None
-        similar = self._similar_in(namespace_of(key))
-        own = None if similar is None else similar.dictionary
-        if own is None or not is_compressed(held):
-            return own
-        its = self._dictionaries[number_in(held)]
-        return own if its is not own and its.generation == own.generation else None
+    def _is_to_be_pressed(self, key: str, held: bytes, needs_numbers: bool) -> bool:
+        """Whether the entry should have the dictionary of its namespace, and has not: it was written before
+        there was one, or with one that was learned at the same time on another node.
 
-    def _pressed_late(self, key: str, held: bytes) -> bytes:
-        dictionary = self._missed_by(key, held)
-        return held if dictionary is None else dictionary.press(self.expand(held))
+        One of an earlier generation fits the entry better, so that is taken from it only for its number.
+        """
+        if not is_compressed(held):
+            return _may_be_pressed(held) and self._dictionary_of(key) is not None
+        its, own = self._dictionaries[number_in(held)], self._dictionary_of(key)
+        return its is not own and (needs_numbers or (own is not None and its.generation == own.generation))
+
+    def _pressed_anew(self, key: str, held: bytes) -> bytes:
+        packed, own = self.expand(held), self._dictionary_of(key)
+        return packed if own is None else own.press(packed)
+
+    def _dictionary_of(self, key: str) -> Dictionary | None:
+        similar = self._similar_in(namespace_of(key))
+        return None if similar is None else similar.dictionary
