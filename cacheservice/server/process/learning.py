@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from cacheservice.node.shard.compression import Learning
+
+_log = logging.getLogger(__name__)
 
 
 class LearningThread:
@@ -20,14 +23,22 @@ class LearningThread:
         self._thread = ThreadPoolExecutor(1, "dictionaries")
 
     def learn(self, learning: Learning, then: Callable[[bytes | None], None]) -> None:
-        """Calls `learning` in the thread, and `then` with its result in the event loop."""
+        """Calls `learning` in the thread, and `then` in the event loop with its result; None if it raises."""
 
         def is_done(done: asyncio.Future[bytes | None]) -> None:
             if not done.cancelled():
                 then(done.result())
 
-        asyncio.get_running_loop().run_in_executor(self._thread, learning).add_done_callback(is_done)
+        asyncio.get_running_loop().run_in_executor(self._thread, _tried, learning).add_done_callback(is_done)
 
     def close(self) -> None:
         """Waits for the dictionary that is being learned, and gives up the others."""
         self._thread.shutdown(cancel_futures=True)
+
+
+def _tried(learning: Learning) -> bytes | None:
+    try:
+        return learning()
+    except Exception:
+        _log.exception("could not learn a dictionary")
+        return None
