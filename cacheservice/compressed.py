@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from importlib import import_module
 from struct import Struct
+from struct import error as StructError  # noqa: N812
 from typing import Final
 
 MAX_DICTIONARIES: Final = 64
@@ -110,13 +111,14 @@ class Compressor:
 class Expander:
     """Expands the values of one dictionary. Not to be used by two threads at a time.
 
-    For what is no such value, the methods raise ValueError, struct.error or ZstdError.
+    For what is no such value, `expand_checked` raises ValueError; the others also struct.error or ZstdError.
     """
 
     def __init__(self, dictionary: bytes) -> None:
-        from zstandard import ZstdCompressionDict, ZstdDecompressor
+        from zstandard import ZstdCompressionDict, ZstdDecompressor, ZstdError
 
         self._decompressor = ZstdDecompressor(dict_data=ZstdCompressionDict(dictionary))
+        self._errors: tuple[type[Exception], ...] = StructError, ZstdError
 
     def expand(self, data: bytes, start: int = 0) -> bytes:
         """Expands the value that begins at `start`."""
@@ -125,7 +127,10 @@ class Expander:
     def expand_checked(self, data: bytes) -> bytes:
         """Expands a value that others have compressed. If that succeeds, it does for every reader, and the
         value is larger than `data`."""
-        value = self._decompressor.decompress(_frame(data, 0), allow_extra_data=False)
+        try:
+            value = self._decompressor.decompress(_frame(data, 0), allow_extra_data=False)
+        except self._errors as error:
+            raise ValueError(str(error)) from None
         if len(value) <= len(data):
             raise ValueError(f"a value of {len(value)} bytes must not be compressed to {len(data)}")
         return value

@@ -60,4 +60,6 @@ def test_a_damaged_value_stays_within_the_bound(
     with suppress(ValueError, struct.error, ZstdError):
         for expanded in expander.expand_all([data] * count):
             assert len(expanded) == expanded_size(data) <= MAX_PRESSED_BYTES
+    with suppress(ValueError):
+        assert len(expander.expand_checked(data)) == expanded_size(data)
     assert expander.expand(whole) == value

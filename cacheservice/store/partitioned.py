@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
 from cacheservice.errors import ResourceExhausted
+from cacheservice.namespace import namespace_of
 from cacheservice.store.segment import HASH_BITS
 from cacheservice.store.stats import Usage
 from cacheservice.store.store import FoundEntry, RemovedEntry, Store
@@ -60,8 +61,8 @@ class PartitionedStore:
         self._part(key).warm(key)
 
     def part_of(self, key: str) -> str:
-        namespace, colon, _ = key.partition(":")
-        return namespace if colon and namespace in self.parts else ""
+        namespace = namespace_of(key)
+        return namespace if namespace in self.parts else ""
 
     def has_room(self, key: str, size: int) -> bool:
         return self._part(key).has_room(key, size)
@@ -113,5 +114,6 @@ class PartitionedStore:
             yield number << HASH_BITS, self._stores[number]
 
     def _part(self, key: str) -> Store:
+        # As `namespace_of`, without a call for each key.
         namespace, colon, _ = key.partition(":")
         return self.parts.get(namespace, self._default) if colon else self._default

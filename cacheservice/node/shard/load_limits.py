@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.ring import Ring
 
@@ -67,8 +68,7 @@ class LoadLimits:
     def of(self, key: str) -> LoadLimit | None:
         if not self._all:
             return None
-        namespace, colon, _ = key.partition(":")
-        return self._by_name.get(namespace, self._default) if colon else self._default
+        return self._by_name.get(namespace_of(key), self._default)
 
 
 def _limit(most: float) -> LoadLimit | None:

@@ -104,5 +104,6 @@ class Namespaces:
 
     def of(self, key: str) -> NamespacePolicy:
         """Returns the policy for `key`; its namespace is the part before the first ":"."""
+        # As `namespace_of`, without a call for each key.
         namespace, colon, _ = key.partition(":")
         return self.by_name.get(namespace, self.default) if colon else self.default

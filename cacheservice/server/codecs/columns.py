@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
 from typing import Final, TypeVar, cast
 
+from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
@@ -116,6 +117,14 @@ def entries(
         _without(stale_ms, refused) if len(stale_ms) == size else stale_ms,
         refused,
     )
+
+
+def dictionaries_in(message: pb.CompressedValues) -> Sequence[pb.Dictionary]:
+    """Returns the dictionaries that the message names. Raises InvalidArgument if there are too many."""
+    count = len(message.dictionaries)
+    if count > MAX_DICTIONARIES:
+        raise InvalidArgument.of("compressed.dictionaries", f"at most {MAX_DICTIONARIES}", str(count))
+    return message.dictionaries
 
 
 def reads(result: Reads, *, is_whole: bool = True) -> pb.ExchangeResponse:

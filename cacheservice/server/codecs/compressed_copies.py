@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import MutableMapping, Sequence
-from struct import error as StructError  # noqa: N812
 
 from zstandard import ZstdError
 
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.node.shard.operations import Change
-from cacheservice.server.codecs.columns import listed
+from cacheservice.server.codecs.columns import dictionaries_in, listed
 from cacheservice.store import Dictionary, HeldEntry, Packed, is_collection, value_start
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -83,10 +82,7 @@ class CopyExpander:
         Raises InvalidArgument if the message violates a limit, and Unavailable if a request with a dictionary
         was refused before it got here. After any error, the sender sends its dictionaries again.
         """
-        if len(message.dictionaries) > MAX_DICTIONARIES:
-            got = str(len(message.dictionaries))
-            raise InvalidArgument.of("compressed.dictionaries", f"at most {MAX_DICTIONARIES}", got)
-        dictionaries = {each.number: self._dictionary(each) for each in message.dictionaries}
+        dictionaries = {each.number: self._dictionary(each) for each in dictionaries_in(message)}
         left = self._max_bytes
         for position in set(listed(message.positions)):
             if position >= len(changes):
@@ -126,7 +122,7 @@ class CopyExpander:
             value = dictionary.expander.expand_checked(compressed)
             if len(value) > self._max_value_bytes:
                 raise ValueError(f"its value must have at most {self._max_value_bytes} bytes")
-        except (ValueError, LookupError, StructError, ZstdError) as error:
+        except (ValueError, LookupError) as error:
             _log.warning("rejected a replicated entry that is compressed: %r", error)
             return None
         held = HeldEntry.of(Packed(packed[:start] + value), compressed, dictionary)

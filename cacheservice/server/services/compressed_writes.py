@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from struct import error as StructError  # noqa: N812
-
-from zstandard import ZstdError
 
 from cacheservice.compressed import MAX_DICTIONARIES, MAX_EXPANDED_BYTES
 from cacheservice.errors import InvalidArgument
 from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.columns import CompressedRows
 from cacheservice.node.shard.compression import Compression, prefix_of
-from cacheservice.server.codecs.columns import listed
+from cacheservice.server.codecs.columns import dictionaries_in, listed
 from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -49,10 +46,7 @@ class CompressedWrites:
         Sends the dictionaries that the caller should use for keys like these. Raises InvalidArgument if a
         value cannot be expanded, or the message violates a limit.
         """
-        if len(message.dictionaries) > MAX_DICTIONARIES:
-            got = str(len(message.dictionaries))
-            raise InvalidArgument.of("compressed.dictionaries", f"at most {MAX_DICTIONARIES}", got)
-        ids = {each.namespace: each.id for each in message.dictionaries}
+        ids = {each.namespace: each.id for each in dictionaries_in(message)}
         namespaces = [namespace_of(key) for key in keys]
         dictionaries = {name: self._update(name, ids.get(name, 0)) for name in set(namespaces)}
         compressed: CompressedRows = {}
@@ -67,7 +61,7 @@ class CompressedWrites:
             compressed[row] = values[row], dictionary
             try:
                 values[row] = dictionary.expander.expand_checked(values[row])
-            except (ValueError, StructError, ZstdError) as error:
+            except ValueError as error:
                 raise InvalidArgument.of(f"values[{row}]", "a compressed value", str(error)) from None
             size += len(values[row])
             if size > MAX_EXPANDED_BYTES:
