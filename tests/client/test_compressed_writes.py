@@ -14,7 +14,7 @@ import pytest
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.cluster.dictionaries import WriteDictionaries
-from cacheservice.compressed import MAX_EXPANDED_BYTES, MAX_PRESSED_BYTES
+from cacheservice.compressed import MAX_DICTIONARIES, MAX_EXPANDED_BYTES, MAX_PRESSED_BYTES
 from cacheservice.config import Settings
 from cacheservice.errors import InvalidArgument, Overloaded
 from cacheservice.http2.memory_budget import COPIES, ConnectionBudget, MemoryBudget
@@ -23,7 +23,7 @@ from cacheservice.node.shard.columns import Writes
 from cacheservice.node.shard.operations import Get, Set
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.server.rpc.requests import Admission
+from cacheservice.server.rpc.requests import Admission, LargeMessage
 from cacheservice.server.services.compressed_writes import CompressedWrites
 from cacheservice.server.services.exchange import Exchange
 from cacheservice.server.services.exchange_caller import ExchangeCaller
@@ -252,16 +252,49 @@ def test_a_small_message_does_not_grow_without_limit(ends: BothEnds) -> None:
         ends.take(columns)
 
 
-async def test_expanded_values_count_for_their_connection_until_replicas_have_answered(
-    ends: BothEnds,
-) -> None:
-    replicated: asyncio.Future[Writes] = asyncio.get_running_loop().create_future()
+def test_values_without_a_dictionary_leave_the_limit_to_the_others(ends: BothEnds) -> None:
+    others = MAX_EXPANDED_BYTES // MAX_PRESSED_BYTES
+    keys, values = ["b:1"] * others + ["a:1"], [bytes(MAX_PRESSED_BYTES)] * (others + 1)
+    columns = pb.SetColumns(keys=keys, values=values)
+    ends.client.compress(columns, keys, values)
+    assert columns.compressed.positions == [others]
+
+
+def test_a_batch_names_no_more_dictionaries_than_there_can_be(ends: BothEnds) -> None:
+    columns = ends.columns(record(1))
+    columns.compressed.dictionaries.extend([pb.Dictionary()] * MAX_DICTIONARIES)
+    with pytest.raises(InvalidArgument, match=r"compressed\.dictionaries"):
+        ends.take(columns)
+
+
+def replicating(
+    ends: BothEnds, replicated: asyncio.Future[Writes]
+) -> tuple[Exchange, ExchangeCaller, MemoryBudget]:
+    """A node whose writes wait for `replicated`."""
     waiting: Any = SimpleNamespace(set=lambda *_: Deferred(replicated))
     admission, buffers = Admission(100), MemoryBudget(of_one=COPIES * MAX_EXPANDED_BYTES)
     admission.is_open = True
     batches = Exchange(waiting, admission, Settings(), Bounds(MAX_PRESSED_BYTES, 2), lambda: 1, buffers)
     caller = ExchangeCaller()
     caller.writes, caller.share = ends.node, ConnectionBudget(buffers, is_bounded=True)
+    return batches, caller, buffers
+
+
+async def test_values_that_came_as_they_were_written_count_only_with_their_message(ends: BothEnds) -> None:
+    batches, caller, buffers = replicating(ends, asyncio.get_running_loop().create_future())
+    values = [bytes(MAX_PRESSED_BYTES)] * (3 * MAX_EXPANDED_BYTES // MAX_PRESSED_BYTES)
+    request = pb.ExchangeRequest(set=ends.columns(*values))
+    assert caller.share is not None
+    LargeMessage(caller.share, request.ByteSize())
+    assert not isinstance(batches.begin(request, caller), bytes)
+    assert buffers.used == COPIES * (request.ByteSize() + MAX_EXPANDED_BYTES)
+
+
+async def test_expanded_values_count_for_their_connection_until_replicas_have_answered(
+    ends: BothEnds,
+) -> None:
+    replicated: asyncio.Future[Writes] = asyncio.get_running_loop().create_future()
+    batches, caller, buffers = replicating(ends, replicated)
     values = [bytes(MAX_PRESSED_BYTES)] * (MAX_EXPANDED_BYTES // MAX_PRESSED_BYTES)
     request = pb.ExchangeRequest(set=ends.columns(*values))
     assert request.ByteSize() < MAX_EXPANDED_BYTES / 100

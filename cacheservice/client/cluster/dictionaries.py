@@ -91,15 +91,16 @@ class WriteDictionaries:
         rows_by_namespace: dict[str, list[int]] = {}
         left = MAX_EXPANDED_BYTES
         for row, key in enumerate(keys):
-            rows, size = rows_by_namespace.setdefault(namespace_of(key), []), len(values[row])
+            namespace = namespace_of(key)
+            if namespace not in self._by_namespace:
+                continue
+            rows, size = rows_by_namespace.setdefault(namespace, []), len(values[row])
             if LEAST_PRESSED_BYTES <= size <= min(left, MAX_PRESSED_BYTES):
                 rows.append(row)
                 left -= size
         sent = columns.values
         positions: list[int] = []
         for namespace, rows in rows_by_namespace.items():
-            if namespace not in self._by_namespace:
-                continue
             dictionary_id, compressor = self._by_namespace[namespace]
             message.dictionaries.add(namespace=namespace, id=dictionary_id)
             for place, value in enumerate(compressor.compress_all([values[row] for row in rows])):

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from google.rpc.status_pb2 import Status
 
+from cacheservice.compressed import expanded_size
 from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.http2.memory_budget import COPIES, SMALL_BYTES, ConnectionBudget, MemoryBudget
@@ -181,7 +182,7 @@ class Exchange:
                 writes = (
                     self._set(entries, timeout_ms)
                     if share is None
-                    else self._set_counted(entries, timeout_ms, share)
+                    else self._set_counted(entries, timeout_ms, share, _expanded_bytes(request.set))
                 )
                 return writes, entries.refused, _encode_writes
             case "delete":
@@ -196,14 +197,14 @@ class Exchange:
         )
 
     def _set_counted(
-        self, entries: codec.Entries, timeout_ms: int, share: ConnectionBudget
+        self, entries: codec.Entries, timeout_ms: int, share: ConnectionBudget, size: int
     ) -> MaybeDeferred[Writes]:
-        """For values that were expanded: they count as the message that they would have needed."""
-        size = sum(map(len, entries.values))
+        """Values of `size` bytes were expanded: they count as the message that they would have needed."""
         if size < LARGE_BYTES:
             return self._set(entries, timeout_ms)
         # The message itself may be among what is held.
-        if share.held - COPIES * size > share.buffers.of_one or share.is_overdrawn_by(size):
+        of_others = share.held - COPIES * sum(map(len, entries.values))
+        if of_others > share.buffers.of_one or share.is_overdrawn_by(size):
             raise no_room()
         writes = self._set(entries, timeout_ms)
         if isinstance(writes, Deferred):
@@ -251,6 +252,12 @@ def _denied(request: pb.ExchangeRequest, denied: Denied) -> Errors:
     batch_size("keys", keys)
     is_leased = kind == "get" and request.get.HasField("lease")
     return denied(keys, reads=kind == "get", writes=kind != "get" or is_leased)
+
+
+def _expanded_bytes(columns: pb.SetColumns) -> int:
+    """Returns the size of the compressed values as they were written. They must have been checked."""
+    values = columns.values
+    return sum([expanded_size(values[row]) for row in codec.listed(columns.compressed.positions)])
 
 
 @cache
