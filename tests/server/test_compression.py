@@ -7,13 +7,16 @@ import json
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
 from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import Client
 from cacheservice.server.app import NodeServer
 from cacheservice.v1.admin_pb2 import NamespaceUsage, StatsRequest
+from tests.client.test_dictionaries import Compressing
 from tests.server.serving import address_of, started
+from tests.server.telemetry.fetching import samples_of
 from tests.waiting import until
 
 MiB = 1 << 20
@@ -65,8 +68,6 @@ async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path:
             command = [name, "order:0", "--json", "--target", address_of(server)]
             printed = json.loads((await asyncio.to_thread(CliRunner().invoke, app, command)).stdout)
             assert (printed["bytes"], printed["held_bytes"]) == (entry.size, entry.held_size)
-        stats = await asyncio.to_thread(CliRunner().invoke, app, ["stats", "--target", address_of(server)])
-        assert "uncompressed" in stats.stdout
 
 
 async def test_the_next_process_has_the_dictionary_though_it_has_too_little_to_learn_from(
@@ -84,3 +85,19 @@ async def test_the_next_process_has_the_dictionary_though_it_has_too_little_to_l
         assert [each.rank for each in server._node.shard.compression.in_use()] == [learned.rank]
         found = await client.lookup("order:one")
         assert 0 < found.held_size < found.size / 2
+
+
+async def test_stats_and_metrics_tell_what_the_entries_would_take_uncompressed(stack: AsyncExitStack) -> None:
+    plain = await started(stack)
+    pressed = Compressing(await started(stack, compression="dictionary", http_listen="127.0.0.1:0"))
+    entries = pressed.fill()
+    plain._node.shard.set_many([(*entry, 0, 0) for entry in entries.items()], with_changes=False)
+    held, whole = (shard.store.parts[""].bytes for shard in (pressed.shard, plain._node.shard))
+    samples = await samples_of(pressed.server.http_port)
+    saved = samples.of("cacheservice_namespace_size_saved_bytes", namespace="a")
+    assert samples.of("cacheservice_namespace_size_bytes", namespace="a") == held < whole / 2
+    assert held + saved == pytest.approx(whole, rel=0.03)
+    stats = await asyncio.to_thread(CliRunner().invoke, app, ["stats", "--target", pressed.address])
+    rows = {cells[0]: cells[1:4] for cells in map(str.split, stats.stdout.splitlines()) if cells}
+    assert rows["namespace"] == ["entries", "bytes", "uncompressed"]
+    assert rows["a"] == [str(len(entries)), f"{held:,}", f"{held + saved:,.0f}"]

@@ -18,6 +18,7 @@ from tests.simulation.test_snapshots import (
     KEYS,
     TIMEOUT_MS,
     crash_all,
+    padding,
     read,
     simulate,
     snapshot_all,
@@ -87,7 +88,8 @@ async def never_old(world: World, keys: Sequence[str], via: str = "") -> None:
 def owners_hold(world: World, key: str) -> set[bytes | None]:
     owners = next(iter(world.nodes.values())).ring.owners(key, 2)
     changes = [world.nodes[owner].node.shard.change(key) for owner in owners]
-    return {change.entry.value if change and change.entry else None for change in changes}
+    entries = [change.entry if change else None for change in changes]
+    return {entry.value.removesuffix(padding(key)) if entry else None for entry in entries}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -182,7 +184,7 @@ def test_keys_that_others_own_now_stay_as_those_have_them() -> None:
         assert moved
         await never_old(world, moved)
 
-    simulate(0, 2, story)
+    simulate(1, 2, story)
 
 
 def test_what_the_last_node_to_stop_has_written_for_the_others_outdates_their_entries() -> None:
@@ -210,7 +212,7 @@ def test_owners_with_snapshots_of_different_times_agree_on_the_later_entries() -
         await never_old(world, KEYS[:HALF])
         assert [owners_hold(world, key) for key in KEYS] == [{b"new"}] * HALF + [{OLD}] * HALF
 
-    simulate(0, 2, story)
+    simulate(1, 2, story)
 
 
 def test_a_node_that_has_restored_first_waits_for_those_with_later_snapshots() -> None:
@@ -241,7 +243,7 @@ def test_nodes_that_are_stopped_meanwhile_lose_nothing_and_bring_nothing_back() 
         await never_old(world, KEYS[:HALF])
         assert await read(world.nodes["n1"], KEYS[HALF:]) == [OLD] * HALF
 
-    simulate(0, 3, story)
+    simulate(1, 3, story)
 
 
 def test_pods_that_are_deleted_together_and_return_one_by_one_lose_nothing() -> None:

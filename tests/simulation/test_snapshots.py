@@ -9,6 +9,7 @@ from itertools import compress
 import pytest
 
 from cacheservice.node.shard import tombstones
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.operations import Delete, Get, GetAnswer, GetOutcome, Set, SetAnswer
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.virtual_time import VirtualTimeLoop, run
@@ -29,8 +30,11 @@ async def pass_time(seconds: float) -> None:
 
 
 def simulate(seed: int, count: int, story: Callable[[World], Awaitable[None]]) -> None:
+    """With odd seeds, the nodes compress."""
+
     async def once() -> None:
-        world = World(seed, count, max_skew_ms=500)
+        namespaces = Namespaces(NamespacePolicy(is_compressed=bool(seed % 2)))
+        world = World(seed, count, max_skew_ms=500, namespaces=namespaces)
         world.disks.are_there = True
         await world.until_whole(20)
         try:
@@ -44,18 +48,26 @@ def simulate(seed: int, count: int, story: Callable[[World], Awaitable[None]]) -
     run(once())
 
 
+def padding(key: str) -> bytes:
+    """Makes a value large enough to be compressed. Readers remove it."""
+    return f" is the value of {key}, and has much in common with those of all the other keys".encode()
+
+
 async def write(world: World, keys: Sequence[str], value: bytes, tags: tuple[str, ...] = ()) -> None:
     via = world.rng.choice(list(world.nodes.values())).node
-    answers = await via.execute([Set(key, value, tags=tags) for key in keys], timeout_ms=TIMEOUT_MS)
+    compresses = world.namespaces.any_compressed
+    writes = [Set(key, value + padding(key) if compresses else value, tags=tags) for key in keys]
+    answers = await via.execute(writes, timeout_ms=TIMEOUT_MS)
     assert all(isinstance(answer, SetAnswer) and answer.stored for answer in answers), answers
+    assert any(node.node.shard.compression.in_use() for node in world.nodes.values()) == compresses
 
 
 async def read(node: SimNode, keys: Sequence[str] = KEYS) -> list[bytes | None]:
     answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
     assert all(isinstance(answer, GetAnswer) for answer in answers), answers
     return [
-        bytes(answer.value) if answer.outcome is GetOutcome.HIT else None
-        for answer in answers
+        bytes(answer.value).removesuffix(padding(key)) if answer.outcome is GetOutcome.HIT else None
+        for key, answer in zip(keys, answers, strict=True)
         if isinstance(answer, GetAnswer)
     ]
 
