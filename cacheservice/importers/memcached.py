@@ -9,7 +9,7 @@ from tempfile import TemporaryFile
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.importers.memcached_connection import MemcachedConnection, listed
+from cacheservice.importers.memcached_connection import MemcachedConnection
 from cacheservice.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
     TOO_LARGE,
@@ -53,7 +53,9 @@ class MemcachedSource:
             connection = MemcachedConnection(server)
             self._connections.append(connection)
             with TemporaryFile() as lines:
-                lines.writelines(connection.list_keys())
+                lines.writelines(
+                    b"%s %d\n" % (key.hex().encode(), size) for key, size in connection.list_keys()
+                )
                 size = lines.tell()
                 lines.seek(0)
                 while page := list(islice(lines, self._page)):
@@ -75,7 +77,8 @@ class MemcachedSource:
         """Yields the keys in the lines, which were found between these positions."""
         tally = KeyTally()
         wanted: list[tuple[bytes, int]] = []
-        for key, size in map(listed, page):
+        for digits, number in map(bytes.split, page):
+            key, size = bytes.fromhex(digits.decode()), int(number)
             if not self._selects(key):
                 tally.not_selected += 1
             elif size > MAX_SOURCE_VALUE_BYTES:

@@ -44,8 +44,8 @@ class MemcachedConnection:
             self._socket = socket.create_connection(address, ANSWER_SECONDS)
             self._answers = self._socket.makefile("rb", 1024 * 1024)
 
-    def list_keys(self) -> Iterator[bytes]:
-        """Yields a line for each key, for `listed` to read.
+    def list_keys(self) -> Iterator[tuple[bytes, int]]:
+        """Yields each key, with the size of its entry in bytes.
 
         Has to be iterated to its end without delay: until then the server cannot enlarge its hash table.
         """
@@ -56,8 +56,7 @@ class MemcachedConnection:
                 break
         with self._errors():
             while line.startswith(b"key="):
-                key, *_, size = line.split()
-                yield b"%s %s\n" % (key, size)
+                yield self._listed(line)
                 line = self._line()
         if not line.startswith((b"END", b"NOTSTARTED")):
             raise self._unexpected(line)
@@ -100,15 +99,28 @@ class MemcachedConnection:
         return items
 
     def _begin_listing(self, kind: bytes) -> bytes:
-        """Returns the first line of the answer. Waits while the server is busy with another listing."""
+        """Returns the first line of the listing, or of the refusal.
+
+        Waits while the server is busy with another listing, or enlarges its hash table.
+        """
         until = time.monotonic() + ANSWER_SECONDS
         while True:
             with self._errors():
                 self._send([b"lru_crawler metadump %s\r\n" % kind])
                 line = self._line()
-            if not line.startswith(b"BUSY") or time.monotonic() > until:
+                if line == b"OK\r\n":  # Older servers begin without it.
+                    line = self._line()
+            if not line.startswith((b"BUSY", b"ERROR locked")) or time.monotonic() > until:
                 return line
             time.sleep(_BUSY_PAUSE)
+
+    def _listed(self, line: bytes) -> tuple[bytes, int]:
+        """Reads a line such as `key=a exp=-1 size=73 flags=0`. Its fields differ between versions."""
+        try:
+            fields = dict(field.split(b"=", 1) for field in line.split())
+            return unquote_to_bytes(fields[b"key"]), int(fields[b"size"])
+        except (KeyError, ValueError):
+            raise self._unexpected(line) from None
 
     def _send(self, commands: Sequence[bytes] | Iterator[bytes]) -> None:
         self._socket.sendall(b"".join(commands))
@@ -142,9 +154,3 @@ def _named(key: bytes) -> bytes:
     if any(byte <= 0x20 or byte == 0x7F for byte in key):
         return b64encode(key) + b" b"
     return key
-
-
-def listed(line: bytes) -> tuple[bytes, int]:
-    """Returns the key in a line of `list_keys`, and the size of its entry in bytes."""
-    key, size = line.split()
-    return unquote_to_bytes(key.removeprefix(b"key=")), int(size.removeprefix(b"size="))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -11,6 +12,7 @@ from cacheservice.address import split_address
 from cacheservice.clock import SystemClock
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.memcached import CLIENT_FLAGS, MemcachedSource
+from cacheservice.importers.memcached_connection import MemcachedConnection
 from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.importers.tally import KeyTally
 from tests.importers.servers import MemcachedProcess
@@ -131,3 +133,26 @@ def test_no_server() -> None:
     source = MemcachedSource([("127.0.0.1", free_port())], KeyRules().selects, SystemClock(), 1)
     with pytest.raises(SourceFailed, match="Connection refused"):
         list(source.batches(None))
+
+
+def keys_in(answer: bytes) -> list[tuple[bytes, int]]:
+    """Plays back what other versions answer than the one that is installed."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        closing(MemcachedConnection(listener.getsockname())) as connection,
+        listener.accept()[0] as server,
+    ):
+        server.sendall(answer)
+        return list(connection.list_keys())
+
+
+@pytest.mark.parametrize("first", [b"", b"OK\r\n", b"OK\r\nERROR locked try again later\r\nOK\r\n"])
+@pytest.mark.parametrize("last", [b"", b" flags=0 ", b" flags=5 ext_page=1 ext_offset=20 "])
+def test_the_listings_of_all_versions(first: bytes, last: bytes) -> None:
+    line = b"key=a%3Db exp=-1 la=1708028539 cas=4 fetch=no cls=1 size=73"
+    assert keys_in(first + line + last + b"\nEND\r\n") == [(b"a=b", 73)]
+
+
+def test_a_listing_that_is_not_understood() -> None:
+    with pytest.raises(SourceFailed, match="answers 'key=a exp=-1'"):
+        keys_in(b"key=a exp=-1\nEND\r\n")
