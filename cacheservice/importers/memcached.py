@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from itertools import islice
-from tempfile import TemporaryFile
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.importers.memcached_connection import MemcachedConnection
+from cacheservice.importers.memcached_connection import MemcachedConnection, MemcachedItem
+from cacheservice.importers.memcached_keys import ListedKey, ListedKeys
 from cacheservice.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
     TOO_LARGE,
     KeyBatch,
     Position,
     Selects,
+    SourceFailed,
     SourceValue,
     batches_of,
 )
@@ -23,13 +26,17 @@ from cacheservice.importers.tally import KeyTally
 
 CLIENT_FLAGS: Final = "client flags"
 """A number beside each value, in which many clients remember how they have encoded it."""
+SERVERS_DISAGREE: Final = "servers have different values"
 
 
 class MemcachedSource:
     """The entries of several servers, one after the other.
 
-    Each server first lists all its keys, which takes it a moment; they then wait in a temporary file. A
-    position names the servers that are done. The next one is read from the beginning.
+    All servers first list their keys, because a key may be on several: clients do not always choose the same
+    server for it. Such a key comes once, and only if these servers agree. Nothing tells which value is the
+    later one: each server counts its CAS values by itself, and the time of the last access includes reads.
+
+    A position names the servers that are done. The next one is read from the beginning.
     """
 
     def __init__(self, servers: Sequence[tuple[str, int]], selects: Selects, clock: Clock, page: int) -> None:
@@ -40,29 +47,23 @@ class MemcachedSource:
         self._clock = clock
         self._page = page
         self._connections: list[MemcachedConnection] = []
-        """Values of an earlier server may still have to be read when the next one is listed."""
+        """In the order of the servers."""
         self._done = 0.0
         """Number of servers that are done, with the share of the current one."""
 
     def batches(self, start: Position | None) -> Iterator[KeyBatch]:
         finished: list[list[object]] = start["servers"] if start else []
-        for number, server in enumerate(self._servers):
-            if list(server) in finished:
-                continue
-            before, finished = finished, [*finished, list(server)]
-            connection = MemcachedConnection(server)
-            self._connections.append(connection)
-            with TemporaryFile() as lines:
-                lines.writelines(
-                    b"%s %d\n" % (key.hex().encode(), size) for key, size in connection.list_keys()
-                )
-                size = lines.tell()
-                lines.seek(0)
-                while page := list(islice(lines, self._page)):
-                    at = lines.tell()
-                    self._done = number + at / size
-                    after = {"servers": finished if at == size else before}
-                    yield from self._page_of(connection, page, {"servers": before}, after)
+        try:
+            with closing(ListedKeys()) as listed:
+                for number, server in enumerate(self._servers):
+                    self._connections.append(MemcachedConnection(server))
+                    listed.add(
+                        number, self._connections[number].list_keys(), is_done=list(server) in finished
+                    )
+                listed.merge()
+                yield from self._in_turns(listed, finished)
+        except sqlite3.Error as error:
+            raise SourceFailed(f"the keys cannot be kept in a temporary file: {error}") from error
 
     def progress(self) -> float:
         return self._done / len(self._servers)
@@ -71,29 +72,49 @@ class MemcachedSource:
         for connection in self._connections:
             connection.close()
 
-    def _page_of(
-        self, connection: MemcachedConnection, page: list[bytes], before: Position, after: Position
-    ) -> Iterator[KeyBatch]:
-        """Yields the keys in the lines, which were found between these positions."""
+    def _in_turns(self, listed: ListedKeys, finished: list[list[object]]) -> Iterator[KeyBatch]:
+        for number, server in enumerate(self._servers):
+            before = {"servers": finished}
+            if list(server) not in finished:
+                finished = [*finished, list(server)]
+            keys, total, seen = listed.of(number), listed.count(number), 0
+            while page := list(islice(keys, self._page)):
+                seen += len(page)
+                self._done = number + seen / total
+                yield from self._page_of(page, before, {"servers": finished} if seen == total else before)
+            self._done = number + 1
+
+    def _page_of(self, page: list[ListedKey], before: Position, after: Position) -> Iterator[KeyBatch]:
+        """Yields the keys, which were found between these positions."""
         tally = KeyTally()
         wanted: list[tuple[bytes, int]] = []
-        for digits, number in map(bytes.split, page):
-            key, size = bytes.fromhex(digits.decode()), int(number)
+        for key, size, servers in page:
             if not self._selects(key):
                 tally.not_selected += 1
             elif size > MAX_SOURCE_VALUE_BYTES:
                 tally.leave_out(TOO_LARGE, key)
             else:
-                wanted.append((key, size))
-        return batches_of(wanted, partial(self._read, connection), tally, before, after)
+                wanted.append((key, size * len(servers)))
+        read = partial(self._read, {each.key: each.servers for each in page})
+        return batches_of(wanted, read, tally, before, after)
 
-    def _read(self, connection: MemcachedConnection, keys: list[bytes]) -> dict[bytes, SourceValue]:
+    def _read(self, servers: Mapping[bytes, Sequence[int]], keys: list[bytes]) -> dict[bytes, SourceValue]:
         # From before the question on, so that no entry lives longer than in memcached.
         now = self._clock.now_ms()
-        values: dict[bytes, SourceValue] = {}
-        for key, item in zip(keys, connection.get_many(keys), strict=True):
-            if item is not None:
-                expires_ms = now + item.ttl_seconds * 1_000 if item.ttl_seconds >= 0 else 0
-                lost = CLIENT_FLAGS if item.client_flags else ""
-                values[key] = SourceValue(item.value, expires_ms, lost)
-        return values
+        items: dict[bytes, list[MemcachedItem]] = {key: [] for key in keys}
+        for number in {number for key in keys for number in servers[key]}:
+            asked = [key for key in keys if number in servers[key]]
+            for key, item in zip(asked, self._connections[number].get_many(asked), strict=True):
+                if item is not None:
+                    items[key].append(item)
+        # What was removed or invalidated on one server is out of date on the others, too.
+        return {key: _agreed(found, now) for key, found in items.items() if len(found) == len(servers[key])}
+
+
+def _agreed(items: Sequence[MemcachedItem], now: int) -> SourceValue:
+    """Returns the value of a key for which servers have these items. It expires with the first of them."""
+    value, _, flags = items[0]
+    if any((item.value, item.client_flags) != (value, flags) for item in items[1:]):
+        return SourceValue(b"", 0, unfit=SERVERS_DISAGREE)
+    expires_ms = min((now + item.ttl_seconds * 1_000 for item in items if item.ttl_seconds >= 0), default=0)
+    return SourceValue(value, expires_ms, CLIENT_FLAGS if flags else "")

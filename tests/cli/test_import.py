@@ -102,6 +102,21 @@ def test_memcached(node: NodeProcess, cache: SyncClient) -> None:
     assert {entry.key: 400 < entry.ttl <= 500 for entry in cache.scan()} == {"k0": True, "k1": True}
 
 
+def test_a_key_on_which_memcached_servers_disagree_is_named(node: NodeProcess, cache: SyncClient) -> None:
+    servers = [MemcachedProcess() for _ in range(2)]
+    try:
+        for number, server in enumerate(servers):
+            server.send(b"set same 0 0 1\r\nv\r\nset user:1 0 0 1\r\n%d\r\n" % number)
+        done = cli(node, f"{servers[0].url},127.0.0.1:{servers[1].port}", "--json")
+    finally:
+        for server in servers:
+            server.stop()
+    figures = json.loads(done.stdout)
+    assert (done.exit_code, figures["imported"], figures["kept"]) == (1, 1, 0)
+    assert figures["left_out"] == {"servers have different values": {"count": 1, "example": "user:1"}}
+    assert [entry.key for entry in cache.scan()] == ["same"]
+
+
 def test_every_entry_of_memcached(node: NodeProcess, cache: SyncClient) -> None:
     chosen = random.Random(7)
     ttls = [chosen.choice([0, chosen.randrange(600, 10**6)]) for _ in range(500)]

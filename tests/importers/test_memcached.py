@@ -11,7 +11,7 @@ import pytest
 from cacheservice.address import split_address
 from cacheservice.clock import SystemClock
 from cacheservice.importers.key_rules import KeyRules
-from cacheservice.importers.memcached import CLIENT_FLAGS, MemcachedSource
+from cacheservice.importers.memcached import CLIENT_FLAGS, SERVERS_DISAGREE, MemcachedSource
 from cacheservice.importers.memcached_connection import MemcachedConnection
 from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.importers.tally import KeyTally
@@ -105,6 +105,34 @@ def test_each_server_is_read_by_itself(servers: list[MemcachedProcess]) -> None:
     # After two thirds, the first server is done. The second one is read again.
     rest, _, _ = read(opened(*servers), batches[3].position)
     assert rest.keys() == set(sorted(keys)[1::2])
+
+
+def test_a_key_on_two_servers_comes_once_and_only_if_they_agree(servers: list[MemcachedProcess]) -> None:
+    both = (
+        b"set same 0 %d 1\r\nv\r\nset value 0 0 1\r\n%s\r\nset flags %d 0 1\r\nv\r\nset stale 0 0 1\r\nv\r\n"
+    )
+    servers[0].send(both % (0, b"a", 0))
+    servers[1].send(both % (1_000, b"b", 1) + b"md stale I\r\n")
+    for order in (servers, servers[::-1]):
+        found, _, batches = read(opened(*order))
+        assert sorted(key for batch in batches for key in batch.keys) == [
+            b"flags",
+            b"same",
+            b"stale",
+            b"value",
+        ]
+        same = found.pop(b"same")
+        assert same.value == b"v"
+        assert 0 < same.expires_ms <= SystemClock().now_ms() + 1_000_000
+        assert found == dict.fromkeys((b"value", b"flags"), SourceValue(b"", 0, unfit=SERVERS_DISAGREE))
+
+
+def test_a_server_that_is_done_still_has_a_say(servers: list[MemcachedProcess]) -> None:
+    servers[0].send(b"set a 0 0 1\r\n1\r\nset first 0 0 1\r\n1\r\n")
+    servers[1].send(b"set a 0 0 1\r\n2\r\n")
+    _, _, batches = read(opened(*servers))
+    rest, _, _ = read(opened(*servers), batches[0].position)
+    assert rest == {b"a": SourceValue(b"", 0, unfit=SERVERS_DISAGREE)}
 
 
 def test_only_selected_keys_are_read(servers: list[MemcachedProcess]) -> None:
