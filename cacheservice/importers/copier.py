@@ -9,6 +9,9 @@ Where the target has an entry, the younger one wins. Versions of two clusters sa
 do. An entry that changes in the source while it is copied could be taken for older than its copy, because the
 ages are not read at the same moment. So the source is asked again a little later, and such an entry is copied
 once more.
+
+The target does not tell the age of a collection. It follows from the time of day in its version, so there the
+clocks of this machine and of the target have to agree.
 """
 
 from __future__ import annotations
@@ -16,13 +19,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
 from cacheservice.client import Client
 from cacheservice.client.cluster.channel import Backoff
+from cacheservice.clock import LOGICAL_BITS
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -91,7 +95,7 @@ class _Page:
     def lacks(self, entry: pb.EntryInfo) -> bool:
         """Whether this version of an entry of the page is still to be copied."""
         copy = self.copies.get(entry.key)
-        return entry.key in self.keys if copy is None else entry.version != copy.source_version
+        return copy is None or entry.version != copy.source_version
 
 
 class _Place(NamedTuple):
@@ -198,20 +202,17 @@ class Copier:
                 await self._copy(left, page)
             await asyncio.sleep(CHECKED_AFTER_SECONDS * 2**check)
             async with self._slots:
-                listed = await self._list(page.position, 2 * len(page.keys))
-            left = [entry.key for entry in listed.entries if page.lacks(entry)]
+                listed = await self._find(page.keys, page)
+            left = [entry.key for entry in listed if page.lacks(entry)]
 
     async def _copy(self, keys: Sequence[str], page: _Page) -> None:
         """Copies those entries of the page that have these keys."""
         places = await self._places(keys)
         read_at = time.monotonic()
-        # Some more, because new entries may have come between those of this page.
-        found = await self._list(page.position, len(page.keys) * 9 // 8 + 1, with_values=True)
+        found = await self._find(keys, page, with_values=True)
         writes: list[tuple[_CopiedEntry, int, pb.SetRequest]] = []
-        for entry in found.entries:
-            place = places.get(entry.key)
-            if place is None:
-                continue
+        for entry in found:
+            place = places[entry.key]
             copy = page.copies.setdefault(entry.key, _CopiedEntry())
             if isinstance(place, CacheServiceError):
                 _refused(copy, entry.version, place)
@@ -230,22 +231,42 @@ class Copier:
         await release_leases(self._target.nodes, unused)
         await self._write(writes)
 
+    async def _find(
+        self, keys: Collection[str], page: _Page, *, with_values: bool = False
+    ) -> list[pb.EntryInfo]:
+        """Returns the source's entries with these keys of the page, as far as it still has them.
+
+        New entries may have come between them, and have pushed some to later pages.
+        """
+        found: list[pb.EntryInfo] = []
+        missing, position = set(keys), page.position
+        while missing:
+            listed = await self._list(position, len(page.keys) * 9 // 8 + 1, with_values=with_values)
+            found += [entry for entry in listed.entries if entry.key in missing]
+            missing -= {entry.key for entry in listed.entries}
+            position = listed.next_page_token
+            if not (missing and position) or listed.unreachable:
+                break
+            # Otherwise a key that was deleted would be looked for to the end.
+            results = await _read(self._source, pb.BatchGetRequest(keys=list(missing)))
+            missing = {
+                key for key, result in results.items() if result.HasField("error") or result.response.version
+            }
+        return found
+
     async def _places(self, keys: Sequence[str]) -> dict[str, _Place | CacheServiceError]:
         """Returns what the target has for the keys. Takes the leases of missing and stale values."""
         request = pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions(spares_origin=True))
-        answer = await answered(
-            lambda: self._target.nodes.call(
-                lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), repeatable=True
-            )
-        )
-        now = time.monotonic()
+        results = await _read(self._target, request)
+        now, time_of_day = time.monotonic(), time.time()
         places: dict[str, _Place | CacheServiceError] = {}
-        for key, result in zip(keys, answer.results, strict=True):
+        for key, result in results.items():
             found = result.response
             error = from_status(result.error) if result.HasField("error") else None
             if isinstance(error, WrongKind):
-                # A collection. It is kept, unless this copy has written it, because its age is not known.
-                places[key] = _Place(b"", False, int(error.metadata.get("version", 0)), now)
+                version = int(error.metadata.get("version", 0))
+                age = time_of_day - ((version >> LOGICAL_BITS) + 1) / 1_000
+                places[key] = _Place(b"", False, version, now - age)
             elif error is not None:
                 places[key] = error
             else:
@@ -319,6 +340,15 @@ async def answered(call: Callable[[], Awaitable[Response]]) -> Response:
             if time.monotonic() > give_up_at:
                 raise
             await asyncio.sleep(pauses.next())
+
+
+async def _read(cluster: Client, request: pb.BatchGetRequest) -> dict[str, pb.GetResult]:
+    answer = await answered(
+        lambda: cluster.nodes.call(
+            lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), repeatable=True
+        )
+    )
+    return dict(zip(request.keys, answer.results, strict=True))
 
 
 def _refused(copy: _CopiedEntry, version: int, error: CacheServiceError) -> None:

@@ -147,6 +147,40 @@ def test_the_newer_entry_wins(old: SyncClient, new: SyncClient, flags: list[str]
     assert new.get_many([*"abc"]) == {"a": b"newer", "b": b"new", "c": b"newer"}
 
 
+def test_the_newer_collection_wins(
+    old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
+) -> None:
+    def push(cluster: ClusterProcesses, key: str, element: bytes) -> None:
+        with grpc.insecure_channel(cluster.addresses[0]) as channel:
+            request = collections_pb2.ListPushRequest(key=key, elements=[element])
+            CollectionServiceStub(channel).ListPush(request, timeout=10)
+
+    def values(cache: SyncClient) -> dict[str, bytes | None]:
+        return {entry.key: entry.value for entry in cache.scan(values=True)}
+
+    for key in ("changed", "replaced", "both", "same"):
+        push(clusters[0], key, b"first")
+    assert copy(flags)["copied"] == 4
+    push(clusters[0], "changed", b"second")
+    old.set("replaced", b"plain")
+    push(clusters[0], "both", b"second")
+    push(clusters[1], "both", b"third")
+    expected = values(old) | {"both": values(new)["both"]}
+    figures = copy(flags)
+    assert (figures["copied"], figures["kept"]) == (2, 2)
+    assert values(new) == expected
+
+
+def test_a_later_copy_knows_nothing_of_deletions(old: SyncClient, new: SyncClient, flags: list[str]) -> None:
+    """So docs/upgrades.md asks to delete in both clusters."""
+    old.set_many(dict.fromkeys(("in old", "in new", "in both"), b"v"))
+    copy(flags)
+    old.delete_many(["in old", "in both"])
+    new.delete_many(["in new", "in both"])
+    copy(flags)
+    assert {entry.key for entry in new.scan()} == {"in old", "in new"}
+
+
 @pytest.mark.usefixtures("new")
 def test_the_result_for_people(old: SyncClient, flags: list[str]) -> None:
     old.set("a", b"1")
@@ -217,6 +251,26 @@ async def test_what_changes_in_the_source_meanwhile_is_copied_again(
         await copier.run()
     assert (copier.tally.imported, copier.tally.kept) == (2, 0)
     assert await target.get_many([*"ab"]) == {"a": b"3", "b": b"1"}
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+async def test_new_entries_in_the_source_do_not_push_others_out_of_the_copy(
+    old: SyncClient, target: Client, clusters: Clusters, when: str
+) -> None:
+    """After a page was listed: before its values are read, or before it is checked for changes."""
+    keys = [f"item:{number}" for number in range(20)]
+    old.set_many(dict.fromkeys([*keys, "deleted"], b"1"))
+    changes = [dict.fromkeys([*keys, *(f"new:{number}" for number in range(200))], b"2")]
+
+    async def change() -> None:
+        if changes:
+            await source.set_many(changes.pop())
+            await source.delete("deleted")
+
+    source = Meddling(clusters[0].addresses[0], **{when: change})
+    async with source:
+        await Copier(source, target).run()
+    assert await target.get_many(keys) == dict.fromkeys(keys, b"2")
 
 
 async def test_users_of_the_target_wait_for_the_copy_instead_of_loading(
