@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from array import array
 from collections.abc import Iterator, Sequence
-from itertools import islice
 from zlib import crc32
 
 from cacheservice.limits import MAX_TTL_SECONDS
@@ -14,6 +14,9 @@ from cacheservice.traces.request import LogFormat, NotARequest, Request, by_line
 _LINE = re.compile(r'OK$|\d+\.\d{6} \[\d+ [^"]+\] "')
 _ARGUMENT = re.compile(r'"((?:[^"\\]+|\\.)*)"')
 _SIZES = 1 << 22
+_POSITIVE = re.compile(r"[1-9][0-9]{0,18}")
+
+_log = logging.getLogger(__name__)
 
 
 def _names(text: str) -> frozenset[str]:
@@ -33,6 +36,14 @@ _CHANGES = _names("""
     XADD XDEL XTRIM ZADD ZINCRBY ZPOPMAX ZPOPMIN ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE
 """)
 """Writes that do not tell the size of the whole value."""
+_EXPIRIES = _names("EX PX EXAT PXAT")
+_COMPARISONS = _names("IFEQ IFNE IFDEQ IFDNE")
+_SET_OPTIONS = (_EXPIRIES | {"KEEPTTL"}, _COMPARISONS | {"NX", "XX"}, _names("GET"))
+"""Those in a group exclude each other."""
+
+
+class _Rejected(Exception):
+    """The server has answered this command with an error. It logs commands whatever becomes of them."""
 
 
 class _Sizes:
@@ -56,9 +67,10 @@ class _Sizes:
 
 def _requests(lines: Iterator[str]) -> Iterator[Request]:
     sizes = _Sizes()
+    rejected = 0
     for line in lines:
         if not line.endswith("\n"):
-            return  # Whoever recorded the log has stopped in the middle of a line.
+            break  # Whoever recorded the log has stopped in the middle of a line.
         time, _, rest = line.partition(" ")
         _, found, command = rest.rstrip("\n").partition('] "')
         if not (found and command.endswith('"')):
@@ -70,12 +82,18 @@ def _requests(lines: Iterator[str]) -> Iterator[Request]:
         arguments = command[:-1].split('" "') if is_plain else _ARGUMENT.findall(f'"{command}')
         try:
             yield from _performed(arguments[0].upper(), arguments[1:], float(time), sizes)
+        except _Rejected:
+            rejected += 1
         except (IndexError, ValueError):
             raise NotARequest(line) from None
+    if rejected:
+        _log.warning("left out commands that the server has rejected: %s", f"{rejected:,}")
 
 
 def _performed(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) -> list[Request]:
-    """Returns the command's requests; none if it neither reads nor writes values."""
+    """Returns the command's requests; none if it neither reads nor writes values. Raises _Rejected."""
+    if not arguments:
+        return []
     if name in _READS:
         key = _key(arguments[0])
         return [Request(key, sizes.of(key), 0.0, "get", time)]
@@ -84,13 +102,12 @@ def _performed(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) 
         return [Request(key, sizes.of(key), 0.0, "set", time)]
     match name:
         case "SET" | "SETNX" | "GETSET":
-            key, value, *options = arguments
-            written, ttl = [(key, value)], _ttl(options, time)
+            written, ttl = _pairs(arguments[:2]), _ttl(arguments[2:], time)
         case "SETEX" | "PSETEX":
-            key, duration, value = arguments
-            written, ttl = [(key, value)], float(duration) / (1 if name == "SETEX" else 1_000)
+            written = _pairs([arguments[0], *arguments[2:]])
+            ttl = _seconds("EX" if name == "SETEX" else "PX", arguments[1], time)
         case "MSET" | "MSETNX":
-            written, ttl = list(zip(arguments[::2], arguments[1::2], strict=True)), 0.0
+            written, ttl = _pairs(arguments), 0.0
         case "MGET" | "PFCOUNT" | "SDIFF" | "SINTER" | "SUNION":
             return [Request(key, sizes.of(key), 0.0, "get", time) for key in map(_key, arguments)]
         case "DEL" | "UNLINK" | "GETDEL":
@@ -104,19 +121,34 @@ def _performed(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) 
     ]
 
 
+def _pairs(arguments: Sequence[str]) -> list[tuple[str, str]]:
+    """Returns the keys with their values."""
+    if len(arguments) % 2:
+        raise _Rejected
+    return list(zip(arguments[::2], arguments[1::2], strict=True))
+
+
 def _ttl(options: Sequence[str], time: float) -> float:
     """Returns the time to live in seconds that the options of SET give; 0 if they do not."""
-    for option, value in zip(options, islice(options, 1, None), strict=False):
-        match option.upper():
-            case "EX":
-                return float(value)
-            case "PX":
-                return float(value) / 1_000
-            case "EXAT":
-                return float(value) - time
-            case "PXAT":
-                return float(value) / 1_000 - time
-    return 0.0
+    ttl, given, left = 0.0, set[str](), iter(options)
+    for option in map(str.upper, left):
+        group = next((group for group in _SET_OPTIONS if option in group), None)
+        if group is None or (given & group) - {option}:
+            raise _Rejected
+        given.add(option)
+        if option in _EXPIRIES:
+            ttl = _seconds(option, next(left, ""), time)
+        elif option in _COMPARISONS and next(left, None) is None:
+            raise _Rejected
+    return ttl
+
+
+def _seconds(option: str, number: str, time: float) -> float:
+    """Returns the time to live that one of _EXPIRIES gives."""
+    if not _POSITIVE.fullmatch(number):
+        raise _Rejected
+    seconds = int(number) / (1_000 if option.startswith("P") else 1)
+    return seconds - time if option.endswith("AT") else seconds
 
 
 def _key(argument: str) -> str:

@@ -37,36 +37,40 @@ def told(requests: Iterator[Request]) -> list[tuple[str, int | None, float, str]
     return [request[:4] for request in found]
 
 
-def test_redis(tmp_path: Path) -> None:
+def monitored(log: Path, commands: list[list[bytes]]) -> None:
+    """Lets a Redis execute the commands, and log them."""
     server("redis-server")
-    log = tmp_path / "monitor.log"
     with peer_servers.redis() as address, log.open("wb") as output:
         port = address.rpartition(":")[2]
         monitor = subprocess.Popen(["redis-cli", "-p", port, "MONITOR"], stdout=output)
         wait_until(lambda: log.read_bytes() == b"OK\n", "MONITOR has begun")
-        commands = [
-            [b"GET", b"a"],
-            [b"SET", b"a", VALUE, b"PX", b"1500"],
-            [b"get", b"a"],
-            [b"SETEX", LOCK.encode(), b"60", b"v"],
-            [b"MSET", b"b", b"12", b"c", b""],
-            [b"MGET", b"a", b"b", b"missing"],
-            [b"HSET", b"h", b"field", b"value"],
-            [b"HGETALL", b"h"],
-            [b"EXPIRE", b"h", b"9"],
-            [b"PING"],
-            [b"EVAL", b"return redis.call('GET', KEYS[1])", b"1", b"b"],
-            [b"DEL", b"a", b"b"],
-            [b"GET", b"\xff"],
-            [b"PING", b"the end"],
-        ]
         with socket.create_connection(("127.0.0.1", int(port))) as connection:
-            for command in commands:
+            for command in [*commands, [b"PING", b"the end"]]:
                 parts = (b"$%d\r\n%s\r\n" % (len(part), part) for part in command)
                 connection.sendall(b"*%d\r\n%s" % (len(command), b"".join(parts)))
             wait_until(lambda: b"the end" in log.read_bytes(), "all was logged")
         monitor.terminate()
         monitor.wait()
+
+
+def test_redis(tmp_path: Path) -> None:
+    log = tmp_path / "monitor.log"
+    commands = [
+        [b"GET", b"a"],
+        [b"SET", b"a", VALUE, b"PX", b"1500"],
+        [b"get", b"a"],
+        [b"SETEX", LOCK.encode(), b"60", b"v"],
+        [b"MSET", b"b", b"12", b"c", b""],
+        [b"MGET", b"a", b"b", b"missing"],
+        [b"HSET", b"h", b"field", b"value"],
+        [b"HGETALL", b"h"],
+        [b"EXPIRE", b"h", b"9"],
+        [b"PING"],
+        [b"EVAL", b"return redis.call('GET', KEYS[1])", b"1", b"b"],
+        [b"DEL", b"a", b"b"],
+        [b"GET", b"\xff"],
+    ]
+    monitored(log, commands)
     assert told(read_trace(log)) == [
         ("a", None, 0, "get"),
         ("a", len(VALUE), 1.5, "set"),
@@ -84,6 +88,36 @@ def test_redis(tmp_path: Path) -> None:
         ("b", None, 0, "delete"),
         ("\\xff", None, 0, "get"),
     ]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        b"SETEX k None v",
+        b"SETEX k 0 v",
+        b"SETEX k 1.5 v",
+        b"PSETEX k -1 v",
+        b"SET k v EX None",
+        b"SET k v EX nan",
+        b"SET k v PX 1_0",
+        b"SET k v EXAT " + b"9" * 5_000,
+        b"SET k v EX",
+        b"SET k v EX 1 PX 1",
+        b"SET k v EX 1 KEEPTTL",
+        b"SET k v NX XX",
+        b"SET k v 60",
+        b"MSET k v other",
+        b"MSETNX k v other",
+    ],
+    ids=lambda command: command[:24].decode(),
+)
+def test_a_command_that_redis_has_rejected_is_left_out(
+    tmp_path: Path, command: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    log = tmp_path / "monitor.log"
+    monitored(log, [b"SET a v nx get ex 5".split(), command.split(), [b"GET", b"k"]])
+    assert told(read_trace(log)) == [("a", 1, 5, "set"), ("k", None, 0, "get")]
+    assert "commands that the server has rejected: 1" in caplog.text
 
 
 class Watched:
