@@ -40,12 +40,14 @@ def cacheservice(
 
 
 @contextmanager
-def redis(*, port: int | None = None, options: Sequence[str] = ()) -> Iterator[str]:
-    """A redis-server without persistence; its address."""
+def redis(
+    *, port: int | None = None, options: Sequence[str] = (), name: str = "redis-server"
+) -> Iterator[str]:
+    """A redis-server or valkey-server without persistence; its address."""
     port = port or free_ports(1)[0]
     with TemporaryDirectory() as folder:
         command = [
-            *(program("redis-server"), "--port", str(port), "--save", "", "--appendonly", "no"),
+            *(program(name), "--port", str(port), "--save", "", "--appendonly", "no"),
             *("--bind", "127.0.0.1", "--dir", folder, *options),
         ]
         with running(command, f"127.0.0.1:{port}"):
