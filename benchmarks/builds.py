@@ -26,7 +26,7 @@ from typing import NamedTuple
 from benchmarks import peer_clients
 from benchmarks.peer_servers import free_ports, running
 
-GOAL = 0.97
+GOAL = 0.98
 """The least ratio of this build's rate to the other's."""
 STARTS = 5
 """How often the processes are started anew. Two of the same build differ by some percent, each time."""

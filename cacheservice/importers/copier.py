@@ -9,9 +9,6 @@ Where the target has an entry, the younger one wins. Versions of two clusters sa
 do. An entry that changes in the source while it is copied could be taken for older than its copy, because the
 ages are not read at the same moment. So the source is asked again a little later, and such an entry is copied
 once more.
-
-The target does not tell the age of a collection. It follows from the time of day in its version, so there the
-clocks of this machine and of the target have to agree.
 """
 
 from __future__ import annotations
@@ -26,7 +23,6 @@ from typing import NamedTuple, TypeVar
 
 from cacheservice.client import Client
 from cacheservice.client.cluster.channel import Backoff
-from cacheservice.clock import LOGICAL_BITS
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -258,14 +254,14 @@ class Copier:
         """Returns what the target has for the keys. Takes the leases of missing and stale values."""
         request = pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions(spares_origin=True))
         results = await _read(self._target, request)
-        now, time_of_day = time.monotonic(), time.time()
+        now = time.monotonic()
         places: dict[str, _Place | CacheServiceError] = {}
         for key, result in results.items():
             found = result.response
             error = from_status(result.error) if result.HasField("error") else None
             if isinstance(error, WrongKind):
                 version = int(error.metadata.get("version", 0))
-                age = time_of_day - ((version >> LOGICAL_BITS) + 1) / 1_000
+                age = int(error.metadata.get("age_ms", 0)) / 1_000
                 places[key] = _Place(b"", False, version, now - age)
             elif error is not None:
                 places[key] = error

@@ -40,9 +40,9 @@ class MemcachedConnection:
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._name = f"{address[0]}:{address[1]}"
+        self._address = address
         with self._errors():
-            self._socket = socket.create_connection(address, ANSWER_SECONDS)
-            self._answers = self._socket.makefile("rb", 1024 * 1024)
+            self._connect()
 
     def list_keys(self) -> Iterator[tuple[bytes, int]]:
         """Yields each key, with the size of its entry in bytes.
@@ -68,11 +68,24 @@ class MemcachedConnection:
         gives the duty back, so that the next reader gets it.
         """
         with self._errors():
-            return [item for some in parts(keys, _ASKED_AT_A_TIME) for item in self._get_some(some)]
+            try:
+                return self._get_all(keys)
+            except ConnectionError:
+                # The server, or something on the way, may end a connection while other servers are read.
+                self.close()
+                self._connect()
+                return self._get_all(keys)
 
     def close(self) -> None:
         self._answers.close()
         self._socket.close()
+
+    def _connect(self) -> None:
+        self._socket = socket.create_connection(self._address, ANSWER_SECONDS)
+        self._answers = self._socket.makefile("rb", 1024 * 1024)
+
+    def _get_all(self, keys: list[bytes]) -> list[MemcachedItem | None]:
+        return [item for some in parts(keys, _ASKED_AT_A_TIME) for item in self._get_some(some)]
 
     def _get_some(self, keys: Sequence[bytes]) -> list[MemcachedItem | None]:
         self._send(b"mg %s v t f c u\r\n" % _named(key) for key in keys)

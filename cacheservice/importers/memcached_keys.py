@@ -36,7 +36,7 @@ class ListedKeys:
         """Gives each key to the turn of the first server that has it."""
         self._database.executescript("""
             CREATE TABLE merged AS
-                SELECT key, max(size) AS size, group_concat(server) AS servers, min(turn) AS turn
+                SELECT key, max(size) AS size, group_concat(DISTINCT server) AS servers, min(turn) AS turn
                 FROM listed GROUP BY key;
             CREATE INDEX turns ON merged (turn);
         """)

@@ -12,7 +12,8 @@ The conventions of cache.proto hold here, too. In addition:
     fields are 0 bytes to max_collection_bytes.
   - An empty collection does not exist: what removes the last member removes the entry.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
-    metadata `found` says what: value, sorted_set, hash, list or set. So does Get on a collection.
+    metadata `found` says what: value, sorted_set, hash, list or set. So does Get on a collection, which
+    also tells its `version` and `age_ms`.
   - Watch tells of each change by the key. It also tells of a write that finds no collection to change, because
     near caches may have copies of one that was evicted.
   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,

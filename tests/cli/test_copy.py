@@ -155,8 +155,10 @@ def test_the_newer_collection_wins(
             request = collections_pb2.ListPushRequest(key=key, elements=[element])
             CollectionServiceStub(channel).ListPush(request, timeout=10)
 
-    def values(cache: SyncClient) -> dict[str, bytes | None]:
-        return {entry.key: entry.value for entry in cache.scan(values=True)}
+    def elements(key: str) -> list[bytes]:
+        with grpc.insecure_channel(clusters[1].addresses[0]) as channel:
+            request = collections_pb2.ListRangeRequest(key=key)
+            return list(CollectionServiceStub(channel).ListRange(request, timeout=10).elements)
 
     for key in ("changed", "replaced", "both", "same"):
         push(clusters[0], key, b"first")
@@ -165,10 +167,19 @@ def test_the_newer_collection_wins(
     old.set("replaced", b"plain")
     push(clusters[0], "both", b"second")
     push(clusters[1], "both", b"third")
-    expected = values(old) | {"both": values(new)["both"]}
-    figures = copy(flags)
-    assert (figures["copied"], figures["kept"]) == (2, 2)
-    assert values(new) == expected
+    # That gives it a new version, but does not make it younger.
+    assert new.touch("changed", 600)
+
+    def has_arrived() -> bool:
+        # If a call takes longer than the time between two writes, the one in the new cluster stays.
+        copy(flags)
+        plain = {entry.key: entry.value for entry in new.scan(values=True) if entry.value}
+        return len(elements("changed")) == 2 and plain == {"replaced": b"plain"}
+
+    wait_until(has_arrived, "the copy")
+    assert copy(flags)["kept"] == 4
+    found = [sorted(elements(key)) for key in ("changed", "both", "same")]
+    assert found == [[b"first", b"second"], [b"first", b"third"], [b"first"]]
 
 
 def test_a_later_copy_knows_nothing_of_deletions(old: SyncClient, new: SyncClient, flags: list[str]) -> None:

@@ -13,6 +13,7 @@ from cacheservice.clock import SystemClock
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.memcached import CLIENT_FLAGS, SERVERS_DISAGREE, MemcachedSource
 from cacheservice.importers.memcached_connection import MemcachedConnection
+from cacheservice.importers.memcached_keys import ListedKeys
 from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.importers.tally import KeyTally
 from tests.importers.servers import MemcachedProcess
@@ -184,3 +185,22 @@ def test_the_listings_of_all_versions(first: bytes, last: bytes) -> None:
 def test_a_listing_that_is_not_understood() -> None:
     with pytest.raises(SourceFailed, match="answers 'key=a exp=-1'"):
         keys_in(b"key=a exp=-1\nEND\r\n")
+
+
+def test_a_connection_that_has_ended_while_others_were_read_is_opened_again(
+    servers: list[MemcachedProcess],
+) -> None:
+    servers[0].send(b"set a 0 0 1\r\nv\r\n")
+    with closing(
+        MemcachedConnection(split_address(servers[0].url.removeprefix("memcached://")))
+    ) as connection:
+        connection._socket.shutdown(socket.SHUT_WR)
+        assert connection.get_many([b"a"]) == [(b"v", -1, 0)]
+
+
+def test_a_key_that_is_listed_twice_is_on_one_server() -> None:
+    """Old servers do that if it is used during the listing."""
+    with closing(ListedKeys()) as listed:
+        listed.add(0, [(b"a", 1), (b"a", 1)], is_done=False)
+        listed.merge()
+        assert list(listed.of(0)) == [(b"a", 1, (0,))]

@@ -140,3 +140,21 @@ def test_a_dictionary_is_learned_and_kept_only_if_it_saves_a_quarter(part: float
     for value in values[1:]:
         at.shard.apply(Set("a:1", value))
     assert at.is_pressed("a:1") == is_worth_it
+
+
+def test_a_namespace_for_which_no_number_will_be_free_learns_ever_more_rarely() -> None:
+    names = [f"tenant{number}" for number in range(MAX_DICTIONARIES + 1)]
+    learnings: list[Learning] = []
+
+    def learn(learning: Learning, then: Callable[[bytes | None], None]) -> None:
+        learnings.append(learning)
+        then(DATA)
+
+    at = Fixture(Namespaces(by_name=dict.fromkeys(names, NamespacePolicy(is_compressed=True))), learn)
+    for name in names[:-1]:
+        at.compression.adopt(Dictionary(DATA, 0, name, 1))
+    at.search()
+    for _ in range(100):
+        at.write(names[-1], range(20))
+    assert 0 < len(learnings) < 10
+    assert not at.compression.upkeep()

@@ -124,7 +124,11 @@ async def test_a_feed_comes_with_its_posts(cluster: Cluster, collections: Any, k
     assert feed.scores == [4, 3, 2, 1]
     request.without_scores = True
     del feed.scores[:]
-    assert await collections.SortedSetRange(request) == feed
+    again = await collections.SortedSetRange(request)
+    # The error tells the age of the set.
+    for answer in (feed, again):
+        del answer.errors[0].status.details[:]
+    assert again == feed
 
 
 async def test_a_hash(cluster: Cluster, collections: Any, key: str) -> None:

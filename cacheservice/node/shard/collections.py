@@ -31,6 +31,7 @@ from cacheservice.store import (
     parted,
     tags_of,
     ttl_of,
+    unpack,
     value_start,
     version_of,
 )
@@ -104,11 +105,13 @@ class Collections:
 
     def no_plain_value(self, packed: Packed) -> WrongKind | None:
         """Returns the error for an operation on plain values on this collection; None if it is empty."""
-        held = self._held(packed, self._clock.now_ms())
+        now = self._clock.now_ms()
+        held = self._held(packed, now)
         if not held.version:
             return None
         error = wrong_kind(kind_at(packed, held.start), "value")
         error.metadata["version"] = str(held.version)
+        error.metadata["age_ms"] = str(max(0, now - unpack(parted(packed)[0]).created))
         return error
 
     def _why_not(self, operation: WriteCollection, held: Held) -> CollectionOutcome | None:

@@ -261,7 +261,7 @@ class Compression:
         is_time = self._paused >= LEAST_PAUSE + len(self._store) // ENTRIES_PER_PAUSE
         if not (self._wants_search or (is_time and self._earlier())):
             return False
-        self._search, self._wants_search, self._paused = self._revise(), False, 0
+        self._search, self._wants_search, self._paused = self._revise(self._wants_search), False, 0
         return True
 
     def _similar_in(self, name: str) -> Similar | None:
@@ -291,7 +291,8 @@ class Compression:
         """`rank` is that of the time when the learning began."""
         one_in = min(similar.one_in * self._rarer, MOST_RARE)
         similar.is_learning = False
-        if data is not None and rank == similar.rank and not self._use(similar, data, rank[0] + 1):
+        is_refused = data is not None and rank == similar.rank and not self._use(similar, data, rank[0] + 1)
+        if is_refused and self._earlier():
             # The search will make room for the next attempt.
             one_in = max(similar.one_in, self._rarer)
         self._sample_later(similar, one_in)
@@ -301,9 +302,10 @@ class Compression:
 
         The last numbers are for namespaces that have none.
         """
-        self._wants_search = True
         if len(self._dictionaries) >= MAX_DICTIONARIES or (similar.dictionary and self._are_numbers_short()):
+            self._wants_search |= bool(self._earlier())
             return False
+        self._wants_search = True
         number = next(each for each in range(MAX_DICTIONARIES) if each not in self._dictionaries)
         dictionary = self._dictionaries[number] = Dictionary(data, number, similar.name, generation)
         similar.dictionary, similar.rank = dictionary, dictionary.rank
@@ -340,15 +342,18 @@ class Compression:
         """Whether earlier dictionaries have more numbers than are free."""
         return len(self._earlier()) > MAX_DICTIONARIES - len(self._dictionaries)
 
-    def _revise(self) -> Iterator[bool]:
-        """The search of `upkeep`. It may miss new entries, which never need an earlier dictionary."""
+    def _revise(self, has_news: bool) -> Iterator[bool]:
+        """The search of `upkeep`. It may miss new entries, which never need an earlier dictionary.
+
+        Unless it `has_news`, entries that are not compressed have been tried with the same dictionaries.
+        """
         unused, needs_numbers = self._earlier(), self._are_numbers_short()
         for part in self._store.parts.values():
             for keys in part.ranked_keys():
                 effort = 0
                 for key in keys:
                     held = part.peek(key, _BEFORE_ALL)
-                    if held is None:
+                    if held is None or not (has_news or is_compressed(held)):
                         continue
                     if self._is_to_be_pressed(key, held, needs_numbers):
                         part.rewrite(key, partial(self._pressed_anew, key))
