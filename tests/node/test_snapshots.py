@@ -237,3 +237,9 @@ def test_a_node_waits_for_a_companion_and_for_one_owner_of_each_key(
 ) -> None:
     members = [Member(node_id, "h:1", replication_factor=2) for node_id in f"a{back}"]
     assert missing_from("a", Companions(dict.fromkeys(f"a{before}", 1)), members) == list(awaited)
+
+
+@pytest.mark.parametrize(("back", "awaited"), [("aA", "BCbc"), ("aAb", "BCc"), ("aAbB", "")])
+def test_the_nodes_of_a_host_count_as_one_owner(back: str, awaited: str) -> None:
+    members = [Member(node_id, "h:1", host=node_id.lower(), replication_factor=2) for node_id in back]
+    assert missing_from("a", Companions(dict.fromkeys("aAbBcC", 1)), members) == list(awaited)

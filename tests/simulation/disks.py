@@ -84,6 +84,8 @@ class Disks:
         """Those that continue the snapshot."""
         self._companions: dict[str, Companions] = {}
         self._watches: dict[Node, tuple[CompanionWatch, Callable[[], Collection[Member]]]] = {}
+        self._needed: set[Node] = set()
+        """Nodes whose next snapshot must not wait."""
         self._rng = rng
 
     def lose(self, node_id: str) -> None:
@@ -108,20 +110,26 @@ class Disks:
     def look(self, node: Node) -> None:
         """Notes who serves beside the node."""
         watch, members = self._watches[node]
-        watch.look(members())
+        if watch.look(members()):
+            self._needed.add(node)
         if node.node_id not in self.full:
             self._companions[node.node_id] = watch.companions
 
-    async def keep(self, node: Node) -> None:
+    async def keep(self, node: Node, clock: Clock) -> None:
         """Keeps the node's files up to date, if it has any."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_journal(node))
             while self.are_there or node.shard.journal is not None:
                 await asyncio.sleep(LOOK_SECONDS)
                 self.look(node)
+                if node in self._needed:
+                    await self.write(node, clock)
 
     async def write(self, node: Node, clock: Clock) -> None:
         self.look(node)
+        self._needed.discard(node)
+        watch, _ = self._watches[node]
+        outlived = watch.outlived()
         taken = SnapshotTime.of(clock)
         journals = self.journals.get(node.node_id, [])
         if node.shard.journal is not None:
@@ -136,6 +144,8 @@ class Disks:
             return
         self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()])
         del journals[: max(0, begun - 1)]
+        watch.has_written(outlived)
+        self._companions[node.node_id] = watch.companions
 
     async def _keep_journal(self, node: Node) -> None:
         """Puts on the disk what the node notes; what it has noted since is lost when it crashes."""
@@ -185,6 +195,10 @@ class Disks:
                     self.late[node.node_id] = late
                 done = f"restores {len(node.shard.store)} entries"
                 restored = not outlived()
+        if not restored:
+            await wait_for(
+                lambda: ahead_of(self.found_ms(node.node_id), members()), lambda: "", AHEAD_SECONDS
+            )
         self._watches[node] = CompanionWatch(node, clock, before), members
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node.node_id, node.shard.namespaces)

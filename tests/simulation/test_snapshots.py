@@ -10,7 +10,7 @@ import pytest
 
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.operations import Delete, Get, GetAnswer, GetOutcome, Set, SetAnswer
+from cacheservice.node.shard.operations import Delete, Get, GetAnswer, GetOutcome, Increment, Set, SetAnswer
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.virtual_time import VirtualTimeLoop, run
 from tests.simulation.world import SimNode, World
@@ -349,5 +349,88 @@ def test_snapshots_count_if_they_have_what_those_who_stayed_never_got(seed: int,
         world.network.cut.clear()
         await come_back(world, names)
         assert await read(world.nodes["n1"]) == [b"v"] * len(KEYS)
+
+    simulate(seed, 3, story)
+
+
+async def drain_with_writes(world: World, names: Sequence[str]) -> None:
+    """The nodes go one after the other, and after each, other keys are written."""
+    for name in names:
+        await world.drain(world.nodes[name])
+        if world.nodes:
+            await write(world, [f"{name}:{number}" for number in range(20)], b"")
+            await asyncio.sleep(2)
+
+
+@pytest.mark.parametrize("seed", SEEDS[::2])
+def test_a_node_that_starts_empty_waits_for_the_one_that_knows_better(seed: int) -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, b"41")
+        names = list(world.nodes)
+        await drain_with_writes(world, names)
+        world.disks.recent_seconds = 1
+        for name in names:
+            world.start(name)
+        while not (serving := [node for node in world.nodes.values() if node.is_open]):
+            await asyncio.sleep(0.01)
+        await serving[0].node.execute([Increment(key, 1) for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await world.until_whole(60)
+        assert await read(serving[0]) == [b"42"] * len(KEYS)
+
+    simulate(seed, 3, story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("seconds", "found"), [(0, b"old"), (35, None)])
+def test_snapshots_count_until_those_who_stayed_have_written_theirs(
+    seed: int, seconds: float, found: bytes | None
+) -> None:
+    """Which they do early. Until then, a power cut would leave nothing of what they took over."""
+
+    async def story(world: World) -> None:
+        await snapshot_all(world)
+        await write(world, KEYS, b"old")
+        names = list(world.nodes)
+        await drain_with_writes(world, names[1:])
+        brief = [Set(key, b"brief", ttl_ms=1) for key in KEYS[:100]]
+        await world.nodes["n1"].node.execute(brief, timeout_ms=TIMEOUT_MS)
+        await asyncio.sleep(2 + seconds)
+        crash_all(world)
+        await come_back(world, names)
+        assert await read(world.nodes["n1"]) == [found] * 100 + [b"old"] * 100
+
+    simulate(seed, 3, story)
+
+
+@pytest.mark.parametrize("seed", SEEDS[::2])
+def test_full_nodes_that_are_stopped_within_seconds_all_restore_their_snapshots(seed: int) -> None:
+    async def story(world: World) -> None:
+        keys, value = [f"large:{number}" for number in range(900)], bytes(1_000)
+        await write(world, keys, value)
+        for node in world.nodes.values():
+            [store] = node.node.shard.store.parts.values()
+            store.limit = store.bytes + 10_000
+        names = list(world.nodes)
+        await drain_with_writes(world, names)
+        await come_back(world, names)
+        assert await read(world.nodes["n1"], keys) == [value] * len(keys)
+
+    simulate(seed, 3, story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_node_that_crashed_before_its_first_snapshot_does_not_restore_the_one_before(seed: int) -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, b"old")
+        names = list(world.nodes)
+        await drain_with_writes(world, ["n3"])
+        await world.nodes["n1"].node.execute([Set(key, b"", ttl_ms=1) for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await come_back(world, ["n3"])
+        await asyncio.sleep(3)
+        world.crash("n3")
+        await world.until_whole(60)
+        await stop_all(world, pause=0)
+        await come_back(world, names)
+        assert await read(world.nodes["n1"]) == [None] * len(KEYS)
 
     simulate(seed, 3, story)

@@ -305,7 +305,7 @@ class SimNode:
             await asyncio.sleep(0.01)
         done = await self.world.disks.restore(self.node, self.clock, lambda: self.core.members)
         self.world.note(f"{self.node_id} {done}")
-        self.spawn(self.world.disks.keep(self.node))
+        self.spawn(self.world.disks.keep(self.node, self.clock))
         late = self.world.disks.late.get(self.node_id)
         if late is not None:
             self._reading = late, self.spawn(late.run())

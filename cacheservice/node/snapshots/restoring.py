@@ -107,10 +107,12 @@ def missing_from(node_id: str, before: Companions, members: Iterable[Member]) ->
     They may have outlived it, or have later snapshots. One of them, and one owner of each key, are enough.
     """
     present = {member.node_id: member for member in members if member.is_reachable}
-    companions = before.epochs.keys() - {node_id}
+    # Nodes on one host come and go together, and share no keys.
+    beside = {node_id, *(other for other, member in present.items() if member.is_beside(present[node_id]))}
+    companions = before.epochs.keys() - beside
     missing = sorted(companions - present.keys())
-    copies = max((member.replication_factor for member in present.values()), default=1)
-    return missing if len(missing) >= min(copies, len(companions)) else []
+    spare = (max(member.replication_factor for member in present.values()) - 1) * len(beside)
+    return missing if len(missing) > spare or len(missing) == len(companions) else []
 
 
 async def wait_for(

@@ -7,7 +7,6 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass
-from functools import partial
 from itertools import islice
 from typing import TypeVar
 
@@ -103,6 +102,9 @@ class Restorer:
                     is_restored = await self._restore(node, found, members, files)
             except (UnusableSnapshot, OSError) as error:
                 self._found = await in_thread(found.without_snapshot, error)
+        if not is_restored:
+            # Alone in the ring, it would take their keys for missing.
+            await self._let_ahead(members, lambda: "")
         return is_restored
 
     async def end(self, seconds: float) -> None:
@@ -140,6 +142,13 @@ class Restorer:
         def outlived(since: SnapshotTime = latest) -> str:
             return outlived_by(node.node_id, since, self.before, members(), self._clock.wall_ms())
 
+        def missing() -> list[str]:
+            return missing_from(node.node_id, self.before, members())
+
+        async def wait() -> None:
+            await _wait(missing, outlived, self._wait_seconds, "start again")
+            await self._let_ahead(members, outlived)
+
         began = self._clock.now_ms()
         late = None
         journal_size = await in_thread(lambda: found.journal_size)
@@ -157,7 +166,6 @@ class Restorer:
             written = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
             blocks = await files.enter_async_context(aclosing(regrouped(written, entries, room)))
             changes = await files.enter_async_context(aclosing(_read(found.changes())))
-            wait = partial(self._let_ahead, node.node_id, members, outlived)
             late = await restore(node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait)
         if late is None and (who := outlived()):
             _log.info("starting without %s, because %s has later entries", found, who)
@@ -173,22 +181,11 @@ class Restorer:
         return True
 
     async def _let_ahead(
-        self, node_id: str, members: Callable[[], Collection[Member]], outlived: Callable[[], str]
+        self, members: Callable[[], Collection[Member]], outlived: Callable[[], str]
     ) -> None:
-        def missing() -> list[str]:
-            return missing_from(node_id, self.before, members())
-
-        def ahead() -> list[str]:
-            return ahead_of(self.found_ms, members())
-
-        for awaited, seconds, what in (
-            (missing, self._wait_seconds, "start again"),
-            (ahead, AHEAD_SECONDS, "restore later snapshots"),
-        ):
-            if awaited() and not outlived():
-                _log.info("waiting for %s to %s, for %g s at most", ", ".join(awaited()), what, seconds)
-                if others := await wait_for(awaited, outlived, seconds):
-                    _log.warning("serving without %s, which may have later entries", ", ".join(others))
+        await _wait(
+            lambda: ahead_of(self.found_ms, members()), outlived, AHEAD_SECONDS, "restore later snapshots"
+        )
 
     async def _restore_late(
         self, late: LateRestore, found: FoundFiles, began: int, files: AsyncExitStack
@@ -206,6 +203,16 @@ class Restorer:
     def _tell_restored(self, found: FoundFiles, began: int) -> None:
         seconds = (self._clock.now_ms() - began) / 1_000
         _log.info("restored %d entries from %s in %.1f s", self.stats.entries, found, seconds)
+
+
+async def _wait(
+    awaited: Callable[[], list[str]], outlived: Callable[[], str], seconds: float, what: str
+) -> None:
+    """Same as `wait_for`, and logs it."""
+    if awaited() and not outlived():
+        _log.info("waiting for %s to %s, for %g s at most", ", ".join(awaited()), what, seconds)
+        if others := await wait_for(awaited, outlived, seconds):
+            _log.warning("serving without %s, which may have later entries", ", ".join(others))
 
 
 async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:

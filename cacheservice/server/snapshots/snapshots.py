@@ -81,10 +81,15 @@ class Snapshots:
         self.restorer = Restorer(self._folder, clock, settings)
         self.stats = SnapshotStats(self.restorer.stats)
         self._watch: CompanionWatch | None = None
-        """Exists while the node takes part in the cluster, and knows what happens."""
+        """Exists once the node has restored its files."""
+        self._is_in_use = False
+        """Whether the node takes part in the cluster, and knows what happens."""
         self._members: Callable[[], Collection[Member]] = tuple
         self._companions = self.restorer.before
         self._has_news = asyncio.Event()
+        self._is_noted = asyncio.Event()
+        """Set unless the companions have changed since the last attempt to write them."""
+        self._is_noted.set()
         self._is_whole = False
         """Whether the node has held everything that it owns, so that a snapshot may replace earlier ones."""
         self._writing: asyncio.Task[WrittenSnapshot] | None = None
@@ -109,6 +114,7 @@ class Snapshots:
                 _log.error("the snapshot cannot be removed, and will be out of date after a crash: %s", error)
         self.stats.journal.size = self.restorer.stats.journal_size
         self._watch, self._members = CompanionWatch(node, self._clock, self._companions), members
+        self._is_in_use = True
         namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():
             node.shard.journal = Journal(self._node_id, namespaces)
@@ -149,23 +155,29 @@ class Snapshots:
 
     def settled(self) -> None:
         """Must be called when the node has received everything that it owns, after each ring change."""
-        if self._watch is not None:
+        if self._is_in_use:
             self._is_whole = True
             self._look()
 
     async def note_companions(self) -> None:
         """Keeps the files with the companions up to date; never returns."""
+        has_failed = False
         while self._folder is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_SECONDS):
                     await self._has_news.wait()
             self._look()
-            if self._has_news.is_set():
+            if self._has_news.is_set() or has_failed:
                 self._has_news.clear()
                 try:
                     await in_thread(self._folder.note_companions, self._companions)
+                    has_failed = False
                 except OSError as error:
-                    _log.error("cannot note which nodes serve beside this one: %s", error)
+                    if not has_failed:
+                        _log.error("cannot note which nodes serve beside this one: %s", error)
+                    has_failed = True
+                if not self._has_news.is_set():
+                    self._is_noted.set()
         await asyncio.Event().wait()
 
     async def run(self, node: Node) -> None:
@@ -205,7 +217,7 @@ class Snapshots:
     async def write_last(self, node: Node, until: float) -> None:
         """Writes a snapshot of a node that is about to stop, until that time of the loop or a bit longer."""
         self._look()
-        self._watch = None
+        self._is_in_use = False
         if self._folder is None or not self._is_whole:
             return
         until = max(until, asyncio.get_running_loop().time() + LAST_SECONDS)
@@ -214,6 +226,7 @@ class Snapshots:
                 # One that is being written lacks what was written since it was begun.
                 await self._give_up()
                 await self._try(node)
+                await self._is_noted.wait()
         except TimeoutError:
             _log.error("there was not enough time for a last snapshot; the one before is kept")
             # If the volume hangs, this one never ends.
@@ -223,11 +236,14 @@ class Snapshots:
         self._is_whole = False
 
     def _look(self) -> None:
-        if self._watch is not None and self._folder is not None:
-            self._watch.look(self._members())
-            if self._watch.companions != self._companions:
-                self._companions = self._watch.companions
-                self._has_news.set()
+        if self._watch is None or self._folder is None:
+            return
+        if self._is_in_use and self._watch.look(self._members()):
+            self._is_needed.set()
+        if self._watch.companions != self._companions:
+            self._companions = self._watch.companions
+            self._is_noted.clear()
+            self._has_news.set()
 
     async def _give_up(self) -> None:
         """Ends the snapshot that is being written, if any."""
@@ -246,6 +262,8 @@ class Snapshots:
     async def _write(self, node: Node, folder: SnapshotFolder) -> WrittenSnapshot:
         began = self._clock.now_ms()
         taken = SnapshotTime.of(self._clock)
+        self._look()
+        outlived = self._watch.outlived() if self._watch else []
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
         try:
@@ -267,6 +285,9 @@ class Snapshots:
         except OSError:
             self.stats.failed += 1
             raise
+        if self._watch is not None:
+            self._watch.has_written(outlived)
+            self._look()
         self.stats.written += 1
         self.stats.latest = WrittenSnapshot(path, record.entries, writer.size, record.wall_ms)
         seconds = (self._clock.now_ms() - began) / 1_000
