@@ -3,8 +3,9 @@
     python -m benchmarks.restart [--rate 8000] [--keys 5000] [--alpha 0.99] [--only NAME] [--picture FILE]
 
 Three nodes are read 8,000 times a second, in front of an origin that dies at a tenth of that. They come back
-empty; empty, with a limit of the loads a second; warmed with what was read most before; and with their
-snapshots. Prints what was seen, and draws it (docs/restart.png).
+empty; empty, with a limit of the loads a second; warmed from the readers' access log; and with their
+snapshots. Prints what was seen, and draws it (docs/restart.png). The last two pass if the hit ratio is back
+at 99 % of before within ten seconds of all nodes being ready.
 """
 
 from __future__ import annotations
@@ -19,15 +20,17 @@ import uvloop
 
 from benchmarks.failover_load import print_table, say
 from benchmarks.restart_plot import PICTURE, draw
-from benchmarks.restart_run import RESTARTS, Recovery, SteadyLoad, run
+from benchmarks.restart_run import GOAL_SECONDS, RESTARTS, Recovery, Restart, SteadyLoad, run
 
 
-def rows(seen: Recovery) -> dict[str, str]:
+def rows(restart: Restart, seen: Recovery) -> dict[str, str]:
     recovered, end = seen.recovered, seen.times[-1] + 1
+    verdict = "PASS" if seen.meets_goal else "FAIL"
     return {
         "hit ratio before": f"{seen.before:.2%}",
         "all nodes ready after": f"{seen.ready:.1f} s",
         "99 % of that ratio again": "not yet" if recovered is None else f"{recovered:.1f} s later",
+        f"  within {GOAL_SECONDS} s": verdict if restart.has_goal else "",
         "origin queries": f"{len(seen.queries):,}",
         "  in a second, most": f"{max(seen.queries_by_second):,}",
         "failed reads": f"{sum(seen.failed):,}",
@@ -54,7 +57,7 @@ def main() -> None:
                 with TemporaryDirectory() as folder:
                     results[restart.name] = runner.run(run(restart, load, Path(folder)))
                 say(f"{restart.name}: done, load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
-    print_table({name: rows(seen) for name, seen in results.items()})
+    print_table({each.name: rows(each, results[each.name]) for each in RESTARTS if each.name in results})
     draw(results, load.capacity, options.picture)
 
 

@@ -8,6 +8,8 @@ time as JSON. Open loop: reads are due at a fixed rate, whether those before the
 
 Each reader asks the cache, and if that has no value, for the value through get_or_load. While no node can be
 reached, its read fails: an origin that dies at a tenth of the reads cannot stand in for the cache.
+
+All processes append to one access log, in the format `keys` of docs/traces.md.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import os
 import sys
 from dataclasses import dataclass
 from functools import cache
+from pathlib import Path
 
 import uvloop
 
@@ -52,6 +55,10 @@ class ReaderOptions:
     index: int
     """Of this process, from 0."""
     seconds: float
+    log: str
+    """Path of the access log."""
+    logged_seconds: float
+    """The log has the reads that are due so long from the beginning."""
 
     @property
     def share(self) -> Share:
@@ -98,6 +105,28 @@ class Answers:
             kind[window] += 1
 
 
+class AccessLog:
+    """A line for each read. Those of a window are written at once, so that processes do not mix theirs."""
+
+    def __init__(self, path: Path, until: float) -> None:
+        self._path = path
+        self._until = until
+        self._lines: list[str] = []
+
+    def add(self, key: str, due: float) -> None:
+        if due < self._until:
+            self._lines.append(f"{key}\n")
+
+    async def keep(self) -> None:
+        """Writes the lines as they come; never returns."""
+        while True:
+            await asyncio.sleep(WINDOW_SECONDS)
+            if self._lines:
+                with self._path.open("ab", buffering=0) as file:
+                    file.write("".join(self._lines).encode())
+                self._lines.clear()
+
+
 async def run(options: ReaderOptions) -> Answers:
     clock = SystemPacingClock()
     share = options.share
@@ -106,9 +135,11 @@ async def run(options: ReaderOptions) -> Answers:
         print("ready", flush=True)
         begin = float(await asyncio.to_thread(sys.stdin.readline))
         answers = Answers(begin, options.seconds)
+        log = AccessLog(Path(options.log), begin + options.logged_seconds)
 
         async def read(operation: LoadOperation, due: float) -> None:
             [key] = operation[1]
+            log.add(key, due)
             if clock.now() - due > TIMEOUT_SECONDS:
                 answers.add(answers.failed, clock.now())
                 return
@@ -132,10 +163,12 @@ async def run(options: ReaderOptions) -> Answers:
             clock,
             lambda _: None,
         )
+        logging_reads = asyncio.create_task(log.keep())
         running = asyncio.create_task(loop.run())
         await asyncio.sleep(begin + options.seconds - clock.now())
         loop.stop()
         await running
+        logging_reads.cancel()
     clock.close()
     return answers
 

@@ -26,12 +26,12 @@ DOWN_SECONDS = 10
 """Time that the origin needs to start again after it has broken down."""
 ENOUGH = 0.99
 """Part of the former hit ratio with which the cluster counts as recovered."""
+GOAL_SECONDS = 10
+"""Time from when all nodes are ready in which a cluster with a log or with snapshots has to recover."""
 _LEASE_SECONDS = 2
 _SNAPSHOT_SECONDS = 5
 _LEAD_SECONDS = 0.5
 """From when all readers are told to begin until they do."""
-_ASKED_BEFORE_SECONDS = 3.0
-"""How long before the nodes are killed they are asked what is read most."""
 
 
 @dataclass(frozen=True)
@@ -42,14 +42,19 @@ class Restart:
     is_limited: bool = True
     """Whether the nodes limit the loads a second to what the origin bears."""
     is_warmed: bool = False
-    """Whether `cacheservice warm` loads what was read most before."""
+    """Whether `cacheservice warm` loads the keys in the readers' access log."""
     has_snapshots: bool = False
+
+    @property
+    def has_goal(self) -> bool:
+        """Whether GOAL_SECONDS applies. Cold starts are there for comparison."""
+        return self.is_warmed or self.has_snapshots
 
 
 RESTARTS = (
     Restart("cold", is_limited=False),
     Restart("cold, loads limited"),
-    Restart("warmed", is_warmed=True),
+    Restart("warmed from the log", is_warmed=True),
     Restart("snapshots", has_snapshots=True),
 )
 
@@ -110,6 +115,10 @@ class Recovery:
         at = max(low, default=0.0) + WINDOW_SECONDS / 2
         return None if at > self.times[-1] else max(0.0, at - self.ready)
 
+    @property
+    def meets_goal(self) -> bool:
+        return self.recovered is not None and self.recovered <= GOAL_SECONDS
+
     def failed_between(self, begin: float, end: float) -> int:
         return sum(count for time, count in zip(self.times, self.failed, strict=True) if begin <= time < end)
 
@@ -160,7 +169,7 @@ async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
     """Returns what is seen with a cluster and an origin that are made for it, in an empty folder."""
     socket = os.environ[SOCKET] = str(folder / "origin")
     numbers = load.capacity * QUERY_SECONDS, load.capacity * MAX_QUEUED_SECONDS, DOWN_SECONDS
-    hot_keys = folder / "hotkeys.json"
+    log = folder / "access.log"
     nodes = RestartedNodes(folder, *_flags(restart, load, folder))
     async with AsyncExitStack() as stack:
         origin = await stack.enter_async_context(
@@ -173,7 +182,7 @@ async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
             await client.set_many({f"{PREFIX}{number}": b"3 reviews" * 10 for number in range(load.keys)})
         readers = [
             await stack.enter_async_context(
-                Program("benchmarks.restart_readers", json.dumps(asdict(_options(load, index, nodes))))
+                Program("benchmarks.restart_readers", json.dumps(asdict(_options(load, index, nodes, log))))
             )
             for index in range(load.processes)
         ]
@@ -182,19 +191,13 @@ async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
         begin = time.monotonic() + _LEAD_SECONDS
         reading = asyncio.gather(*(program.finish(f"{begin}\n") for program in readers))
         killed = begin + load.before
-        await asyncio.sleep(killed - _ASKED_BEFORE_SECONDS - time.monotonic())
-        if restart.is_warmed:
-            listed = ("hotkeys", "--hours", "1", "--limit", "10000", "--json")
-            await asyncio.to_thread(nodes.command, hot_keys, *listed)
         await asyncio.sleep(killed - time.monotonic())
         await asyncio.to_thread(nodes.kill)
         await asyncio.to_thread(nodes.start)
         ready = time.monotonic()
         if restart.is_warmed:
             loader = ("--loader", "benchmarks.restart_readers:load", "--concurrency", "100")
-            await asyncio.to_thread(
-                nodes.command, folder / "warmed", "warm", "--from", str(hot_keys), *loader
-            )
+            await asyncio.to_thread(nodes.command, folder / "warmed", "warm", "--from", str(log), *loader)
         counts = await reading
         queries = [moment - killed for moment in await origin.finish()]
     hits, misses, failed = (
@@ -214,6 +217,16 @@ def _flags(restart: Restart, load: SteadyLoad, folder: Path) -> list[str]:
     return flags
 
 
-def _options(load: SteadyLoad, index: int, nodes: RestartedNodes) -> ReaderOptions:
+def _options(load: SteadyLoad, index: int, nodes: RestartedNodes, log: Path) -> ReaderOptions:
     seconds = load.before + load.after
-    return ReaderOptions(nodes.addresses, load.keys, load.alpha, load.rate, load.processes, index, seconds)
+    return ReaderOptions(
+        nodes.addresses,
+        load.keys,
+        load.alpha,
+        load.rate,
+        load.processes,
+        index,
+        seconds,
+        str(log),
+        load.before,
+    )
