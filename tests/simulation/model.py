@@ -68,18 +68,20 @@ class ModelClient:
         while not self.is_told_to_stop:
             await asyncio.sleep(self._random.uniform(0, 2 * pause_seconds))
             node = self._some_node()
-            if node is None:
-                continue
-            chance = self._random.random()
-            key = self._random.choice(self._keys)
-            if chance < 0.35:
-                await self._write(node, key)
-            elif chance < 0.42:
-                await self._delete(node, key)
-            elif chance < 0.45:
-                await self._invalidate(node)
-            else:
-                await self.read(node, key)
+            if node is not None:
+                await self._operate(node)
+
+    async def _operate(self, node: SimNode) -> None:
+        chance = self._random.random()
+        key = self._random.choice(self._keys)
+        if chance < 0.35:
+            await self._write(node, key)
+        elif chance < 0.42:
+            await self._delete(node, key)
+        elif chance < 0.45:
+            await self._invalidate(node)
+        else:
+            await self.read(node, key)
 
     async def read(self, node: SimNode, key: str) -> bytes | None:
         """What the node finds; Violation when it should not."""

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from math import inf
 from random import Random
 
 import pytest
 
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.operations import Set
+from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import in_simulation
-from tests.simulation.model import ModelClient, check_agreement
+from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
 from tests.simulation.virtual_time import run
-from tests.simulation.world import World
+from tests.simulation.world import SimNode, World
 
 CLIENTS = 4
 KEYS_OF_A_CLIENT = 6
@@ -20,6 +24,42 @@ PAUSE_SECONDS = 0.05
 POWER_CUTS = 4
 SKEW_MS = 500
 """How far each node's clock may be off."""
+
+
+class JournalClient(ModelClient):
+    """Also remembers what was possible earlier, because a power cut may bring that back."""
+
+    def __init__(self, world: World, name: str, random: Random) -> None:
+        super().__init__(world, name, KEYS_OF_A_CLIENT, random, is_strict=True)
+        self._earlier: list[tuple[float, dict[str, set[bytes | None]], dict[str, int]]] = [(-inf, {}, {})]
+        """`possible` and `versions` after each operation, and when that was."""
+        self._invalidated_at = -inf
+
+    def may_have_lost(self, since: float) -> None:
+        """Each key may hold again whatever it could at that time of the loop, or later."""
+        first = max(place for place, (at, _, _) in enumerate(self._earlier) if at <= since)
+        for _, possible, _ in self._earlier[first:]:
+            for key, values in self.possible.items():
+                values |= possible.get(key, {None})
+        if self._invalidated_at > since:
+            # The invalidation may be on a disk, and hit a value whose replacement is not.
+            for values in self.possible.values():
+                values.add(None)
+        self.versions = dict(self._earlier[first][2])
+        self._earlier.clear()
+        self._remember(-inf)
+
+    async def _operate(self, node: SimNode) -> None:
+        await super()._operate(node)
+        self._remember(asyncio.get_running_loop().time())
+
+    async def _invalidate(self, node: SimNode) -> None:
+        await super()._invalidate(node)
+        self._invalidated_at = asyncio.get_running_loop().time()
+
+    def _remember(self, at: float) -> None:
+        possible = {key: set(values) for key, values in self.possible.items()}
+        self._earlier.append((at, possible, dict(self.versions)))
 
 
 async def write_snapshots(world: World, random: Random) -> None:
@@ -31,9 +71,23 @@ async def write_snapshots(world: World, random: Random) -> None:
             node.spawn(world.disks.write(node.node, node.clock))
 
 
-async def cut_the_power(world: World, random: Random, *, lose_a_disk: bool) -> None:
+async def fill_a_disk(world: World, clients: Sequence[JournalClient], random: Random) -> None:
+    """Lets the clients work for some time while the disk of one node is full."""
+    failures = sum(client.failures for client in clients)
+    world.disks.full.add(random.choice(list(world.nodes)))
+    await asyncio.sleep(random.uniform(0, 5))
+    if world.namespaces.default.journal is JournalMode.SECOND:
+        assert sum(client.failures for client in clients) == failures, "writes have to go on"
+        # Only the other owner has these on its disk, and it may return later than this one.
+        world.may_be_old = True
+
+
+async def cut_the_power(
+    world: World, clients: Sequence[JournalClient], random: Random, *, lose_a_disk: bool
+) -> None:
     """All nodes crash, and return within some seconds, in any order."""
     world.may_miss = True
+    cut_at = asyncio.get_running_loop().time()
     names = list(world.nodes)
     for name in names:
         world.crash(name)
@@ -43,20 +97,20 @@ async def cut_the_power(world: World, random: Random, *, lose_a_disk: bool) -> N
     # A process takes longer to start than clocks differ. Otherwise the first nodes to return could write a
     # key at an earlier version than one that is on the disk of another.
     await asyncio.sleep(2 * SKEW_MS / 1_000)
+    if world.namespaces.default.journal is JournalMode.SECOND:
+        for client in clients:
+            client.may_have_lost(cut_at - 1)
     for name in names:
         await asyncio.sleep(random.choice((0.01, 1, 5)))
         world.start(name)
 
 
-async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool, fill_a_disk: bool = False) -> None:
+async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool, has_full_disk: bool = False) -> None:
     random = Random(seed)
     namespaces = Namespaces(NamespacePolicy(journal=mode, is_compressed=bool(seed % 2)))
     world = World(seed, random.randint(3, 5), max_skew_ms=SKEW_MS, namespaces=namespaces)
     await world.until_whole(30)
-    clients = [
-        ModelClient(world, f"client{number}", KEYS_OF_A_CLIENT, Random(random.random()), is_strict=True)
-        for number in range(CLIENTS)
-    ]
+    clients = [JournalClient(world, f"client{number}", Random(random.random())) for number in range(CLIENTS)]
     snapshots = asyncio.create_task(write_snapshots(world, random))
     try:
         for _ in range(POWER_CUTS):
@@ -64,21 +118,15 @@ async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool, fill_a_disk:
                 client.is_told_to_stop = False
             working = [asyncio.create_task(client.work(PAUSE_SECONDS)) for client in clients]
             await asyncio.sleep(random.uniform(1, 20))
-            if mode is JournalMode.SECOND:
-                for client in clients:
-                    client.is_told_to_stop = True
-                await asyncio.gather(*working)
-                await asyncio.sleep(1)
-            if fill_a_disk:
-                world.disks.full.add(random.choice(list(world.nodes)))
-                await asyncio.sleep(random.uniform(0, 5))
-            await cut_the_power(world, random, lose_a_disk=lose_a_disk)
+            if has_full_disk:
+                await fill_a_disk(world, clients, random)
+            await cut_the_power(world, clients, random, lose_a_disk=lose_a_disk)
             world.disks.full.clear()
             if random.random() < 0.5:
                 # Again before everybody has what it owns.
                 await asyncio.sleep(random.uniform(0, 3))
                 world.may_be_old = True
-                await cut_the_power(world, random, lose_a_disk=False)
+                await cut_the_power(world, clients, random, lose_a_disk=False)
             for client in clients:
                 client.is_told_to_stop = True
             await asyncio.gather(*working)
@@ -105,9 +153,35 @@ def test_nothing_is_lost_that_was_acknowledged(seed: int, lose_a_disk: bool) -> 
 
 @pytest.mark.parametrize("seed", [*range(2), *in_simulation(range(2, 20))])
 def test_nothing_is_lost_that_was_acknowledged_while_a_disk_was_full(seed: int) -> None:
-    run(story(seed, JournalMode.WRITE, lose_a_disk=False, fill_a_disk=True))
+    run(story(seed, JournalMode.WRITE, lose_a_disk=False, has_full_disk=True))
 
 
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 20))])
-def test_nothing_is_lost_that_is_older_than_a_second(seed: int) -> None:
-    run(story(seed, JournalMode.SECOND, lose_a_disk=False))
+@pytest.mark.parametrize("has_full_disk", [False, True])
+def test_nothing_is_lost_that_is_older_than_a_second(seed: int, has_full_disk: bool) -> None:
+    run(story(seed, JournalMode.SECOND, lose_a_disk=False, has_full_disk=has_full_disk))
+
+
+@pytest.mark.xfail(reason="a node does not tell the others of the fences that it has restored")
+def test_an_invalidation_reaches_a_node_that_returns_first_and_without_it() -> None:
+    async def scenario() -> list[str]:
+        world = World(0, 2, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+        try:
+            await world.until_whole(30)
+            await world.nodes["n2"].serve(Set("cart:1", b"old"), TIMEOUT_MS)
+            world.disks.full.add("n1")
+            done = await world.nodes["n2"].node.invalidations.invalidate(
+                FenceKind.PREFIX, "cart:", TIMEOUT_MS
+            )
+            assert not done.unreachable
+            world.stop()
+            world.disks.full.clear()
+            for name in ("n1", "n2"):
+                world.start(name)
+                await asyncio.sleep(10)
+            await world.until_whole(60)
+            return [name for name, node in world.nodes.items() if len(node.node.shard.store)]
+        finally:
+            world.stop()
+
+    assert run(scenario()) == []
