@@ -162,7 +162,6 @@ def test_nothing_is_lost_that_is_older_than_a_second(seed: int, has_full_disk: b
     run(story(seed, JournalMode.SECOND, lose_a_disk=False, has_full_disk=has_full_disk))
 
 
-@pytest.mark.xfail(reason="a node does not tell the others of the fences that it has restored")
 def test_an_invalidation_reaches_a_node_that_returns_first_and_without_it() -> None:
     async def scenario() -> list[str]:
         world = World(0, 2, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))

@@ -68,7 +68,7 @@ class Invalidations:
         self._under_way: set[asyncio.Task[int]] = set()
         self._noted = 0
         self._own: dict[int, Fence] = {}
-        """Fences of invalidations requested from this node, by number, until all nodes have them."""
+        """Fences that were made or restored here, by number, until all nodes have them."""
         self._others_return_until = 0
         """Until when other nodes may return with entries of earlier times."""
         self._told: dict[str, tuple[int, int]] = {}
@@ -81,6 +81,12 @@ class Invalidations:
         """
         self._others_return_until = self._clock.now_ms() + TOMBSTONE_MS
 
+    def note(self, fence: Fence) -> None:
+        """Records a fence that was made or restored here, so that the other nodes get it, too."""
+        self._noted += 1
+        self._own[self._noted] = fence
+        self._shard.fence(fence)
+
     async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
         """Removes what was written before, on all nodes. Entries written meanwhile may or may not survive.
 
@@ -91,9 +97,7 @@ class Invalidations:
         reading_ms = min(READING_MS, max(1, timeout_ms // 3))
         readings = await asyncio.gather(*(self._reading(node_id, reading_ms) for node_id in others))
         fence = Fence(kind, pattern, max([self._shard.reading(), *filter(None, readings)]))
-        self._noted += 1
-        self._own[self._noted] = fence
-        self._shard.fence(fence)
+        self.note(fence)
         fate = self._fate(fence, max(1, deadline - self._clock.now_ms()))
         telling_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         here, *there = await asyncio.gather(

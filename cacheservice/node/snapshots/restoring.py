@@ -199,7 +199,7 @@ async def _store(
         async for rows in slices(block.rows, KEYS_AT_A_TIME, node.shard):
             if block.kind == FENCES:
                 for row in rows:
-                    node.shard.fence(fence_from(row))
+                    node.invalidations.note(fence_from(row))
             else:
                 changes = changes_from(block.kind, rows, shift)
                 node.replica.put_back(without_dead(changes, clock.now_ms()))
