@@ -29,12 +29,12 @@ async def pass_time(seconds: float) -> None:
     await asyncio.sleep(15)
 
 
-def simulate(seed: int, count: int, story: Callable[[World], Awaitable[None]]) -> None:
+def simulate(seed: int, count: int, story: Callable[[World], Awaitable[None]], workers: int = 1) -> None:
     """With odd seeds, the nodes compress."""
 
     async def once() -> None:
         namespaces = Namespaces(NamespacePolicy(is_compressed=bool(seed % 2)))
-        world = World(seed, count, max_skew_ms=500, namespaces=namespaces)
+        world = World(seed, count, max_skew_ms=500, namespaces=namespaces, workers=workers)
         world.disks.are_there = True
         await world.until_whole(20)
         try:
@@ -434,3 +434,23 @@ def test_a_node_that_crashed_before_its_first_snapshot_does_not_restore_the_one_
         assert await read(world.nodes["n1"]) == [None] * len(KEYS)
 
     simulate(seed, 3, story)
+
+
+def test_the_workers_of_a_crashed_host_bring_nothing_back() -> None:
+    """They are two, but shared no keys."""
+
+    async def story(world: World) -> None:
+        await write(world, KEYS, b"old")
+        await snapshot_all(world)
+        names = list(world.nodes)
+        world.crash("n5")
+        world.crash("n6")
+        await world.until_whole(60)
+        await world.nodes["n1"].node.execute([Set(key, b"", ttl_ms=1) for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await stop_all(world, pause=0)
+        for name in names:
+            world.start(name)
+        await world.until_whole(60)
+        assert await read(world.nodes["n1"]) == [None] * len(KEYS)
+
+    simulate(0, 6, story, workers=2)
