@@ -66,7 +66,8 @@ class Member:
     protocol: int = 0
     """See PROTOCOL."""
     snapshot: int = 0
-    """When the snapshot that its process found was begun, in milliseconds since 1970; 0 if there was none."""
+    """When the snapshot that its process found was begun, in milliseconds since 1970; 0 if there was none.
+    1 if its journal lacks changes."""
     outlived: tuple[int, ...] = ()
     """Processes of other nodes whose files are out of date, as its own files said at its start."""
 

@@ -183,7 +183,7 @@ class Member(_message.Message):
     """What it can do with other nodes: raised with each change of that. 0 from versions that do not announce it."""
     snapshot: _builtins.int
     """When the snapshot was taken that its process found when it started, in milliseconds since 1970; 0 when there
-    was none.
+    was none, and 1 when its journal lacks changes.
     """
     @_builtins.property
     def outlived(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

@@ -27,6 +27,7 @@ from cacheservice.node.snapshots.companions import Companions, CompanionWatch
 from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import (
     AHEAD_SECONDS,
+    WITH_GAP_MS,
     JournalBlock,
     SnapshotTime,
     ahead_of,
@@ -86,14 +87,18 @@ class Disks:
         self._watches: dict[Node, tuple[CompanionWatch, Callable[[], Collection[Member]]]] = {}
         self._needed: set[Node] = set()
         """Nodes whose next snapshot must not wait."""
+        self._gaps: dict[str, object] = {}
+        """By node: stands for the last time that its journal lacked changes, until a later snapshot."""
         self._rng = rng
 
     def lose(self, node_id: str) -> None:
         """As a volume that is gone."""
-        for files in (self.snapshots, self.journals, self._companions):
+        for files in (self.snapshots, self.journals, self._companions, self._gaps):
             files.pop(node_id, None)
 
     def found_ms(self, node_id: str) -> int:
+        if node_id in self._gaps:
+            return WITH_GAP_MS
         snapshot, journals = self.snapshots.get(node_id), self._current(node_id)
         if journals and (snapshot is None or journals[0].starts_over):
             return journals[0].taken.wall_ms
@@ -134,7 +139,7 @@ class Disks:
         journals = self.journals.get(node.node_id, [])
         if node.shard.journal is not None:
             journals.append(SavedJournal(taken, starts_over=False))
-        begun = len(journals)
+        begun, gap = len(journals), self._gaps.get(node.node_id)
         blocks = []
         dictionaries: dict[str, Dictionary] = {}
         async for block in capture(node.shard, clock, dictionaries):
@@ -144,6 +149,8 @@ class Disks:
             return
         self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()])
         del journals[: max(0, begun - 1)]
+        if self._gaps.get(node.node_id) is gap:
+            self._gaps.pop(node.node_id, None)
         watch.has_written(outlived)
         self._companions[node.node_id] = watch.companions
 
@@ -158,7 +165,9 @@ class Disks:
             blocks = [(block.kind, pack_rows(block.rows)) for block in blocks_of(notes)]
             await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
             journal.failure = "no space left on device" if node.node_id in self.full else ""
-            if not journal.failure:
+            if journal.failure:
+                self._gaps[node.node_id] = object()
+            else:
                 self.journals[node.node_id][-1].blocks.extend(blocks)
             notes.settle(journal.failure)
 

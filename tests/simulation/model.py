@@ -115,7 +115,7 @@ class ModelClient:
     async def _delete(self, node: SimNode, key: str) -> None:
         answer = await self._execute(node, Delete(key))
         # A removal does not say on how many nodes it is: it counts as sure in quiet times only.
-        is_sure = isinstance(answer, DeleteAnswer) and self._world.is_whole() and not self._world.disks.full
+        is_sure = isinstance(answer, DeleteAnswer) and self._world.is_whole()
         self._note(key, None, is_sure=is_sure)
 
     async def _invalidate(self, node: SimNode) -> None:

@@ -39,6 +39,8 @@ from cacheservice.store import version_of
 AHEAD_SECONDS = 120.0
 """Maximum time that a node waits for others to restore their later snapshots."""
 LOOK_SECONDS = 0.02
+WITH_GAP_MS = 1
+"""The time that a node tells for files whose journal lacks changes, so that it lets all others ahead."""
 ROUNDING_MS = 2
 """By how much two clocks may seem to differ because their readings are whole milliseconds."""
 
@@ -104,7 +106,8 @@ def ahead_of(own_ms: int, members: Iterable[Member]) -> list[str]:
 def missing_from(node_id: str, before: Companions, members: Iterable[Member]) -> list[str]:
     """Returns the companions of the node's last process that are not back, if it cannot do without them.
 
-    They may have outlived it, or have later snapshots. One of them, and one owner of each key, are enough.
+    They may have outlived it, or have later snapshots. One of them, and one owner of each key, are enough,
+    unless the node's journal has a gap: any of them may be the only one that has a change.
     """
     present = {member.node_id: member for member in members if member.is_reachable}
     # Nodes on one host come and go together, and share no keys.
@@ -112,7 +115,8 @@ def missing_from(node_id: str, before: Companions, members: Iterable[Member]) ->
     companions = before.epochs.keys() - beside
     missing = sorted(companions - present.keys())
     spare = (max(member.replication_factor for member in present.values()) - 1) * len(beside)
-    return missing if len(missing) > spare or len(missing) == len(companions) else []
+    has_gap = present[node_id].snapshot == WITH_GAP_MS
+    return missing if has_gap or len(missing) > spare or len(missing) == len(companions) else []
 
 
 async def wait_for(

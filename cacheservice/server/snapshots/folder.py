@@ -39,6 +39,7 @@ _log = logging.getLogger(__name__)
 COMPLETE: Final = ".snapshot"
 JOURNAL: Final = ".journal"
 UNFINISHED: Final = ".unfinished"
+GAP: Final = ".gap"
 SET_ASIDE: Final = ".unusable"
 LOCK: Final = "lock"
 _COMPANIONS: Final = "companions.json"
@@ -160,6 +161,18 @@ class SnapshotFolder:
         self._sync()
         return writer
 
+    def note_gap(self, taken: SnapshotTime) -> None:
+        """Remembers, if it can, that the journal lacks changes up to that time. That takes no space."""
+        with suppress(OSError):
+            path = self._path / f"{self._next_name(taken)}{GAP}"
+            path.touch()
+            self._remove_gaps(path)
+            self._sync()
+
+    def has_gap(self) -> bool:
+        """Whether the journal has lacked changes since the latest snapshot was begun."""
+        return bool(self._numbered(GAP))
+
     def leave_room(self, size: int) -> None:
         """Makes sure that a snapshot of that size fits, or the rest of the one that is being written.
 
@@ -228,6 +241,7 @@ class SnapshotFolder:
         for old in self._complete()[: -self._kept]:
             old.unlink()
         self._remove_covered()
+        self._remove_gaps(path)
         return path, record
 
     def discard(self, writer: SnapshotWriter) -> None:
@@ -252,7 +266,7 @@ class SnapshotFolder:
         )
 
     def _next_name(self, taken: SnapshotTime) -> str:
-        numbers = (int(path.stem) for suffix in (COMPLETE, JOURNAL) for path in self._numbered(suffix))
+        numbers = (int(path.stem) for suffix in (COMPLETE, JOURNAL, GAP) for path in self._numbered(suffix))
         return f"{max([taken.wall_ms, *(number + 1 for number in numbers)]):0{_DIGITS}}"
 
     def _remove_covered(self) -> None:
@@ -260,6 +274,11 @@ class SnapshotFolder:
         oldest = min((path.stem for path in self._complete()), default="")
         for path in self._numbered(JOURNAL):
             if path.stem < oldest:
+                path.unlink(missing_ok=True)
+
+    def _remove_gaps(self, before: Path) -> None:
+        for path in self._numbered(GAP):
+            if path.stem < before.stem:
                 path.unlink(missing_ok=True)
 
     def _used(self) -> int:

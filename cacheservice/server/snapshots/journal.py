@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from cacheservice.clock import Clock
 from cacheservice.node.shard.journal import Journal, Notes
@@ -134,13 +135,18 @@ class JournalKeeper:
         except OSError as error:
             self._failed(error)
             self._give_up(notes)
+            await self._note_gap()
             return
         notes.settle()
         if self._journal.failure:
             self._journal.failure = ""
             self._stats.is_failing = False
+            await self._note_gap()
             self._needs_snapshot.set()
             _log.warning("the journal is written again, after %d changes were lost", self._stats.lost)
+
+    async def _note_gap(self) -> None:
+        await run_in(self._thread, partial(self._folder.note_gap, SnapshotTime.of(self._clock)))
 
     async def _append(self, notes: Notes) -> None:
         if self._writer is not None:

@@ -19,6 +19,7 @@ from cacheservice.node.snapshots.companions import Companions
 from cacheservice.node.snapshots.late import LateRestore
 from cacheservice.node.snapshots.restoring import (
     AHEAD_SECONDS,
+    WITH_GAP_MS,
     SnapshotTime,
     ahead_of,
     missing_from,
@@ -65,6 +66,8 @@ class Restorer:
         since = None if self._found is None else self._found.whole_since
         self.found_ms = 0 if since is None else since.wall_ms
         """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
+        if since is not None and folder is not None and folder.has_gap():
+            self.found_ms = WITH_GAP_MS
         self.before = folder.companions() if folder else Companions()
         """The companions of the last process."""
         self._late: LateRestore | None = None

@@ -17,12 +17,15 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
+from cacheservice.config import Settings
 from cacheservice.errors import NotOnDisk, ResourceExhausted
 from cacheservice.node.shard import tombstones
+from cacheservice.node.snapshots.restoring import WITH_GAP_MS
 from cacheservice.server.app import NodeServer
 from cacheservice.server.snapshots.folder import SnapshotFolder
+from cacheservice.server.snapshots.restorer import Restorer
 from tests.resource_limits import limited
-from tests.server.serving import address_of, started
+from tests.server.serving import OF_TESTS, address_of, started
 from tests.server.snapshots.test_snapshots import snapshot
 from tests.waiting import until
 
@@ -238,6 +241,7 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
             found = await client.get_many(["cart:1", "cart:2", "page:1"])
             assert found == {"cart:1": b"2", "page:1": b"2"}
             assert stats.is_failing
+            await until(lambda: any(folder.rglob("*.gap")))
         await until(lambda: not stats.is_failing)
         assert stats.lost >= 1
         await client.set("cart:3", b"3")
@@ -245,6 +249,26 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
         await until(lambda: server._snapshots.stats.written)
         found = await left_by(folder, ["seen:1", *KEYS], journal="none", namespaces=namespaces)
     assert found == {"cart:1": b"2", "cart:3": b"3", "seen:1": b"2"}
+
+
+async def test_a_node_whose_journal_has_a_gap_lets_others_ahead_until_it_has_a_snapshot(folder: Path) -> None:
+    def found_ms() -> int:
+        files = SnapshotFolder(folder / "n1", settings.cluster_id, "n1", 2, 1)
+        restorer = Restorer(files, SystemClock(), settings)
+        assert restorer._found is not None
+        restorer._found.close()
+        return restorer.found_ms
+
+    settings = Settings(**OF_TESTS)
+    async with AsyncExitStack() as stack:
+        _, client = await serving(stack, folder, journal="write")
+        with limited(resource.RLIMIT_FSIZE, 0):
+            with pytest.raises(NotOnDisk):
+                await client.set("cart:1", b"1")
+            await until(lambda: any(folder.rglob("*.gap")))
+            assert found_ms() == WITH_GAP_MS
+        await until(lambda: not any(folder.rglob("*.gap")))
+    assert found_ms() > WITH_GAP_MS
 
 
 async def test_a_snapshot_counts_although_the_disk_was_full_when_the_node_started(folder: Path) -> None:
