@@ -23,8 +23,8 @@ OTHERS: Final = "*"
 """Stands for all other namespaces, or callers."""
 WRITE: Final = -1
 DELETE: Final = -2
-MAX_NOTED: Final = 250
-"""Number of keys that are noted before they are counted. So hot keys are noticed within half a second."""
+MAX_NOTED: Final = 50
+"""Number of keys that are noted before they are counted, in half a millisecond. Requests wait meanwhile."""
 
 Noted = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
 """Number of operations that each key stands for; the keys; for each the GetOutcome of its read, or WRITE or

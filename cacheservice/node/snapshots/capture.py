@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from itertools import chain, compress
 from operator import not_
 
@@ -33,10 +33,13 @@ ROWS_AT_A_TIME = 1_000
 
 
 async def capture(
-    shard: Shard, clock: Clock, dictionaries: dict[str, Dictionary] | None = None
+    shard: Shard,
+    clock: Clock,
+    dictionaries: dict[str, Dictionary] | None = None,
+    pause: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[SnapshotBlock]:
     """Yields the entries, then the tombstones and fences. Notes in `dictionaries`, by namespace, the one with
-    the highest rank that any of these entries was compressed with.
+    the highest rank that any of these entries was compressed with. Calls `pause` after every second step.
 
     The keys of each segment are listed once, so that every entry that exists all the time is in exactly one
     block. Removals come last: of an entry that is removed meanwhile, at least the tombstone is found.
@@ -59,6 +62,8 @@ async def capture(
         recent, older = by_age(alive, since)
         for block in chain(levels[KEPT + 1 + level].add(recent), levels[OLDER + level].add(older)):
             yield block
+        if level % 2:
+            pause()
         await asyncio.sleep(0)
     for block in map(Level.take, levels):
         if block.rows:

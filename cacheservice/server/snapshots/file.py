@@ -6,7 +6,6 @@ docs/snapshots.md has the details. Everything here blocks, and belongs in a work
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Collection, Iterable, Iterator
 from functools import cached_property
 from io import FileIO
@@ -17,21 +16,21 @@ from typing import Final
 
 from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
 from xxhash import xxh3_64_intdigest
-from zstandard import ZstdCompressor, ZstdDecompressor
+from zstandard import COMPRESSOBJ_FLUSH_BLOCK, ZstdCompressor, ZstdDecompressor
 
 from cacheservice.node.shard.hourly_reads import HourOfReads
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.snapshots.blocks import ENTRIES, KINDS, SnapshotBlock
 from cacheservice.node.snapshots.restoring import SnapshotTime
+from cacheservice.server.snapshots.worker import as_batch_work, step_aside
 from cacheservice.store import Dictionary
 
 TITLE: Final = b"cacheservice snapshot "
 FORMAT: Final = 1
 FIRST_LINE: Final = TITLE + b"%d\n" % FORMAT
 COMPRESSION_LEVEL: Final = 1
-STEP_BYTES: Final = 128 * 1024
-"""Number of bytes that are compressed without a pause: one of zstandard's blocks, in half a millisecond."""
-PAUSE_SECONDS: Final = 1e-5
+STEP_BYTES: Final = 64 * 1024
+"""Number of bytes that are compressed without a pause: one of zstandard's blocks, in 0.3 ms."""
 
 _END: Final = Struct("<QQ8s")
 _END_MARK: Final = b"complete"
@@ -174,16 +173,17 @@ class SnapshotWriter:
         self._file.close()
 
     def _compressed(self, data: bytes) -> bytes:
-        """Returns one frame, and leaves the processor to others between the steps.
-
-        If the event loop or a client wakes up on the core of a thread that computes, Linux lets the thread
-        finish its time slice first, which takes milliseconds.
-        """
+        """Returns one frame, and leaves the processor to others between the steps."""
         frame, view = self._compressor.compressobj(size=len(data)), memoryview(data)
-        parts = [frame.compress(view[:STEP_BYTES])]
-        for start in range(STEP_BYTES, len(data), STEP_BYTES):
-            time.sleep(PAUSE_SECONDS)
-            parts.append(frame.compress(view[start : start + STEP_BYTES]))
+        parts: list[bytes] = []
+        with as_batch_work():
+            for start in range(0, len(data), STEP_BYTES):
+                if start:
+                    step_aside()
+                parts += (
+                    frame.compress(view[start : start + STEP_BYTES]),
+                    frame.flush(COMPRESSOBJ_FLUSH_BLOCK),
+                )
         return b"".join([*parts, frame.flush()])
 
     def _write(self, data: bytes) -> None:

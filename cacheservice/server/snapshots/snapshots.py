@@ -23,7 +23,7 @@ from cacheservice.server.snapshots.file import SnapshotWriter
 from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.server.snapshots.journal import JournalKeeper, JournalStats
 from cacheservice.server.snapshots.restorer import Restorer, RestoreStats
-from cacheservice.server.snapshots.worker import in_thread
+from cacheservice.server.snapshots.worker import in_thread, step_aside
 from cacheservice.store import Dictionary
 
 _log = logging.getLogger(__name__)
@@ -273,7 +273,7 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
-                async with aclosing(capture(node.shard, self._clock, dictionaries)) as blocks:
+                async with aclosing(capture(node.shard, self._clock, dictionaries, step_aside)) as blocks:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
