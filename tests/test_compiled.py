@@ -33,8 +33,8 @@ PASSED_BY_EACH_KEY = (
     "store",
     "wire_format.py",
 )
-LEFT_OUT = {"server/codecs/gossip.py"}
-"""No key passes it, and mypyc 2.4.1 fails on it."""
+LEFT_OUT = {"node/snapshots/companions.py", "server/codecs/gossip.py"}
+"""No key passes them, and mypyc 2.4.1 fails on the second."""
 
 
 def is_compiled(path: Path) -> bool:
