@@ -154,7 +154,10 @@ def check(file: BinaryIO) -> None:
     left = file.seek(0, os.SEEK_END) - _CHECKSUM_BYTES
     if not _TITLE.fullmatch(title) or left < _TITLE_BYTES:
         raise UnreadableRdb("this is no RDB file")
-    file.seek(left)
+    file.seek(left - 1)
+    # A file that is cut off after eight zeros would otherwise pass for one without a checksum.
+    if file.read(1)[0] != _END:
+        raise UnreadableRdb("the file is damaged or incomplete: its end is missing")
     expected = int.from_bytes(file.read(_CHECKSUM_BYTES), "little")
     file.seek(0)
     found = 0

@@ -126,6 +126,13 @@ def test_a_damaged_file_is_refused_before_anything_is_read(name: str, data: st.D
         check(io.BytesIO(content))
 
 
+@pytest.mark.parametrize("name", SAMPLES)
+def test_a_file_that_is_cut_off_after_zeros_is_not_one_without_a_checksum(name: str) -> None:
+    content = SAMPLES[name].read_bytes()
+    with pytest.raises(UnreadableRdb, match="incomplete"):
+        check(io.BytesIO(content[: content.index(bytes(8)) + 8]))
+
+
 @given(st.sampled_from(list(SAMPLES)), st.data())
 def test_without_a_checksum_damage_ends_with_an_error_or_other_entries(
     tmp_path_factory: pytest.TempPathFactory, name: str, data: st.DataObject
@@ -138,7 +145,7 @@ def test_without_a_checksum_damage_ends_with_an_error_or_other_entries(
     if data.draw(st.booleans(), "truncated"):
         del content[data.draw(st.integers(9, len(content) - 1)) :]
     path = tmp_path_factory.getbasetemp() / "damaged.rdb"
-    path.write_bytes(content + bytes(8))
+    path.write_bytes(content + b"\xff" + bytes(8))
     with suppress(UnreadableRdb):
         read(opened(path))
 
