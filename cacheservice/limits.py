@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 MAX_KEY_BYTES: Final = 1024
+MAX_TAG_BYTES: Final = 128
 MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = 1024

@@ -2,31 +2,52 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextvars import ContextVar
-from functools import wraps
-from inspect import isclass, iscoroutinefunction
-from typing import Any, ParamSpec
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import cache, partial, wraps
+from inspect import (
+    Parameter,
+    Signature,
+    isasyncgenfunction,
+    isawaitable,
+    isclass,
+    iscoroutinefunction,
+    isgeneratorfunction,
+    signature,
+)
+from string import Formatter
+from typing import Any, Final, ParamSpec
+from weakref import WeakSet
 
 from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import Scope
 
+from cacheservice.client.client import Client
 from cacheservice.client.loading.read_through import loaded_on
 from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_not_one
-from cacheservice.contrib.http_exchange import HttpExchange, Rule
+from cacheservice.contrib.response_cache.hooks import Installer, current_exchange, optional_exchange
+from cacheservice.contrib.response_cache.inputs import CLIENT
+from cacheservice.contrib.response_cache.policy import (
+    CREDENTIALS,
+    Policy,
+    fitting_tag,
+    header_names,
+    path_tag,
+)
 from cacheservice.contrib.shared_client import SharedClient
+
+try:
+    import fastapi
+except ModuleNotFoundError:
+    fastapi = None  # type: ignore[assignment]
 
 Arguments = ParamSpec("Arguments")
 
-_exchange: ContextVar[HttpExchange] = ContextVar("cacheservice_exchange")
+_DEPENDENCIES: Final = "_cacheservice_response"
+"""The parameter that `cached` adds to an endpoint, for the response on which dependencies set headers."""
 
-
-class _Answered(Exception):
-    """Ends a request whose response a dependency has found in the cache."""
-
-    def __init__(self, response: Response) -> None:
-        self.response = response
+_decorated: WeakSet[Callable[..., Any]] = WeakSet()
 
 
 class ResponseCache:
@@ -42,33 +63,33 @@ class ResponseCache:
 
     `targets` and the options are those of `SyncClient`. `namespace` is the beginning of all keys. While the
     cache is down, routes answer as if they were not cached.
+
+    `ignore_headers` are request headers on which no response depends, although they differ between callers
+    and may be read, for instance for a log. "X-Forwarded-For" includes the client's address. Raises
+    ValueError for Authorization and Cookie: see `shared` of `cached`.
     """
 
-    def __init__(self, targets: str | Sequence[str], *, namespace: str = "http", **options: Any) -> None:
+    middleware = Installer
+    """Pass it to the `add_middleware` of the outermost application, before or after other middleware."""
+
+    def __init__(
+        self,
+        targets: str | Sequence[str],
+        *,
+        namespace: str = "http",
+        ignore_headers: Iterable[str] = (),
+        **options: Any,
+    ) -> None:
+        checked_not_one("ignore_headers", ignore_headers)
+        ignored = header_names("ignore_headers", ignore_headers)
+        if ignored & CREDENTIALS:
+            raise ValueError(
+                "ignore_headers must not name Authorization or Cookie; pass shared=True for the routes whose"
+                " responses are the same for everybody"
+            )
+        self._ignored = ignored | {CLIENT} if b"x-forwarded-for" in ignored else ignored
         self._shared = SharedClient.of(targets, options)
         self._namespace = namespace
-
-    def middleware(self, app: ASGIApp) -> ASGIApp:
-        """Sees the responses that are to be cached. Pass it to the application's `add_middleware`."""
-
-        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-            if scope["type"] != "http":
-                await app(scope, receive, send)
-                return
-            exchange = HttpExchange(self._shared, self._namespace, scope, send)
-            token = _exchange.set(exchange)
-            try:
-                await app(scope, receive, exchange.send)
-            except _Answered as answered:
-                await answered.response(scope, receive, send)
-            except Exception as error:
-                if not await exchange.replaced(error):
-                    raise
-            finally:
-                exchange.end()
-                _exchange.reset(token)
-
-        return serve
 
     def cached(
         self,
@@ -81,35 +102,45 @@ class ResponseCache:
         shared: bool = False,
         max_age: Duration = None,
     ) -> Callable[[Callable[Arguments, Any]], Callable[Arguments, Awaitable[Any]]]:
-        """Decorator that caches a route's responses for `ttl` seconds. It goes below the route's decorator.
+        """Decorator that caches a route's responses for `ttl` seconds. It goes directly above the function.
 
         One request in all processes makes a missing response, the others wait for it. For `stale` seconds
         more they get the old one meanwhile, and for `stale_if_error` seconds if the route fails with an
-        exception or a status from 500 on.
+        exception or a status from 500 on. Middleware and dependencies run for every request.
 
-        - `tags` may contain the route's path parameters, as in "product:{product_id}".
-        - `vary`: request headers on which the response depends, such as Accept-Language. Each combination has
-          a response of its own. Headers that FastAPI passes to the route or its dependencies are included.
-        - `shared`: everybody who gets a response may get the same one, except for `vary`. Otherwise requests
-          with Authorization or Cookie do not use the cache, unless `vary` names that header.
-        - `max_age`: how many seconds browsers may use the response without asking; by default until `ttl`.
+        Requests get the same response only if they agree in URL and headers. Headers such as User-Agent,
+        which browsers and proxies add, count only if the application reads them. Requests with Authorization
+        or Cookie bypass the cache.
 
-        A call of the function from elsewhere than its route is not cached.
+        - `tags` may contain the route's parameters, as in "product:{product_id}".
+        - `vary`: request headers that always count. With Authorization or Cookie, each value gets a response
+          of its own.
+        - `shared`: every request that reaches the function gets the same response, except for URL and `vary`.
+        - `max_age`: up to which age, in seconds, browsers may use the response without asking; by default
+          `ttl`.
+
+        A function that yields is returned as it is, since streams are not cached. A call of the function from
+        elsewhere than its route is not cached either.
         """
-        rule = _rule(ttl, stale, stale_if_error, tags, vary, shared, max_age)
+        policy = self._policy(ttl, stale, stale_if_error, tags, vary, shared, max_age)
 
         def decorate(endpoint: Callable[Arguments, Any]) -> Callable[Arguments, Awaitable[Any]]:
+            if any(isgeneratorfunction(each) or isasyncgenfunction(each) for each in _unwrapped(endpoint)):
+                return endpoint
+
             @wraps(endpoint)
             async def respond(*arguments: Arguments.args, **keywords: Arguments.kwargs) -> Any:
-                exchange = _current()
-                if _is_endpoint(respond, exchange.scope):
-                    response = await exchange.cached_response(rule)
-                    if response is not None:
-                        return response
-                if iscoroutinefunction(endpoint):
-                    return await endpoint(*arguments, **keywords)
-                return await run_in_threadpool(endpoint, *arguments, **keywords)
+                dependencies: Any = keywords.pop(_DEPENDENCIES, None)
+                call = partial(_call, endpoint, *arguments, **keywords)
+                exchange = current_exchange()
+                is_direct_call = dependencies is None and _is_fastapi_route(exchange.scope)
+                if is_direct_call or respond not in _functions_of(exchange.scope):
+                    return await call()
+                return await exchange.respond(policy, keywords, dependencies, call)
 
+            if fastapi is not None:
+                respond.__signature__ = _with_dependencies(endpoint)  # type: ignore[attr-defined]
+            _decorated.add(respond)
             return respond
 
         return decorate
@@ -124,66 +155,132 @@ class ResponseCache:
         vary: Iterable[str] = (),
         shared: bool = False,
         max_age: Duration = None,
-    ) -> Callable[[], Awaitable[None]]:
-        """Like `cached`, as a dependency of FastAPI, also for all routes of a router.
+    ) -> Callable[..., Awaitable[None]]:
+        """Like `cached`, as a dependency of FastAPI, for instance for all routes of a router.
 
             router = APIRouter(dependencies=[Depends(allowed), Depends(responses.dependency(ttl=60))])
 
-        If the response is cached, dependencies after this one do not run. So those that decide who may see it
-        have to come before.
+        Its position does not matter: the cache is asked after all dependencies have run. Of several such
+        dependencies the last one counts, and `cached` on the function comes before all of them.
         """
-        rule = _rule(ttl, stale, stale_if_error, tags, vary, shared, max_age)
+        policy = self._policy(ttl, stale, stale_if_error, tags, vary, shared, max_age)
+        _intercept_endpoints()
 
-        async def answer_from_cache() -> None:
-            response = await _current().cached_response(rule)
-            if response is not None:
-                raise _Answered(response)
+        async def use_cache(response: Response) -> None:
+            current_exchange().dependency = policy, response
 
-        return answer_from_cache
+        return use_cache
 
-    async def invalidate(self, path: str) -> None:
-        """Removes the responses for this path, whatever their query and headers."""
-        await self._shared.acall(lambda cache: cache.invalidate_prefix(f"{self._namespace}:{path}?"), None)
+    async def invalidate(self, path: str) -> bool:
+        """Removes the responses for a path, whatever their query and headers.
 
-    async def invalidate_tag(self, tag: str) -> None:
-        """Removes the responses with this tag."""
-        await self._shared.acall(lambda cache: cache.invalidate_tag(tag), None)
+        The path may be percent-encoded, and may include the root path. Returns False if the cache, or one of
+        its nodes, could not be reached.
+        """
+        return await self._invalidate(path_tag(self._namespace, path))
 
+    async def invalidate_tag(self, tag: str) -> bool:
+        """Removes the responses with a tag. Returns False as `invalidate` does."""
+        return await self._invalidate(fitting_tag(tag))
 
-def _rule(
-    ttl: Duration,
-    stale: Duration,
-    stale_if_error: Duration,
-    tags: Iterable[str],
-    vary: Iterable[str],
-    shared: bool,
-    max_age: Duration,
-) -> Rule:
-    checked_not_one("vary", vary)
-    terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
-    return Rule(
-        terms,
-        frozenset(name.lower().encode("latin-1") for name in vary),
-        shared,
-        (terms.ttl_ms if max_age is None else checked_milliseconds("max_age", max_age)) / 1_000,
-    )
+    async def _invalidate(self, tag: str) -> bool:
+        async def invalidate(client: Client) -> bool:
+            return not (await client.invalidate_tag(tag)).unreachable
 
+        return await self._shared.acall(invalidate, False)
 
-def _current() -> HttpExchange:
-    exchange = _exchange.get(None)
-    if exchange is None:
-        raise RuntimeError(
-            "caching responses needs app.add_middleware(responses.middleware); to call a cached function"
-            " outside of a request, call its __wrapped__"
+    def _policy(
+        self,
+        ttl: Duration,
+        stale: Duration,
+        stale_if_error: Duration,
+        tags: Iterable[str],
+        vary: Iterable[str],
+        shared: bool,
+        max_age: Duration,
+    ) -> Policy:
+        checked_not_one("vary", vary)
+        options = loaded_on(ttl, stale, stale_if_error, 0, tags)
+        for tag in options.tags:
+            if any(name == "" or (name or "").isdigit() for _, name, _, _ in Formatter().parse(tag)):
+                raise ValueError(f"tags must name the route's parameters in their braces, got {tag!r}")
+        max_age_ms = options.ttl_ms if max_age is None else checked_milliseconds("max_age", max_age)
+        names = header_names("vary", vary)
+        return Policy(
+            self._shared, self._namespace, options, names, self._ignored, shared, max_age_ms // 1_000
         )
-    return exchange
 
 
-def _is_endpoint(function: object, scope: Scope) -> bool:
-    """Whether the request's route calls this function, directly or through other decorators."""
+@cache
+def _intercept_endpoints() -> None:
+    """Lets the cache answer in place of the endpoint, for requests that have met `ResponseCache.dependency`.
+
+    A dependency could skip the endpoint only by an exception, which would skip later dependencies too and
+    roll back earlier ones. So this wraps the function that FastAPI keeps for profilers to wrap. Should
+    FastAPI stop calling it, nothing is cached.
+    """
+    run_endpoint = fastapi.routing.run_endpoint_function
+
+    @wraps(run_endpoint)
+    async def run_or_answer(**arguments: Any) -> Any:
+        exchange = optional_exchange()
+        if exchange is None or exchange.dependency is None:
+            return await run_endpoint(**arguments)
+        (policy, dependencies), exchange.dependency = exchange.dependency, None
+        functions = _functions_of(exchange.scope)
+        if any(function in _decorated for function in functions):
+            return await run_endpoint(**arguments)
+        if len(functions) > 1:
+            exchange.bypass("the endpoint has a decorator, which may check access; put cached below it")
+        return await exchange.respond(
+            policy, arguments["values"], dependencies, partial(run_endpoint, **arguments)
+        )
+
+    fastapi.routing.run_endpoint_function = run_or_answer
+
+
+async def _call(endpoint: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    if iscoroutinefunction(endpoint):
+        return await endpoint(*arguments, **keywords)
+    result = await run_in_threadpool(partial(endpoint, *arguments, **keywords))
+    return await result if isawaitable(result) else result
+
+
+async def _response_of_dependencies(response: Response) -> Response:
+    return response
+
+
+def _with_dependencies(endpoint: Callable[..., Any]) -> Signature:
+    """Returns the endpoint's signature with the parameter _DEPENDENCIES."""
+    try:
+        # Older versions of FastAPI would look for the names in annotations in this module.
+        original = signature(endpoint, eval_str=True)
+    except NameError:
+        if sys.version_info >= (3, 14):
+            from annotationlib import Format
+
+            original = signature(endpoint, annotation_format=Format.FORWARDREF)
+        else:
+            original = signature(endpoint)
+    added = Parameter(
+        _DEPENDENCIES, Parameter.KEYWORD_ONLY, default=fastapi.Depends(_response_of_dependencies)
+    )
+    parameters = {**original.parameters, _DEPENDENCIES: added}
+    return original.replace(parameters=sorted(parameters.values(), key=lambda parameter: parameter.kind))
+
+
+def _is_fastapi_route(scope: Scope) -> bool:
+    return fastapi is not None and isinstance(scope.get("route"), fastapi.routing.APIRoute)
+
+
+def _functions_of(scope: Scope) -> list[Any]:
+    """Returns the function of the request's route, and the functions that its decorators wrap."""
     endpoint = scope.get("endpoint")
-    if isclass(endpoint):
-        endpoint = getattr(endpoint, "get", None)
-    while endpoint is not None and endpoint is not function:
-        endpoint = getattr(endpoint, "__wrapped__", None)
-    return endpoint is not None
+    return list(_unwrapped(getattr(endpoint, "get", None) if isclass(endpoint) else endpoint))
+
+
+def _unwrapped(function: Any) -> Iterator[Any]:
+    while function is not None:
+        function = getattr(function, "__func__", function)
+        yield function
+        function = getattr(function, "__wrapped__", None)

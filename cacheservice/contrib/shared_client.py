@@ -46,6 +46,8 @@ class Claim(NamedTuple):
     load: Load | None = None
     """Held while the value is made, which all others wait for; ended by `fill` or `give_up`, or by dropping
     it. If it is None and there is no value either, the caller makes one for itself."""
+    has_waited: bool = False
+    """Whether the value was missing, and another caller has made it."""
 
 
 class SharedClient:
@@ -125,7 +127,7 @@ class SharedClient:
 
     async def aload(self, key: str, loader: Callable[[str], Awaitable[bytes]], ttl: float) -> bytes | None:
         """Like `load`, for coroutines in any event loop."""
-        value, load = await self.claim(key)
+        value, load, _ = await self.claim(key)
         if load is None:
             return value
         try:
@@ -150,12 +152,13 @@ class SharedClient:
         try:
             plan = await self.client.acall(lambda cache: cache.read_through.begin([key]))
             load = claimed(plan)
-            if load is None and plan.awaited:
+            has_waited = load is None and bool(plan.awaited)
+            if has_waited:
                 again = await self.client.acall(
                     lambda cache: cache.read_through.wait(plan, None), is_repeatable=True
                 )
                 load = again[0] if again else None
-            return Claim(load=load) if load is not None else Claim(plan.result()[key])
+            return Claim(load=load) if load is not None else Claim(plan.result()[key], None, has_waited)
         except CacheServiceError as error:
             self._not_loaded(error, began)
             return Claim()

@@ -3,7 +3,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
-from typing import Annotated, Any
+from functools import partial, wraps
+from typing import Annotated, Any, cast
+from urllib.parse import unquote
 
 import pytest
 
@@ -14,7 +16,7 @@ pytest.importorskip("fastapi")
 pytest.importorskip("httpx")
 
 import httpx
-from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException, Request, Response
+from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request, Response
 from fastapi.responses import StreamingResponse
 from fastapi.security import APIKeyHeader
 from pydantic import BaseModel, Field
@@ -114,7 +116,7 @@ class Shop:
         @self.app.get("/private/{kind}")
         @cached(ttl=60)
         async def private(kind: str, response: Response) -> int:
-            headers = {"cookie": ("set-cookie", "a=b"), "vary": ("vary", "Origin"), "none": ("x", "y")}
+            headers = {"cookie": ("set-cookie", "a=b"), "vary": ("vary", "*"), "none": ("x", "y")}
             name, value = headers.get(kind, ("cache-control", kind))
             response.headers[name] = value
             response.status_code = 404 if kind == "none" else 200
@@ -190,7 +192,9 @@ async def test_a_response_is_made_once_and_comes_back_whole(shop: Shop) -> None:
     assert first.headers["cache-status"] == "cacheservice; fwd=miss; stored"
     assert second.headers["cache-status"] == "cacheservice; hit"
     assert second.headers["content-type"] == "application/json"
-    assert second.headers["cache-control"].startswith("public, max-age=")
+    assert second.headers["cache-control"] == "private, max-age=60"
+    assert "age" in second.headers
+    assert "age" not in first.headers
     assert shop.calls == ["EUR", "USD"]
     assert other.headers["etag"] == first.headers["etag"]
 
@@ -198,7 +202,9 @@ async def test_a_response_is_made_once_and_comes_back_whole(shop: Shop) -> None:
 async def test_a_browser_that_has_it_gets_a_304(shop: Shop) -> None:
     async with client_of(shop.app) as client:
         etag = (await client.get("/products/7")).headers["etag"]
-        same = await client.get("/products/7", headers={"if-none-match": f'"other", W/{etag}'})
+        same = await client.get(
+            "/products/7", headers={"if-none-match": f'"other", {etag.removeprefix("W/")}'}
+        )
         changed = await client.get("/products/7", headers={"if-none-match": '"other"'})
     assert (same.status_code, same.content, same.headers["etag"]) == (304, b"", etag)
     assert "max-age" in same.headers["cache-control"]
@@ -242,7 +248,7 @@ async def test_responses_by_request_header(shop: Shop) -> None:
         for path, header in [("/greeting", "accept-language"), ("/mine", "authorization")]:
             found = [await client.get(path, headers={header: value}) for value in ("a", "b", "a")]
             assert [response.json() for response in found] == ["a 1", "b 2", "a 1"]
-            assert found[0].headers["vary"] == header
+            assert header in found[0].headers["vary"].split(", ")
     assert found[0].headers["cache-control"].startswith("private")
 
 
@@ -255,20 +261,20 @@ async def test_a_header_that_the_route_reads_has_responses_of_its_own(shop: Shop
             changed = plain | {header: "other"}
             answer = await client.get("/tenant", headers=changed)
             assert answer.json().split() == [*changed.values(), str(calls)]
-            assert header in answer.headers["vary"]
+            assert answer.headers["vary"] == "*", "a model of headers gets them all"
 
 
-async def test_shared_responses_have_no_cookies(shop: Shop) -> None:
+async def test_the_cookie_of_a_shared_response_reaches_only_its_first_caller(shop: Shop) -> None:
     found = []
     for who in ("Ada", "Grace"):
         async with client_of(shop.app, cookie=who) as client:
             found.append(await client.get("/news"))
     assert [response.json() for response in found] == [1, 1]
-    assert not any("set-cookie" in response.headers for response in found)
+    assert ["set-cookie" in response.headers for response in found] == [True, False]
     assert found[0].headers["cache-control"] == "private, max-age=0"
 
 
-@pytest.mark.parametrize("kind", ["cookie", "vary", "none", "no-store", "private"])
+@pytest.mark.parametrize("kind", ["cookie", "vary", "none", "no-store", "private", 'private="x"'])
 async def test_what_is_private_is_not_cached(shop: Shop, kind: str) -> None:
     async with client_of(shop.app) as client:
         found = await asyncio.gather(*(client.get(f"/private/{kind}") for _ in range(5)))
@@ -349,6 +355,12 @@ def test_wrong_arguments() -> None:
         responses.cached(ttl=60, tags="product")
     with pytest.raises(TypeError, match="vary"):
         responses.cached(ttl=60, vary="Accept-Language")
+    with pytest.raises(ValueError, match="vary must be names of headers"):
+        responses.cached(ttl=60, vary=["*"])
+    with pytest.raises(ValueError, match="tags must name"):
+        responses.cached(ttl=60, tags=["product:{}"])
+    with pytest.raises(ValueError, match="shared=True"):
+        ResponseCache(NOBODY, ignore_headers=["Cookie"])
 
 
 async def test_routes_answer_without_a_cache() -> None:
@@ -381,3 +393,289 @@ async def test_starlette(node: str) -> None:
         assert [(await client.get("/pages/a")).json() for _ in range(2)] == [{"a": 1}] * 2
         assert (await client.head("/pages/a")).headers["content-length"] == "7"
         assert (await client.get("/plain")).text == "plain"
+
+
+@pytest.fixture
+def responses(node: str) -> ResponseCache:
+    return ResponseCache(node, namespace=next(_namespaces), timeout=10)
+
+
+@pytest.fixture
+def app(responses: ResponseCache) -> FastAPI:
+    app = FastAPI()
+    app.add_middleware(responses.middleware)
+    return app
+
+
+def status_of(response: httpx.Response) -> str:
+    return response.headers["cache-status"].removeprefix("cacheservice; ")
+
+
+async def statuses(app: Any, path: str, *headers: dict[str, str]) -> list[str]:
+    """Gets the path once with each set of headers."""
+    async with client_of(app) as client:
+        return [status_of(await client.get(path, headers=each)) for each in headers]
+
+
+STORED = "fwd=miss; stored"
+
+
+async def test_headers_of_browsers_and_proxies_do_not_prevent_hits(shop: Shop) -> None:
+    first = {"user-agent": "a", "x-request-id": "1", "x-forwarded-for": "10.0.0.1"}
+    second = {"user-agent": "b", "x-request-id": "2", "referer": "http://elsewhere"}
+    assert await statuses(shop.app, "/products/7", first, second, {"x-tenant": "a"}) == [
+        STORED,
+        "hit",
+        STORED,
+    ]
+
+
+async def test_a_request_id_that_is_read_keeps_the_cache_out_until_it_is_ignored(
+    node: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    found = []
+    for ignored in ([], ["X-Request-ID"]):
+        responses = ResponseCache(node, namespace=next(_namespaces), ignore_headers=ignored, timeout=10)
+        app = FastAPI()
+        app.add_middleware(responses.middleware)
+
+        @app.get("/logged")
+        @responses.cached(ttl=60)
+        async def logged(x_request_id: str = Header()) -> None: ...
+
+        found.append(await statuses(app, "/logged", {"x-request-id": "1"}, {"x-request-id": "2"}))
+    assert found == [['fwd=bypass; detail="the application reads x-request-id"'] * 2, [STORED, "hit"]]
+    assert caplog.text.count("ignore_headers=['x-request-id']") == 1
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_hit"),
+    [
+        ("a=1&b=2", "b=2&a=1", True),
+        ("a=1&a=2", "a=2&a=1", False),
+        ("a=1&%61=2", "%61=2&a=1", False),
+        ("a=%FE", "a=%FF", False),
+        ("a", "a=", False),
+    ],
+)
+async def test_only_the_order_of_different_parameters_is_ignored(
+    shop: Shop, first: str, second: str, is_hit: bool
+) -> None:
+    async with client_of(shop.app) as client:
+        await client.get(f"/sync?{first}")
+        assert (status_of(await client.get(f"/sync?{second}")) == "hit") == is_hit
+
+
+async def test_a_request_with_a_body_bypasses_the_cache(app: FastAPI, responses: ResponseCache) -> None:
+    @app.get("/search")
+    @responses.cached(ttl=60, shared=True)
+    async def search(request: Request) -> str:
+        return (await request.body()).decode()
+
+    async with client_of(app) as client:
+        for body in ("", "tea", "coffee", ""):
+            response = await client.request("GET", "/search", content=body)
+            assert (response.json(), "body" in status_of(response) or "earlier" in status_of(response)) == (
+                body,
+                True,
+            )
+
+
+@pytest.mark.parametrize("by_dependency", [False, True])
+async def test_all_dependencies_run_on_a_hit_and_add_their_own_headers(
+    app: FastAPI, responses: ResponseCache, by_dependency: bool
+) -> None:
+    finished: list[str] = []
+
+    async def session(
+        response: Response, tasks: BackgroundTasks, x_user: str = Header()
+    ) -> AsyncIterator[None]:
+        if x_user == REFUSED:
+            raise HTTPException(403)
+        if x_user == "ada":
+            response.headers["x-admin"] = "yes"
+        response.set_cookie("token", x_user)
+        tasks.add_task(finished.append, f"task of {x_user}")
+        yield
+        finished.append(f"commit of {x_user}")
+
+    async def catalogue(_: None = Depends(session)) -> list[str]:
+        return ["tea"]
+
+    if by_dependency:
+        app.get("/catalogue", dependencies=[Depends(responses.dependency(ttl=60, shared=True))])(catalogue)
+    else:
+        app.get("/catalogue")(responses.cached(ttl=60, shared=True)(catalogue))
+    async with client_of(app) as client:
+        ada, bob, refused = [
+            await client.get("/catalogue", headers={"x-user": who}) for who in ("ada", "bob", REFUSED)
+        ]
+        again = await client.get(
+            "/catalogue", headers={"x-user": "eve", "if-none-match": bob.headers["etag"]}
+        )
+    assert (status_of(bob), refused.status_code, again.status_code) == ("hit", 403, 304)
+    assert [response.cookies["token"] for response in (ada, bob, again)] == ["ada", "bob", "eve"]
+    assert ["x-admin" in response.headers for response in (ada, bob)] == [True, False]
+    assert sorted(finished) == [
+        f"{step} of {who}" for step in ("commit", "task") for who in ("ada", "bob", "eve")
+    ]
+
+
+async def test_a_decorator_that_checks_access_is_never_skipped(
+    app: FastAPI, responses: ResponseCache
+) -> None:
+    def guarded(function: Any) -> Any:
+        @wraps(function)
+        async def check(**arguments: Any) -> Any:
+            if arguments["x_user"] == REFUSED:
+                raise HTTPException(403)
+            return await function(**arguments)
+
+        return check
+
+    async def secret(x_user: str = Header()) -> str:
+        assert x_user
+        return "secret"
+
+    app.get("/below")(guarded(responses.cached(ttl=60, shared=True)(secret)))
+    app.get("/router", dependencies=[Depends(responses.dependency(ttl=60, shared=True))])(guarded(secret))
+    async with client_of(app) as client:
+        for path in ("/below", "/router"):
+            found = [await client.get(path, headers={"x-user": who}) for who in ("ada", REFUSED)]
+            assert [response.status_code for response in found] == [200, 403]
+
+
+async def test_a_cookie_of_middleware_keeps_a_response_out_of_the_cache(
+    app: FastAPI, responses: ResponseCache
+) -> None:
+    @app.middleware("http")
+    async def sessions(request: Request, call_next: Any) -> Any:
+        response = await call_next(request)
+        response.set_cookie("cart", request.state.cart)
+        return response
+
+    carts = map(str, range(10))
+
+    @app.get("/cart")
+    @responses.cached(ttl=60)
+    async def cart(request: Request) -> str:
+        request.state.cart = next(carts)
+        return str(request.state.cart)
+
+    for number in "0123":
+        async with client_of(app) as client:
+            assert (await client.get("/cart")).json() == number
+
+
+async def test_a_mounted_application_does_not_guess_what_its_parent_does(
+    app: FastAPI, responses: ResponseCache
+) -> None:
+    @app.get("/page")
+    @responses.cached(ttl=60)
+    async def page() -> None: ...
+
+    parent = FastAPI()
+    parent.mount("/v1", app)
+    reason = "the outermost application lacks the middleware"
+    assert await statuses(parent, "/v1/page", {}, {}) == [f'fwd=bypass; detail="{reason}"'] * 2
+
+
+@pytest.mark.parametrize(
+    ("requested", "invalidated"),
+    [
+        ("/api/items/008", "/items/8"),
+        ("/api/items/8", "/api/items/8/"),
+        ("/api/items/k%C3%A4se", "/items/käse"),
+        ("/api/items/k%C3%A4se", "/items/k%C3%A4se"),
+        ("/api/items/a%3Fb", "/items/a?b"),
+        ("/api/items/ABCDEF00000000000000000000000000", "/items/abcdef00-0000-0000-0000-000000000000"),
+        pytest.param("/api/items/" + "x" * 2_000, "/items/" + "x" * 2_000, id="long"),
+        ("/api/flags/yes", "/flags/True"),
+    ],
+)
+async def test_an_invalidation_finds_every_spelling(
+    app: FastAPI, responses: ResponseCache, requested: str, invalidated: str
+) -> None:
+    @app.get("/items/{item}")
+    @responses.cached(ttl=60, tags=["item:{item}"])
+    async def item(item: str) -> None: ...
+
+    @app.get("/flags/{item}")
+    @responses.cached(ttl=60, tags=["item:{item}"])
+    async def flag(item: bool) -> None: ...
+
+    transport = httpx.ASGITransport(app, root_path="/api")
+    async with httpx.AsyncClient(transport=transport, base_url="http://shop") as client:
+        tag = "item:" + unquote(invalidated.rstrip("/").rpartition("/")[2])
+        for invalidate in (
+            partial(responses.invalidate, invalidated),
+            partial(responses.invalidate_tag, tag),
+        ):
+            await client.get(requested)
+            assert status_of(await client.get(requested)) == "hit"
+            assert await invalidate()
+            assert status_of(await client.get(requested)) == STORED
+
+
+async def test_cache_status_says_stored_only_if_it_was(app: FastAPI, responses: ResponseCache) -> None:
+    @app.get("/changing")
+    @responses.cached(ttl=60)
+    async def changing() -> None:
+        await responses.invalidate("/changing")
+
+    @app.get("/refused")
+    @responses.cached(ttl=60, tags=[str(number) for number in range(16)])
+    async def refused() -> None: ...
+
+    assert await statuses(app, "/changing", {}) == [
+        'fwd=miss; detail="the response was invalidated while it was made"'
+    ]
+    assert await statuses(app, "/refused", {}) == ['fwd=miss; detail="the cache did not take the response"']
+    down = Shop(ResponseCache(NOBODY, timeout=0.2))
+    assert await statuses(down.app, "/sync", {}) == ['fwd=miss; detail="the cache did not take the response"']
+    assert not await down.responses.invalidate("/sync")
+
+
+def test_a_function_that_yields_is_left_alone() -> None:
+    def numbers() -> Iterator[int]:
+        yield 1
+
+    async def later() -> AsyncIterator[int]:
+        yield 1
+
+    for function in (numbers, later):
+        assert cast(object, ResponseCache(NOBODY).cached(ttl=60)(function)) is function
+
+
+async def test_a_stream_of_known_length_is_not_held_back(app: FastAPI, responses: ResponseCache) -> None:
+    sent: list[bytes] = []
+
+    async def parts() -> AsyncIterator[bytes]:
+        yield b"a"
+        assert sent == [b"a"]
+        yield b"b"
+
+    @app.get("/download")
+    @responses.cached(ttl=60)
+    async def download() -> StreamingResponse:
+        return StreamingResponse(parts(), headers={"content-length": "2"})
+
+    async def watched(scope: Any, receive: Any, send: Any) -> None:
+        async def watch(message: Any) -> None:
+            sent.extend(filter(None, [message.get("body")]))
+            await send(message)
+
+        await app(scope, receive, watch)
+
+    async with client_of(watched) as client:
+        assert (await client.get("/download")).text == "ab"
+
+
+def test_the_schema_of_a_cached_route_is_unchanged(responses: ResponseCache) -> None:
+    async def product(product_id: int, currency: str = "EUR") -> Product:
+        raise NotImplementedError
+
+    plain, cached = FastAPI(), FastAPI()
+    plain.get("/{product_id}")(product)
+    cached.get("/{product_id}")(responses.cached(ttl=60)(product))
+    assert cached.openapi() == plain.openapi()

@@ -164,20 +164,27 @@ class LeaseKeeper:
     async def _fill(self, loaded: Sequence[tuple[Load, bytes | None]], terms: CachingOptions) -> set[str]:
         requests = [_fill_request(load, value, terms) for load, value in loaded]
         try:
-            return await self._send(requests)
+            responses = await self._send(requests)
         except (Unavailable, DeadlineExceeded, Overloaded) as error:
             _log.debug("loaded %d values that are not cached yet: %s", len(requests), error)
             self._keep(self._send_later(requests))
         except CacheServiceError as error:
             await asyncio.gather(*(self._not_filled(request, error) for request in requests))
+        else:
+            outdated = set()
+            for (load, _), response in zip(loaded, responses, strict=True):
+                load.is_cached = response.outcome == pb.SET_OUTCOME_STORED
+                if response.reason == pb.NOT_STORED_REASON_LEASE_VOID:
+                    outdated.add(load.key)
+            return outdated
         return set()
 
     async def _send_later(self, requests: Sequence[pb.SetRequest]) -> None:
         if error := await self._again(partial(self._send, requests)):
             await asyncio.gather(*(self._not_filled(request, error) for request in requests))
 
-    async def _send(self, requests: Sequence[pb.SetRequest], longer: float = 0) -> set[str]:
-        """Stores the values and returns the keys that the nodes rejected as outdated.
+    async def _send(self, requests: Sequence[pb.SetRequest], longer: float = 0) -> list[pb.SetResponse]:
+        """Stores the values and returns a response for each.
 
         If a value was stored but the answer was lost, the second attempt is rejected, which does no harm.
         """
@@ -194,11 +201,7 @@ class LeaseKeeper:
             for each, result in zip(requests, batch.results, strict=True):
                 if result.HasField("error"):
                     await self._not_filled(each, from_status(result.error))
-        return {
-            request.key
-            for request, answer in zip(requests, answers, strict=True)
-            if answer.reason == pb.NOT_STORED_REASON_LEASE_VOID
-        }
+        return answers
 
     async def _not_filled(self, request: pb.SetRequest, error: CacheServiceError) -> None:
         _log.warning("loaded %s, but could not cache it: %s", shown(request.key), error)

@@ -69,6 +69,8 @@ class Load:
     is_orphaned: bool = False
     """Whether its caller was cancelled. The loader may then fail because the caller's resources are gone,
     which says nothing about the origin."""
+    is_cached: bool = False
+    """Whether a node had stored the value when the load ended."""
 
     def seconds(self, clock: Callable[[], float] = time.perf_counter) -> float:
         """How long this has taken so far.

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_BYTES, MAX_KEY_BYTES, MAX_TTL_SECONDS
+from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_BYTES, MAX_KEY_BYTES, MAX_TAG_BYTES, MAX_TTL_SECONDS
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.form import check_size
 from cacheservice.node.collections.held import MAX_IDS_BYTES
@@ -36,7 +36,6 @@ MAX_TAGS = 16
 MAX_LEASE_WAIT_MS = 60_000
 MAX_VERSION = 2**63
 MAX_AGE_MS = 2**48
-MAX_TAG_BYTES = 128
 MAX_TOKEN_BYTES = 64
 MAX_ERROR_BYTES = 1_024
 MAX_PAGE_SIZE = 1_000

@@ -1,0 +1,430 @@
+"""One request and its response, on their way through an application whose routes may be cached.
+
+    client -> OuterHook -> middleware -> RouterHook -> dependencies -> `Exchange.respond` -> endpoint
+
+Middleware and dependencies run for every request. Only the endpoint is skipped, and only its part of the
+response is stored. `send_from_router` records that part before middleware changes it. `send_to_client` stores
+it afterwards, when it is known whether middleware has marked the response as private.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Any, Final
+
+from starlette.responses import Response
+from starlette.types import Message, Scope, Send
+
+from cacheservice.client.loading.load import CachingOptions, Load
+from cacheservice.contrib.response_cache.inputs import CLIENT, Inputs
+from cacheservice.contrib.response_cache.policy import (
+    CREDENTIALS,
+    INCIDENTAL,
+    REQUEST_IDS,
+    Policy,
+    RequestSnapshot,
+)
+from cacheservice.contrib.response_cache.stored_response import (
+    Headers,
+    StoredResponse,
+    names_of,
+    private_reason,
+    values_of,
+)
+
+_log = logging.getLogger(__name__)
+
+_PASS: Final = b""
+"""Cached in place of a response that cannot be shared, so that requests do not wait for each other
+(Varnish's hit-for-pass)."""
+_PASS_OPTIONS: Final = CachingOptions(ttl_ms=10_000)
+_MAX_BODY_BYTES: Final = 7_000_000
+"""Maximum size of a cached body. Nodes take 8 MiB, unless they are configured otherwise."""
+_NOT_IN_VARY: Final = frozenset((b"host", b"content-length"))
+_TOKEN: Final = re.compile(rb"[a-z0-9!#$%&'+.^_`|~-]+")
+
+
+class _RouteFailed(Exception):
+    """Tells the requests that wait for a response that the route has failed."""
+
+    def __init__(self, response: StoredResponse | None) -> None:
+        super().__init__("the route failed")
+        self.response = response
+        """The error response, or None if they must call the route themselves."""
+
+
+@dataclass(slots=True)
+class _Lookup:
+    """A request that has been looked up in the cache."""
+
+    policy: Policy
+    endpoint: str
+    requests: tuple[RequestSnapshot, ...]
+    incidental: frozenset[bytes]
+    """The INCIDENTAL headers in its key."""
+    options: CachingOptions
+    dependencies: Response
+    """The response on which FastAPI lets dependencies, decorators and the endpoint set headers."""
+    before: Headers
+    """Its headers before the endpoint was called."""
+    after: int
+    """The number of its headers when the endpoint had returned."""
+    load: Load | None = None
+    """The lease, while this request makes the response for which others wait."""
+    response: StoredResponse | None = None
+    """The route's part of the response, if others may get it too."""
+    is_from_cache: bool = False
+    takes_dependency_headers: bool = False
+    has_read_body: bool = False
+
+    @property
+    def dependency_headers(self) -> Headers:
+        """Response headers that were set for this request, by other code than the endpoint."""
+        return [*self.before, *self.dependencies.raw_headers[self.after :]]
+
+
+class Exchange:
+    """The cache's state for one HTTP request."""
+
+    def __init__(self, scope: Scope, send: Send, *, blind_spot: str) -> None:
+        """`blind_spot` says why middleware may have seen the request already; "" if none has."""
+        self.scope = scope
+        """The scope as the innermost router got it."""
+        self.router: object = None
+        """The innermost router with a RouterHook that the request has reached."""
+        self.dependency: tuple[Policy, Response] | None = None
+        """The policy of `ResponseCache.dependency`, and the response on which dependencies set headers."""
+        self._send = send
+        self._blind_spot = blind_spot
+        self._inputs = Inputs()
+        self._arrived = RequestSnapshot.of(scope) if scope["method"] == "GET" else None
+        self._bypass = ""
+        """Why the request must not be looked up."""
+        self._lookup: _Lookup | None = None
+        self._status = ""
+        """Parameters of Cache-Status (RFC 9211). Empty until a cached route is reached."""
+        self._start: Message | None = None
+        """The start of the route's response, held back until its body is known."""
+        self.observe(scope)
+
+    def observe(self, scope: Scope) -> None:
+        """Records from now on which headers of the scope are read."""
+        self.scope = scope
+        if self._arrived is not None:
+            self._inputs.observe(scope)
+
+    def body_read(self) -> None:
+        """Notes that the route has read the request's body, which is not part of the key."""
+        if self._lookup is not None:
+            self._lookup.has_read_body = True
+        else:
+            self.bypass("the route reads the request's body")
+
+    def bypass(self, reason: str) -> None:
+        """Keeps this request from being looked up."""
+        self._bypass = self._bypass or reason
+
+    async def respond(
+        self,
+        policy: Policy,
+        arguments: Mapping[str, Any],
+        dependencies: Response | None,
+        endpoint: Callable[[], Awaitable[Any]],
+    ) -> Any:
+        """Returns the cached response, or else the result of `endpoint()`.
+
+        `arguments` are the endpoint's. `dependencies` is the response on which FastAPI's dependencies have
+        set their headers.
+        """
+        if self._status or self._arrived is None:
+            return await endpoint()
+        if dependencies is None:
+            dependencies = Response(status_code=200)
+            dependencies.raw_headers.clear()
+        lookup = self._begin(policy, arguments, dependencies, (self._arrived, RequestSnapshot.of(self.scope)))
+        if isinstance(lookup, str):
+            self._status = _explained("fwd=bypass", lookup)
+            return await endpoint()
+        self._status = "fwd=miss"
+        self._lookup = lookup
+        if await self._find(lookup) and lookup.response is not None:
+            # Passes decorators and route classes, which may add headers; `send_from_router` completes it.
+            placeholder = Response(lookup.response.body, lookup.response.status)
+            placeholder.raw_headers += [h for h in lookup.response.headers if h[0].lower() == b"content-type"]
+            return placeholder
+        try:
+            result = await endpoint()
+        finally:
+            lookup.after = len(dependencies.raw_headers)
+        lookup.takes_dependency_headers = not isinstance(result, Response)
+        return result
+
+    def _begin(
+        self,
+        policy: Policy,
+        arguments: Mapping[str, Any],
+        dependencies: Response,
+        requests: tuple[RequestSnapshot, ...],
+    ) -> _Lookup | str:
+        """Prepares the lookup, or returns why the request has to bypass the cache."""
+        headers = list(dependencies.raw_headers)
+        reason = self._bypass or policy.bypass_reason(requests)
+        if reason := reason or private_reason(headers, allow_cookies=policy.is_shared):
+            return reason
+        if dependencies.status_code not in (None, 200):
+            return "a dependency sets the status"
+        if self._blind_spot and not policy.is_shared:
+            return self._blind_spot
+
+        function = self.scope["endpoint"]
+        endpoint = f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', '')}"
+        incidental = self._incidental(policy, headers) | policy.late_reads.get(endpoint, frozenset())
+        present = frozenset(name for request in requests for name, _ in request.headers)
+        if present & incidental & REQUEST_IDS:
+            _warn_of_request_ids(endpoint, present & incidental - {CLIENT})
+            return f"the application reads {min(present & incidental & REQUEST_IDS).decode()}"
+        try:
+            options = policy.options_for(self.scope, arguments)
+        except (LookupError, AttributeError, TypeError, ValueError) as error:
+            _warn_of_tags(endpoint, policy.options.tags, type(error).__name__)
+            return "its tags do not fit the route's parameters"
+        return _Lookup(policy, endpoint, requests, incidental, options, dependencies, headers, len(headers))
+
+    def _incidental(self, policy: Policy, response_headers: Headers) -> frozenset[bytes]:
+        """Returns the INCIDENTAL headers that belong in the key, by the reads so far and by Vary."""
+        if policy.is_shared:
+            return frozenset()
+        varies = INCIDENTAL.intersection(values_of(response_headers, b"vary"))
+        return (self._inputs.among(INCIDENTAL) | varies) - policy.ignored - policy.vary
+
+    async def _find(self, lookup: _Lookup) -> bool:
+        """Gets the cached response or the lease. Waits while another request makes the response."""
+        policy = lookup.policy
+        key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests, lookup.incidental)
+        try:
+            claim = await policy.cache.claim(key)
+        except _RouteFailed as failure:
+            return self._use(lookup, failure.response, "fwd=miss; collapsed")
+        lookup.load = claim.load
+        if claim.load is not None:
+            self._status = "fwd=miss" if claim.load.current is None else "fwd=stale"
+            return False
+        if claim.value == _PASS:
+            self._status = _explained("fwd=miss", "an earlier response could not be cached")
+        response = StoredResponse.from_bytes(claim.value)
+        return self._use(lookup, response, "fwd=miss; collapsed" if claim.has_waited else "hit")
+
+    def _use(self, lookup: _Lookup, response: StoredResponse | None, status: str) -> bool:
+        """Chooses a response that another request has made, unless dependencies set one of its headers."""
+        if response is None:
+            return False
+        if response.takes_dependency_headers and names_of(response.headers) & names_of(
+            lookup.dependency_headers
+        ):
+            self._status = _explained("fwd=bypass", "the route and a dependency set the same header")
+            return False
+        left = lookup.options.ttl_ms / 1_000 - response.age()
+        self._status = f"{status}; ttl={math.floor(left)}" if lookup.options.ttl_ms and left < 0 else status
+        lookup.response, lookup.is_from_cache = response, True
+        return True
+
+    async def send_from_router(self, message: Message, send: Send) -> None:
+        """Records the route's response, or completes the placeholder of a cached one, and calls `send`."""
+        lookup, start, self._start = self._lookup, self._start, None
+        if lookup is not None and message["type"] == "http.response.start":
+            headers = message.get("headers", ())
+            if values_of(headers, b"content-length") or message["status"] in (204, 304):
+                self._start = message
+                return
+            await self._discard(lookup, "the response is a stream")
+        elif lookup is not None and start is not None:
+            if message["type"] == "http.response.body" and not message.get("more_body", False):
+                headers = [(bytes(name), bytes(value)) for name, value in start.get("headers", ())]
+                sent = StoredResponse(start["status"], headers, bytes(message.get("body", b"")), False)
+                await self._send_whole(await self._completed(lookup, sent), send)
+                return
+            await self._discard(lookup, "the response is a stream")
+            await send(start)
+        await send(message)
+
+    async def _completed(self, lookup: _Lookup, sent: StoredResponse) -> StoredResponse:
+        """Returns the response for the middleware, given the one that came out of the route."""
+        if lookup.is_from_cache and lookup.response is not None:
+            if sent.status == lookup.response.status:
+                return _cached(lookup, lookup.response.with_headers(sent.without(b"content-length").headers))
+            await self._discard(lookup, "the application has replaced the response")
+            return sent
+        own = self._own_part(lookup, sent)
+        if sent.status >= 500:
+            failure = _RouteFailed(None if isinstance(own, str) else own)
+            return await self._stale(lookup, failure, f"fwd=stale; fwd-status={sent.status}") or sent
+        if sent.status != 200 or isinstance(own, str):
+            await self._discard(lookup, own if isinstance(own, str) else f"the status is {sent.status}")
+            return sent
+        lookup.response = own.with_etag()
+        return sent.with_etag()
+
+    def _own_part(self, lookup: _Lookup, sent: StoredResponse) -> StoredResponse | str:
+        """Returns the response without the dependencies' headers, or why other requests must not get it."""
+        policy = lookup.policy
+        if reason := self._unkeyed_input(lookup, [*sent.headers, *lookup.dependency_headers]):
+            return reason
+        headers = list(sent.headers)
+        for header in lookup.dependency_headers if lookup.takes_dependency_headers else ():
+            if header not in headers:
+                return "the route changes a header that a dependency has set"
+            headers.remove(header)
+        if reason := private_reason(headers, allow_cookies=policy.is_shared):
+            return reason
+        if len(sent.body) > _MAX_BODY_BYTES:
+            return f"the body is larger than {_MAX_BODY_BYTES} bytes"
+        own = StoredResponse(
+            sent.status, headers, sent.body, lookup.takes_dependency_headers, self._inputs.as_vary()
+        )
+        return own.without(b"set-cookie")
+
+    def _unkeyed_input(self, lookup: _Lookup, response_headers: Headers) -> str:
+        """Returns a reason if the route has used an input that the key lacks. Later keys then include it."""
+        policy = lookup.policy
+        if late := self._incidental(policy, response_headers) - lookup.incidental:
+            policy.late_reads[lookup.endpoint] = (
+                lookup.incidental | late | policy.late_reads.get(lookup.endpoint, frozenset())
+            )
+            return f"the route reads {min(late).decode()}, which is part of its keys from now on"
+        for name in values_of(response_headers, b"vary"):
+            if name == b"*" or not policy.is_in_key(name, lookup.incidental):
+                return f"the response varies by {name.decode('latin-1')}, which is not part of the key"
+        return "the route reads the request's body" if lookup.has_read_body else ""
+
+    async def replace_error(self, error: Exception, send: Send) -> bool:
+        """Sends a stale response in place of the route's exception, if `stale_if_error` allows one."""
+        lookup = self._lookup
+        if lookup is None or lookup.response is not None:
+            return False
+        failure = _RouteFailed(None) if self._unkeyed_input(lookup, ()) else error
+        stale = await self._stale(lookup, failure, "fwd=stale")
+        if stale is not None:
+            _log.error("the route failed, and a stale response was sent", exc_info=error)
+            await self._send_whole(stale, send)
+        return stale is not None
+
+    async def _stale(self, lookup: _Lookup, error: Exception, status: str) -> StoredResponse | None:
+        """Reports the failure to the waiting requests. Returns a stale response if one may be used."""
+        load, lookup.load = lookup.load, None
+        if load is None:
+            return None
+        stale = StoredResponse.from_bytes(await lookup.policy.cache.give_up(load, error))
+        return _cached(lookup, stale) if stale is not None and self._use(lookup, stale, status) else None
+
+    async def _discard(self, lookup: _Lookup, reason: str) -> None:
+        """Lets the waiting requests call the route themselves."""
+        load, lookup.load, lookup.response = lookup.load, None, None
+        self._status = _explained("fwd=miss", reason)
+        if load is not None:
+            await lookup.policy.cache.fill(load, _PASS, _PASS_OPTIONS)
+
+    async def _send_whole(self, response: StoredResponse, send: Send) -> None:
+        if self._lookup is not None and self._lookup.response is not None:
+            response = response.conditional(b",".join(self._lookup.requests[-1].values(b"if-none-match")))
+        await send({"type": "http.response.start", "status": response.status, "headers": [*response.headers]})
+        await send({"type": "http.response.body", "body": response.body})
+
+    async def send_to_client(self, message: Message) -> None:
+        """Stores the recorded response, and adds the headers that tell browsers and proxies how to cache."""
+        if self._status and message["type"] == "http.response.start":
+            headers = list(message.get("headers", ()))
+            if (lookup := self._lookup) is not None and lookup.response is not None:
+                if not lookup.is_from_cache:
+                    await self._store(lookup, lookup.response, headers)
+                if lookup.response is not None and message["status"] in (200, 304):
+                    headers = self._with_freshness(lookup, lookup.response, headers)
+            headers.append((b"cache-status", f"cacheservice; {self._status}".encode()))
+            message = {**message, "headers": headers}
+        await self._send(message)
+
+    async def _store(self, lookup: _Lookup, response: StoredResponse, final_headers: Headers) -> None:
+        # A session middleware, for instance, sets its cookie only after the route has used the session.
+        if not lookup.policy.is_shared and (reason := private_reason(final_headers)):
+            await self._discard(lookup, reason)
+            return
+        load, lookup.load = lookup.load, None
+        if load is not None:
+            await lookup.policy.cache.fill(load, response.to_bytes(), lookup.options)
+            if load.is_cached:
+                self._status += "; stored"
+            elif load.done.done() and load.done.result().is_outdated:
+                lookup.response = None
+                self._status = _explained(self._status, "the response was invalidated while it was made")
+            else:
+                self._status = _explained(self._status, "the cache did not take the response")
+
+    def _with_freshness(
+        self, lookup: _Lookup, response: StoredResponse, headers: Headers
+    ) -> list[tuple[bytes, bytes]]:
+        """Adds Cache-Control, Age and Vary.
+
+        The default is `private`: a proxy would answer without running middleware and dependencies, and Vary
+        cannot say "every header".
+        """
+        policy = lookup.policy
+        added = []
+        is_public = b"cache-control" in names_of(headers) and not private_reason(headers, allow_cookies=True)
+        if b"cache-control" not in names_of(headers):
+            added.append((b"cache-control", b"private, max-age=%d" % policy.max_age))
+        if lookup.is_from_cache:
+            earlier = max((int(age) for age in values_of(headers, b"age") if age.isdigit()), default=0)
+            added.append((b"age", b"%d" % (earlier + response.age())))
+
+        present = {name for name, _ in lookup.requests[0].headers}
+        vary = {name for name in present if policy.is_in_key(name, lookup.incidental)} | policy.vary
+        vary |= frozenset() if policy.is_shared else CREDENTIALS
+        vary |= {*self._inputs.as_vary(), *response.reads} - policy.ignored
+        vary.update(values_of(headers, b"vary"))
+        if b"*" in vary or (is_public and CLIENT in vary):
+            added.append((b"vary", b"*"))
+        elif vary := {name for name in vary - _NOT_IN_VARY if _TOKEN.fullmatch(name)}:
+            added.append((b"vary", b", ".join(sorted(vary))))
+        replaced = names_of(added)
+        return [*(header for header in headers if header[0].lower() not in replaced), *added]
+
+    def close(self) -> None:
+        """Drops the lease if the request has ended without a response, so that another request takes it."""
+        if self._lookup is not None:
+            self._lookup.load = None
+
+
+def _cached(lookup: _Lookup, response: StoredResponse) -> StoredResponse:
+    """Returns a cached response with the headers that dependencies have set for this request."""
+    if not response.takes_dependency_headers:
+        return response
+    return replace(response, headers=[*response.headers, *lookup.dependency_headers])
+
+
+def _explained(status: str, detail: str) -> str:
+    printable = re.sub(r'[^ -~]|["\\]', "?", detail)
+    return f'{status}; detail="{printable}"'
+
+
+@lru_cache(1_000)
+def _warn_of_request_ids(endpoint: str, names: frozenset[bytes]) -> None:
+    _log.warning(
+        "responses of %s are not cached, because the application reads headers that are new in each request."
+        " If no response depends on them, pass ignore_headers=%s to ResponseCache",
+        endpoint,
+        sorted(name.decode() for name in names),
+    )
+
+
+@lru_cache(1_000)
+def _warn_of_tags(endpoint: str, tags: tuple[str, ...], error: str) -> None:
+    _log.warning(
+        "responses of %s are not cached, because its parameters do not fit the tags %s (%s)",
+        endpoint,
+        list(tags),
+        error,
+    )

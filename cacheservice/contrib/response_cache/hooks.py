@@ -1,0 +1,148 @@
+"""Attaches the cache to an application, wherever `add_middleware` has put it among other middleware.
+
+The cache needs two places: outside all middleware, to see every read of the request and the final response,
+and inside all middleware, to record the response as the route has made it. A request that misses a hook
+bypasses the cache.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextvars import ContextVar
+from functools import cache
+from typing import Final
+
+from starlette.applications import Starlette
+from starlette.routing import Router
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from cacheservice.contrib.response_cache.exchange import Exchange
+
+_log = logging.getLogger(__name__)
+
+_SCOPE_KEY: Final = "cacheservice.exchange"
+
+_exchange: ContextVar[Exchange] = ContextVar("cacheservice_exchange")
+
+
+class Installer:
+    """The middleware that users add. It installs both hooks at the application's start or first request."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self.app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if _SCOPE_KEY in scope:
+            await self.app(scope, receive, send)
+            return
+        application = scope.get("app", self.app)
+        if not isinstance(application, Starlette):
+            raise RuntimeError(
+                "pass responses.middleware to add_middleware of a FastAPI or Starlette application"
+            )
+        hook_routers(application.router)
+        if application.middleware_stack is not None and not isinstance(
+            application.middleware_stack, OuterHook
+        ):
+            application.middleware_stack = OuterHook(application.middleware_stack)
+        # This request is past the new hook already.
+        first = [middleware.cls for middleware in application.user_middleware[:1]]
+        is_first = application is self.app or first == [Installer]  # type: ignore[comparison-overlap]
+        await OuterHook(self.app, is_first=is_first)(scope, receive, send)
+
+
+class OuterHook:
+    """ASGI middleware around all other middleware. It begins and ends the request's Exchange."""
+
+    def __init__(self, app: ASGIApp, *, is_first: bool = True) -> None:
+        self.app = app
+        self._is_first = is_first
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http" or _SCOPE_KEY in scope:
+            await self.app(scope, receive, send)
+            return
+        blind_spot = "" if self._is_first else "this is the first request to the application"
+        if "router" in scope:
+            _warn_of_mounting()
+            blind_spot = "the outermost application lacks the middleware"
+        exchange = scope[_SCOPE_KEY] = Exchange(scope, send, blind_spot=blind_spot)
+        try:
+            await self.app(scope, receive, exchange.send_to_client)
+        finally:
+            exchange.close()
+            scope.pop(_SCOPE_KEY, None)
+
+
+class RouterHook:
+    """ASGI middleware between an application's middleware and its routes."""
+
+    def __init__(self, router: Router) -> None:
+        self.app = router.middleware_stack
+        self._router = router
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange: Exchange | None = scope.get(_SCOPE_KEY)
+        if exchange is None:
+            await self.app(scope, receive, send)
+            return
+        exchange.router = self._router
+        exchange.observe(scope)
+
+        # The router of a mounted application takes over, because it is closer to the route.
+        async def send_on(message: Message) -> None:
+            await (
+                exchange.send_from_router(message, send) if exchange.router is self._router else send(message)
+            )
+
+        async def receive_on() -> Message:
+            message = await receive()
+            if message["type"] == "http.request":
+                exchange.body_read()
+            return message
+
+        token = _exchange.set(exchange)
+        try:
+            await self.app(scope, receive_on, send_on)
+        except Exception as error:
+            if exchange.router is not self._router or not await exchange.replace_error(error, send):
+                raise
+        finally:
+            _exchange.reset(token)
+
+
+def hook_routers(router: Router) -> None:
+    """Installs a RouterHook in the router, and in the applications that are mounted in it."""
+    if not isinstance(router.middleware_stack, RouterHook):
+        router.middleware_stack = RouterHook(router)
+        for route in router.routes:
+            if isinstance(mounted := getattr(route, "app", None), Starlette):
+                hook_routers(mounted.router)
+
+
+def optional_exchange() -> Exchange | None:
+    """Returns the Exchange of the request that is being handled, if there is one."""
+    return _exchange.get(None)
+
+
+def current_exchange() -> Exchange:
+    """Returns the Exchange for a cached route. Raises RuntimeError if the middleware is missing."""
+    exchange = optional_exchange()
+    if exchange is None:
+        raise RuntimeError(
+            "caching responses needs app.add_middleware(responses.middleware); to call a cached function"
+            " outside of a request, call its __wrapped__"
+        )
+    application = exchange.scope.get("app")
+    if isinstance(application, Starlette) and application.router is not exchange.router:
+        hook_routers(application.router)
+        exchange.bypass("this is the first request to a mounted application")
+    return exchange
+
+
+@cache
+def _warn_of_mounting() -> None:
+    _log.warning(
+        "a mounted application caches only routes with shared=True, because the middleware around it is"
+        " unknown; call add_middleware(responses.middleware) on the outermost application"
+    )

@@ -1,0 +1,143 @@
+"""Records which request headers an ASGI application reads, and whether it reads the client's address.
+
+No framework is consulted. The headers in the scope are replaced by equal objects that notice their use. Code
+that looks for one header compares each name with the wanted one, which reveals that name even if the request
+lacks the header. Any other use, such as decoding all names or building a dict, counts as reading everything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from starlette.types import Scope
+
+CLIENT: Final = b":client"
+"""Stands for the client's address among the names of headers."""
+
+
+class Inputs:
+    """The parts of one request that the application has read so far."""
+
+    __slots__ = ("everything", "names")
+
+    def __init__(self) -> None:
+        self.names: set[bytes] = set()
+        """Headers that were looked up by name, present or not, and possibly CLIENT."""
+        self.everything = False
+        """Whether any header may have been read."""
+
+    def observe(self, scope: Scope) -> None:
+        """Makes the scope report its use. May be repeated after middleware has added headers."""
+        headers = list(scope["headers"])
+        self.everything |= not headers
+        scope["headers"] = [self._observed(name, value) for name, value in headers]
+        if scope.get("client") is not None and not isinstance(scope["client"], _Address):
+            scope["client"] = address = _Address(scope["client"])
+            address.inputs = self
+
+    def among(self, names: frozenset[bytes]) -> frozenset[bytes]:
+        """Returns the given names that may have been read."""
+        return names if self.everything else names & self.names
+
+    def as_vary(self) -> list[bytes]:
+        """Returns the names that were read, or "*"."""
+        return [b"*"] if self.everything else sorted(self.names)
+
+    def _observed(self, name: bytes, value: bytes) -> tuple[bytes, bytes]:
+        if isinstance(name, _Name) and isinstance(value, _Value):
+            return name, value
+        observed_name, observed_value = _Name(_plain(name)), _Value(_plain(value))
+        observed_name.inputs = observed_value.inputs = self
+        observed_value.name = _plain(name)
+        return observed_name, observed_value
+
+
+def headers_of(scope: Scope) -> list[tuple[bytes, bytes]]:
+    """Returns the request's headers, with names in lower case, without counting them as read."""
+    return [(bytes.lower(name), _plain(value)) for name, value in scope["headers"]]
+
+
+def client_of(scope: Scope) -> str | None:
+    """Returns the client's host, without counting it as read."""
+    client = scope.get("client")
+    if client is None:
+        return None
+    host: str = tuple.__getitem__(client, 0) if isinstance(client, _Address) else next(iter(client))
+    return host
+
+
+def _plain(data: bytes) -> bytes:
+    return memoryview(data).tobytes()
+
+
+class _Observed(bytes):
+    """Bytes that call `used` before each of their methods."""
+
+    inputs: Inputs
+
+    def used(self) -> None:
+        raise NotImplementedError
+
+    def __reduce_ex__(self, _: object) -> tuple[type[bytes], tuple[bytes]]:
+        self.used()
+        return bytes, (_plain(self),)
+
+
+def _reporting(method: Callable[..., Any]) -> Callable[..., Any]:
+    def call(self: _Observed, *arguments: Any, **keywords: Any) -> Any:
+        self.used()
+        return method(self, *arguments, **keywords)
+
+    return call
+
+
+for _name, _method in vars(bytes).items():
+    if getattr(_method, "__objclass__", None) is bytes and _name not in ("__getattribute__", "__len__"):
+        setattr(_Observed, _name, _reporting(_method))
+
+
+class _Name(_Observed):
+    __hash__ = _Observed.__hash__
+
+    def used(self) -> None:
+        self.inputs.everything = True
+
+    def __eq__(self, other: object) -> bool:
+        if type(other) is bytes:
+            self.inputs.names.add(other.lower())
+        else:
+            self.used()
+        return bytes.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        equal = self.__eq__(other)
+        return equal if equal is NotImplemented else not equal
+
+    def lower(self) -> bytes:
+        return self if bytes.islower(self) else super().lower()
+
+
+class _Value(_Observed):
+    name: bytes
+
+    def used(self) -> None:
+        if self.name.lower() not in self.inputs.names:
+            self.inputs.everything = True
+
+
+class _Address(tuple[Any, ...]):
+    inputs: Inputs
+
+    def __iter__(self) -> Iterator[Any]:
+        self.inputs.names.add(CLIENT)
+        return super().__iter__()
+
+    def __getitem__(self, index: Any) -> Any:
+        return tuple(self)[index]
+
+    def __repr__(self) -> str:
+        return repr(tuple(self))
+
+    def __reduce_ex__(self, _: object) -> tuple[type[tuple[Any, ...]], tuple[tuple[Any, ...]]]:
+        return tuple, (tuple(self),)

@@ -1,0 +1,198 @@
+"""Decides which requests get the same response, and which tags find that response again.
+
+Every request header is part of the cache key, with one exception: the INCIDENTAL headers, which differ from
+caller to caller, are left out while the application does not read them. So a header that the cache knows
+nothing about, such as an API key, always separates responses.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from hashlib import sha256
+from pathlib import PurePath
+from types import NoneType
+from typing import Any, Final
+from urllib.parse import quote, unquote, unquote_plus
+from uuid import UUID
+
+from starlette.types import Scope
+
+from cacheservice.client.loading.load import CachingOptions
+from cacheservice.contrib.response_cache.inputs import CLIENT, client_of, headers_of
+from cacheservice.contrib.shared_client import SharedClient, fitting
+from cacheservice.limits import MAX_TAG_BYTES
+
+CREDENTIALS: Final = frozenset((b"authorization", b"cookie"))
+
+REQUEST_IDS: Final = frozenset(
+    b"""b3 baggage cf-ray grpc-trace-bin newrelic request-id sentry-trace traceparent tracestate uber-trace-id
+    x-amz-cf-id x-amzn-trace-id x-azure-ref x-b3-parentspanid x-b3-sampled x-b3-spanid x-b3-traceid
+    x-cloud-trace-context x-correlation-id x-datadog-parent-id x-datadog-sampling-priority x-datadog-tags
+    x-datadog-trace-id x-request-id x-request-start""".split()
+)
+"""Headers that are new in each request. A response that depends on one is of no use to anybody else."""
+
+INCIDENTAL: Final = REQUEST_IDS | frozenset(
+    b""":client accept-encoding cache-control cdn-loop cf-connecting-ip connection dnt forwarded
+    if-modified-since if-none-match keep-alive pragma priority referer sec-ch-ua sec-ch-ua-mobile
+    sec-ch-ua-platform sec-fetch-dest sec-fetch-mode sec-fetch-site sec-fetch-user sec-gpc te true-client-ip
+    upgrade-insecure-requests user-agent via x-envoy-attempt-count x-envoy-expected-rq-timeout-ms
+    x-envoy-external-address x-forwarded-for x-original-forwarded-for x-real-ip""".split()
+)
+"""Headers that browsers, proxies and tracers add by themselves, and the client's address."""
+
+_SCALARS: Final = (str, int, float, Decimal, UUID, Enum, date, time, timedelta, PurePath, NoneType)
+_HEADER_NAME: Final = re.compile(r"[A-Za-z0-9_.-]+")
+
+
+@dataclass(frozen=True, slots=True)
+class RequestSnapshot:
+    """A copy of a request at one point of its way through the middleware."""
+
+    target: tuple[object, ...]
+    """Scheme, host, path and query."""
+    headers: list[tuple[bytes, bytes]]
+    """Includes the client's address, as CLIENT."""
+    certificates: object
+    """The client's TLS certificates, if the server passes them on."""
+
+    @classmethod
+    def of(cls, scope: Scope) -> RequestSnapshot:
+        headers = headers_of(scope)
+        host = [value for name, value in headers if name == b"host"] or scope.get("server")
+        paths = scope.get("root_path", ""), scope["path"], scope.get("raw_path")
+        target = (scope.get("scheme"), host, *paths, _sorted_query(scope["query_string"]))
+        headers = [header for header in headers if header[0] != b"host"]
+        headers.append((CLIENT, str(client_of(scope)).encode()))
+        tls = (scope.get("extensions") or {}).get("tls") or {}
+        return cls(target, headers, (list(tls.get("client_cert_chain") or ()), tls.get("client_cert_name")))
+
+    def values(self, name: bytes) -> list[bytes]:
+        return [value for header, value in self.headers if header == name]
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """How the responses of a route, or of all routes of a router, are cached."""
+
+    cache: SharedClient
+    namespace: str
+    options: CachingOptions
+    """Its tags are templates, with the route's parameters in braces."""
+    vary: frozenset[bytes]
+    """Request headers that are always part of the key."""
+    ignored: frozenset[bytes]
+    """Request headers that are never part of the key, except through `vary`."""
+    is_shared: bool
+    """Whether only the URL and `vary` are part of the key."""
+    max_age: int
+    """Age in seconds up to which a browser may use a response without asking."""
+    late_reads: dict[str, frozenset[bytes]] = field(default_factory=dict)
+    """By endpoint: the INCIDENTAL headers that it was seen to read after the key had been computed."""
+
+    def bypass_reason(self, requests: Iterable[RequestSnapshot]) -> str:
+        """Returns why the request cannot use the cache, or "" if it can."""
+        for request in requests:
+            names = {name for name, _ in request.headers}
+            if not self.is_shared and (credentials := names & CREDENTIALS - self.vary):
+                return f"the request has the header {min(credentials).decode()}"
+            if b"range" in names:
+                return "the request is for a range"
+            if b"transfer-encoding" in names or set(request.values(b"content-length")) - {b"0"}:
+                return "the request has a body"
+        return ""
+
+    def is_in_key(self, name: bytes, incidental: frozenset[bytes]) -> bool:
+        """Whether the header is part of a key that includes the given INCIDENTAL headers."""
+        if name in self.vary or name == b"host":
+            return True
+        return (
+            not self.is_shared and name not in self.ignored and (name in incidental or name not in INCIDENTAL)
+        )
+
+    def key(
+        self, path: str, endpoint: str, requests: Iterable[RequestSnapshot], incidental: frozenset[bytes]
+    ) -> str:
+        """Returns the path in plain text, and a hash of everything on which the response may depend.
+
+        The hash includes the choice of headers. So a response is found only by requests that agree in all
+        headers that were read to make it, even if processes have seen different `late_reads`.
+        """
+        parts: list[object] = [endpoint, self.is_shared, *map(sorted, (self.vary, self.ignored, incidental))]
+        for request in requests:
+            headers = [header for header in request.headers if self.is_in_key(header[0], incidental)]
+            headers.sort(key=lambda header: header[0])  # Stable: repeated headers keep their order.
+            parts += request.target, headers, None if self.is_shared else request.certificates
+        digest = sha256(ascii(parts).encode()).hexdigest()[:32]
+        return fitting(f"{self.namespace}:{quote(path, errors='replace')}#{digest}")
+
+    def options_for(self, scope: Scope, arguments: Mapping[str, Any]) -> CachingOptions:
+        """Returns the options with the tags of one response, given the arguments of its endpoint.
+
+        `/products/007` is tagged both "product:007" and "product:7": the code that invalidates may have
+        either. Raises LookupError if a tag names a parameter that the route lacks.
+        """
+        written = scope.get("path_params", {})
+        converted = {name: value for name, value in arguments.items() if isinstance(value, _SCALARS)}
+        parsed = {
+            name: _parsed(value) if isinstance(value, str) else value for name, value in written.items()
+        }
+        spellings = ({**converted, **written}, {**written, **converted}, {**converted, **parsed})
+        tags = [fitting_tag(tag.format_map(values)) for tag in self.options.tags for values in spellings]
+
+        root = scope.get("app_root_path", scope.get("root_path", "")).rstrip("/")
+        path = scope["path"]
+        path = path.removeprefix(root) if f"{path}/".startswith(f"{root}/") else path
+        renamed = {str(value): str(converted.get(name, value)) for name, value in written.items()}
+        rebuilt = "/".join(renamed.get(segment, segment) for segment in path.split("/"))
+        tags += [path_tag(self.namespace, prefix + rest) for prefix in ("", root) for rest in (path, rebuilt)]
+        return replace(self.options, tags=tuple(dict.fromkeys(tags)))
+
+
+def header_names(argument: str, names: Iterable[str]) -> frozenset[bytes]:
+    """Returns the names in lower case. Raises ValueError, naming the argument, for an invalid one."""
+    names = list(names)
+    for name in names:
+        if not isinstance(name, str) or not _HEADER_NAME.fullmatch(name):
+            raise ValueError(f"{argument} must be names of headers, such as 'Accept-Language', got {name!r}")
+    return frozenset(name.lower().encode() for name in names)
+
+
+def path_tag(namespace: str, path: str) -> str:
+    """Returns the tag of all responses for a path. It is the same for all spellings of the path.
+
+    Different paths may share a tag, such as `/a/07` and `/a/7`; an invalidation then removes both.
+    """
+    while (decoded := unquote(path)) != path:
+        path = decoded
+    segments = (str(_parsed(segment)) for segment in path.partition("?")[0].split("/") if segment)
+    return fitting_tag(f"{namespace}:/{'/'.join(segments)}")
+
+
+def fitting_tag(tag: str) -> str:
+    """Returns the tag, or its beginning and a hash of the whole if nodes would refuse it."""
+    data = tag.encode(errors="surrogatepass")
+    if len(data) <= MAX_TAG_BYTES and tag.isprintable():
+        return tag
+    start = data.partition(b"\0")[0][: MAX_TAG_BYTES - 33].decode(errors="ignore")
+    return f"{start}#{sha256(data).hexdigest()[:32]}"
+
+
+def _parsed(text: str) -> object:
+    """Returns the integer or UUID that the text spells, or else the text."""
+    with suppress(ValueError):
+        return UUID(text)
+    with suppress(ValueError):
+        return int(re.sub(r"\.0*$", "", text))
+    return text
+
+
+def _sorted_query(query: bytes) -> list[str]:
+    """Sorts the parameters by name. Values of one name keep their order, and nothing is decoded."""
+    return sorted(query.decode("latin-1").split("&"), key=lambda pair: unquote_plus(pair.partition("=")[0]))
