@@ -3,17 +3,29 @@
 from __future__ import annotations
 
 import ipaddress
+import re
+
+_CREDENTIALS = re.compile(r"@|://|(pass\w*|pwd|auth)=", re.IGNORECASE)
+
+
+def may_have_password(text: str) -> bool:
+    """Whether a message must not quote the text, as it looks like a URL or a connection string."""
+    return _CREDENTIALS.search(text) is not None
 
 
 def split_address(address: str) -> tuple[str, int]:
     """Splits "host:port" or "[v6]:port" into host and port; raises ValueError for anything else."""
     host, colon, port = address.rpartition(":")
+    is_quotable = re.fullmatch(r"(\w+://)?[^@=?/]*/?", address) and not re.search(r"//.*:\D", address)
+    shown = repr(address) if is_quotable else "an address that may contain a password"
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65_535:
-        raise ValueError(f"{address!r} is not HOST:PORT")
+        raise ValueError(f"{shown} is not HOST:PORT")
     if ":" in host and not (host.startswith("[") and host.endswith("]")):
         scheme, slashes, _ = host.partition("//")
+        if not is_quotable:
+            raise ValueError(f"{shown} is not HOST:PORT")
         hint = f"leave out {scheme}//" if slashes else "an IPv6 address must be in [brackets]"
-        raise ValueError(f"{address!r} is not HOST:PORT ({hint})")
+        raise ValueError(f"{shown} is not HOST:PORT ({hint})")
     return host.strip("[]"), int(port)
 
 

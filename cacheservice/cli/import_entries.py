@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
+import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import typer
 
-from cacheservice.address import split_address
 from cacheservice.cli.connecting import connected, open_client
 from cacheservice.cli.members import topology_of
 from cacheservice.cli.output import (
@@ -33,12 +34,13 @@ from cacheservice.cli.transfer import (
     begun,
     key_rules,
     run_transfer,
-    without_password,
+    unread_databases,
 )
 from cacheservice.clock import SystemClock
+from cacheservice.importers.addresses import memcached_servers, redis_address
 from cacheservice.importers.importer import Importer, batch_keys
 from cacheservice.importers.resume_file import ResumeFile
-from cacheservice.importers.source import Selects, Source, SourceFailed
+from cacheservice.importers.source import ReportingSource, Selects, SourceFailed
 from cacheservice.importers.tally import KeyTally
 from cacheservice.importers.writer import EntryWriter
 
@@ -53,7 +55,8 @@ def import_(
         str,
         typer.Argument(
             help="redis://HOST:PORT/DATABASE (also for Valkey; rediss:// with TLS),"
-            " memcached://HOST:PORT,HOST:PORT or the path of an RDB file.",
+            " memcached://HOST:PORT,HOST:PORT, or the path of an RDB file, an AOF or an appendonlydir"
+            " (- for the standard input).",
         ),
     ],
     match: MatchOption = None,
@@ -64,22 +67,31 @@ def import_(
     rate: Annotated[int | None, ENTRY_RATE] = None,
     resume: ResumeOption = None,
     database: Annotated[
-        int, typer.Option("--database", min=0, help="The Redis database to take from an RDB file.")
-    ] = 0,
+        int | None, typer.Option("--database", min=0, help="The Redis database to take from a file (0).")
+    ] = None,
+    partial: Annotated[
+        bool,
+        typer.Option(
+            "--partial", help="Only warn if the source is or may be a part of the data, as a shard's file is."
+        ),
+    ] = False,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
     """Import entries with their times to live from Redis, Valkey or memcached, while all of them are in use.
 
-    Entries that the cluster already has are kept. The exit code is 1 if something was left out, or if it was
-    stopped.
+    Entries that the cluster already has are kept. The exit code is 1 if something was left out or not
+    read, or if it was stopped.
     """
     rules = key_rules(match, rename)
-    run(topology_of(target))  # Nothing is opened if no node answers.
-    name = without_password(source)
-    file = None if resume is None else ResumeFile(resume, [name, database, match, rename, overwrite])
-    position, tally = begun(file)
-    opened = _opened(source, rules.selects, batch_keys(rate), database)
+    name, opened, database = _opened(source, rules.selects, batch_keys(rate), database)
+    try:
+        run(topology_of(target))
+        file = None if resume is None else ResumeFile(resume, [name, database or 0, match, rename, overwrite])
+        position, tally = begun(file)
+    except typer.Exit:
+        opened.close()
+        raise
     client = open_client(split_targets(target), timeout=TIMEOUT_SECONDS)
     writer = EntryWriter(client, SystemClock(), overwrite=overwrite)
     importer = Importer(opened, writer, rules, start=position, tally=tally, rate=rate)
@@ -91,26 +103,51 @@ def import_(
             file.remove()
 
     began = time.monotonic()
-    is_over = False
+    problems: list[str] = []
     try:
         run(work())
-        is_over = True
     except SourceFailed as error:
-        fail(f"{name}: {error}")
-    finally:
-        if is_over or tally.total:
-            print_tally(tally, opened.other_databases, time.monotonic() - began, json)
+        problems.append(f"{name}: {error}")
+    except OSError as error:
+        problems.append(f"--resume: {error.strerror}")
+    except typer.Exit:
+        if tally.total:
+            print_tally(
+                tally, opened.other_databases, time.monotonic() - began, json, ["the cluster has failed"]
+            )
+        raise
+    has_begun = not problems or tally.total
     if importer.is_stopped:
-        fail(STOPPED)
-    if tally.lacking:
-        fail(f"{counted(tally.lacking, 'key')} of {tally.total:,} could not be imported")
+        problems.append(STOPPED)
+    elif tally.lacking and not problems:
+        problems.append(f"{counted(tally.lacking, 'key')} of {tally.total:,} could not be imported")
+    gaps, warnings = list(opened.gaps), list(opened.warnings)
+    # Whoever names a database wants no other one, unless the named one is empty.
+    if opened.other_databases and (database is None or not tally.total):
+        how = "in the address, as in redis://HOST:PORT/0" if "://" in name else "with --database"
+        gaps.append(f"{unread_databases(opened.other_databases)}: name the one to import {how}")
+    (warnings if partial else problems).extend(gaps)
+    if has_begun:
+        print_tally(tally, opened.other_databases, time.monotonic() - began, json, problems, warnings)
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    if problems:
+        fail("\nerror: ".join(problems))
 
 
-def print_tally(tally: KeyTally, other_databases: Mapping[int, int], seconds: float, as_json: bool) -> None:
-    """Prints what became of the keys."""
+def print_tally(
+    tally: KeyTally,
+    other_databases: Mapping[int, int],
+    seconds: float,
+    as_json: bool,
+    problems: Sequence[str] = (),
+    warnings: Sequence[str] = (),
+) -> None:
+    """Prints what became of the keys. Only JSON includes `problems` and `warnings`."""
     if as_json:
         figures = {"other_databases": dict(other_databases), "seconds": round(seconds, 3)}
-        print_json({**tally.as_json(), **figures})
+        verdict = {"complete": not problems, "problems": list(problems), "warnings": list(warnings)}
+        print_json({**tally.as_json(), **figures, **verdict})
         return
     rows: list[tuple[str, int, str]] = [
         ("imported", tally.imported, "-"),
@@ -130,32 +167,46 @@ def print_tally(tally: KeyTally, other_databases: Mapping[int, int], seconds: fl
     print_table(("keys", "number", "for example"), [row for row in rows if row[1]] or rows[:1])
 
 
-def _opened(source: str, selects: Selects, page: int, database: int) -> Source:
+class _Opened(NamedTuple):
+    name: str
+    """For messages and files: it has no password."""
+    source: ReportingSource
+    database: int | None
+    """None unless the operator has named one."""
+
+
+def _opened(source: str, selects: Selects, page: int, database: int | None) -> _Opened:
     """Returns the source. Exits with code 2 if it is none, or if the packages for it are missing."""
     scheme, separator, rest = source.partition("://")
+    scheme = scheme.lower()
     clock = SystemClock()
     try:
         if not separator:
-            from cacheservice.importers.rdb_file import RdbSource
+            from cacheservice.importers.redis_files import FileSource
 
-            return RdbSource(Path(source), selects, clock, page, database)
+            return _Opened(source, FileSource(Path(source), selects, clock, page, database or 0), database)
         if database:
             raise typer.BadParameter(
-                "it is for RDB files; for a server it is part of the address, as in redis://HOST:PORT/3",
+                "it is for files; for a server it is part of the address, as in redis://HOST:PORT/3",
                 param_hint="--database",
             )
         if scheme in ("redis", "rediss"):
             from cacheservice.importers.redis_server import RedisSource
 
-            return RedisSource(source, selects, clock, page, os.environ.get("REDISCLI_AUTH"))
+            name, named = redis_address(source)
+            server = RedisSource(source, selects, clock, page, os.environ.get("REDISCLI_AUTH"))
+            return _Opened(name, server, database if named is None else named)
         if scheme == "memcached":
             from cacheservice.importers.memcached import MemcachedSource
 
-            return MemcachedSource([split_address(part) for part in rest.split(",")], selects, clock, page)
+            return _Opened(source, MemcachedSource(memcached_servers(rest), selects, clock, page), None)
     except SourceFailed as error:
-        fail(f"{source}: {error}\n{_SERVERS}", code=2)
+        # What is no file may be a misspelt address.
+        shown = source if re.fullmatch(r"[\w./~-]*", source) else _SOURCE
+        fail(f"{shown}: {error}\n{_SERVERS}", code=2)
     except ModuleNotFoundError as error:
         fail(f"{error.name} is missing: pip install 'cacheservice[import]'", code=2)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint=_SOURCE) from None
-    raise typer.BadParameter(f"{scheme}:// is not known. {_SERVERS}", param_hint=_SOURCE)
+    shown = f"{scheme}://" if re.fullmatch(r"[a-z+-]+", scheme) else "its scheme"
+    raise typer.BadParameter(f"{shown} is not known. {_SERVERS}", param_hint=_SOURCE)

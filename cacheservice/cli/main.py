@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
@@ -11,6 +12,8 @@ from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
+
+from cacheservice.address import may_have_password
 
 _CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 _COMMANDS = {
@@ -42,6 +45,11 @@ _COMMANDS = {
     "bench": "bench.bench",
 }
 """The function of each command, by module in this package."""
+_WITH_PASSWORDS = ("import", "mirror")
+"""The commands whose arguments may contain a password."""
+_ARGUMENTS = "cacheservice.arguments"
+_UsageError: Any = typer.BadParameter.__base__
+"""Typer does not export it."""
 
 
 class Commands(Mapping[str, Any]):
@@ -71,6 +79,29 @@ class Group(TyperGroup):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self.commands = Commands()  # type: ignore[assignment]
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta[_ARGUMENTS] = list(args)
+        return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        """Keeps passwords out of usage errors, which quote the arguments that they are about."""
+        try:
+            return super().invoke(ctx)
+        except _UsageError as error:
+            if ctx.invoked_subcommand in _WITH_PASSWORDS:
+                # The shell may have split a password, or it was given as an argument of its own.
+                error.message = re.sub(r"(?s)(extra argument\S*) \(.*", r"\1", error.message)
+            if ctx.invoked_subcommand in (None, *_WITH_PASSWORDS):
+                error.message = _without_passwords(error.message, ctx.meta[_ARGUMENTS])
+            raise
+
+
+def _without_passwords(message: str, arguments: list[str]) -> str:
+    values = [re.sub(r"^--[\w-]+=", "", argument) for argument in arguments]
+    for value in sorted(filter(may_have_password, values), key=len, reverse=True):
+        message = message.replace(repr(value), "'***'").replace(value, "***")
+    return message
 
 
 app = typer.Typer(

@@ -26,8 +26,9 @@ from cacheservice.cli.transfer import (
     MatchOption,
     key_rules,
     stop_on_signals,
-    without_password,
+    unread_databases,
 )
+from cacheservice.importers.addresses import redis_address
 from cacheservice.importers.source import SourceFailed
 
 if TYPE_CHECKING:
@@ -54,11 +55,14 @@ def mirror(
     """Import the entries of Redis or Valkey, and follow their changes until Ctrl-C.
 
     What changes there replaces what the cluster has. The exit code is 1 if the cluster lacks something at the
-    end.
+    end, or if that is not known.
     """
     rules = key_rules(match, rename)
+    try:
+        name, database = redis_address(source)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="SOURCE") from None
     run(topology_of(target))  # Nothing is opened if no node answers.
-    name = without_password(source)
     began = time.monotonic()
 
     async def work() -> Mirror:
@@ -92,11 +96,17 @@ def mirror(
         raise typer.BadParameter(str(error), param_hint="SOURCE") from None
     tally = done.tally
     if not json:
-        print_tally(tally, {}, time.monotonic() - began, as_json=False)
+        print_tally(tally, done.other_databases, time.monotonic() - began, as_json=False)
+    problems: list[str] = []
     if not done.is_complete:
-        fail("stopped before the cluster had everything")
-    if tally.lacking:
-        fail(f"{counted(tally.lacking, 'key')} could not be copied")
+        reason = f": {done.problem}" if done.problem else ""
+        problems.append(f"stopped before the cluster had everything{reason}")
+    elif tally.lacking:
+        problems.append(f"{counted(tally.lacking, 'key')} could not be copied")
+    if done.other_databases and database is None:
+        problems.append(f"{unread_databases(done.other_databases)}: name the one to follow, as in {name}/0")
+    if problems:
+        fail("\nerror: ".join(problems))
 
 
 def _status(as_json: bool) -> AbstractContextManager[Status | None]:
@@ -115,10 +125,12 @@ def _print(mirror: Mirror, as_json: bool, event: str) -> None:
     report = {
         "time": time.isoformat(),
         "state": mirror.state,
+        "problem": mirror.problem and str(mirror.problem),
         "lag_seconds": None if lag is None else round(lag, 3),
         "written": tally.imported,
         "removed": tally.gone,
         "left_out": {reason: asdict(named) for reason, named in tally.left_out.items()},
+        "other_databases": mirror.other_databases,
     }
     print(jsonlib.dumps({**report, "event": event} if event else report, ensure_ascii=False), flush=True)
 
@@ -130,4 +142,6 @@ def _line(mirror: Mirror) -> str:
         parts.append(f"{lag:.1f} s behind")
     parts += [f"{tally.imported:,} written", f"{tally.gone:,} removed"]
     parts += [f"{named.count:,} left out ({reason})" for reason, named in tally.left_out.items()]
-    return ", ".join(parts)
+    if mirror.other_databases:
+        parts.append(unread_databases(mirror.other_databases))
+    return ", ".join(parts) + (f": {mirror.problem}" if mirror.problem else "")

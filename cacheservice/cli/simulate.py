@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated
@@ -63,8 +64,9 @@ def simulate(
         store = Store(_bytes(max_memory or ""), policy)
     else:
         store = Store(max_entries, policy, cost=cost_of_one)
+    ignored: Counter[str] = Counter()
     try:
-        outcome = run_trace(store, read_trace(trace, limit, trace_format), value_size)
+        outcome = run_trace(store, read_trace(trace, limit, trace_format, ignored), value_size)
     except ValueError as error:
         fail(str(error))
     if not outcome.requests:
@@ -78,6 +80,7 @@ def simulate(
                 "miss_ratio": outcome.miss_ratio,
                 "evictions": store.stats.evictions,
                 "expirations": store.stats.expirations,
+                "ignored": dict(ignored.most_common()),
             }
         )
     else:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final, Protocol
-from urllib.parse import urlsplit
 
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-from cacheservice.cli.output import fail
+from cacheservice.cli.output import counted, fail
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.resume_file import ResumeFile
 from cacheservice.importers.source import Position
@@ -67,12 +66,12 @@ def key_rules(match: Sequence[str] | None, rename: Sequence[str] | None) -> KeyR
         raise typer.BadParameter(str(error), param_hint="--match or --map") from None
 
 
-def without_password(source: str) -> str:
-    """Returns the source's address for messages and files."""
-    parts = urlsplit(source)
-    if parts.password is None:
-        return source
-    return parts._replace(netloc=f"{parts.username}@{parts.netloc.rpartition('@')[2]}").geturl()
+def unread_databases(counts: Mapping[int, int]) -> str:
+    """Returns the sentence about databases that were not read, given their numbers of keys."""
+    listed = ", ".join(
+        f"{counted(count, 'key')} in database {number}" for number, count in sorted(counts.items())
+    )
+    return f"other databases were not read ({listed})"
 
 
 def begun(file: ResumeFile | None) -> tuple[Position | None, KeyTally]:
@@ -82,7 +81,9 @@ def begun(file: ResumeFile | None) -> tuple[Position | None, KeyTally]:
     try:
         position, tally = file.read() or (None, KeyTally())
         file.write(position, tally)
-    except (OSError, ValueError) as error:
+    except OSError as error:
+        fail(f"--resume: {error.strerror}", code=2)
+    except ValueError as error:
         fail(f"--resume: {error}", code=2)
     return position, tally
 

@@ -42,6 +42,8 @@ class MemcachedSource:
     def __init__(self, servers: Sequence[tuple[str, int]], selects: Selects, clock: Clock, page: int) -> None:
         """`servers` are hosts and ports. `page` is the number of keys that are looked at in one go."""
         self.other_databases: dict[int, int] = {}
+        self.gaps: list[str] = []
+        self.warnings: list[str] = []
         self._servers = servers
         self._selects = selects
         self._clock = clock

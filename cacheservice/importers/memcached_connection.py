@@ -25,6 +25,12 @@ _ASKED_AT_A_TIME: Final = 50
 The server reads no further while nobody takes its answers, so the questions have to fit into the buffers of
 the connection.
 """
+_REFUSALS: Final = {
+    "unauthenticated": "it asks for a password, which the import cannot give to memcached",
+    "not allowed": "it does not list its keys, as it was started with -X",
+    "crawler disabled": "it does not list its keys, as it was started with -o no_lru_crawler",
+}
+"""What errors mean, by words in them."""
 
 
 class MemcachedItem(NamedTuple):
@@ -152,13 +158,15 @@ class MemcachedConnection:
         return data[:size]
 
     def _unexpected(self, line: bytes) -> SourceFailed:
-        return SourceFailed(f"{self._name} answers {line[:100].decode(errors='replace').strip()!r}")
+        answer = line[:100].decode(errors="replace").strip()
+        meaning = next((f": {text}" for words, text in _REFUSALS.items() if words in answer), "")
+        return SourceFailed(f"{self._name} answers {answer!r}{meaning}")
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
         try:
             yield
-        except OSError as error:
+        except (OSError, ValueError, IndexError) as error:
             raise SourceFailed(f"{self._name}: {error}") from error
 
 

@@ -24,20 +24,24 @@ from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.clock import SystemClock
 from cacheservice.errors import CacheServiceError
-from cacheservice.importers.importer import Importer, batch_keys
+from cacheservice.importers.importer import GIVE_UP_SECONDS, Importer, batch_keys
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.mirror_writer import MirrorWriter
 from cacheservice.importers.pending_keys import PendingKeys
 from cacheservice.importers.redis_server import RedisSource
 from cacheservice.importers.redis_stream import ReplicationStream
-from cacheservice.importers.source import MAX_BATCH_KEYS, SourceFailed
+from cacheservice.importers.source import MAX_BATCH_KEYS, SourceFailed, SourceRefused, SourceStale
 from cacheservice.importers.source_thread import ImportStopped, SourceThread
 from cacheservice.importers.tally import KeyTally
 
 MAX_PENDING: Final = 1_000_000
 """Number of keys to copy beyond which no more changes are read. The server then keeps them, up to its own
 limits (`client-output-buffer-limit replica` and `repl-backlog-size`)."""
+BEHIND_SECONDS: Final = 5.0
+"""Lag above which the mirror does not call itself following."""
 
+_STREAM, _STATUS, _IMPORT, _CHANGES = "stream", "status", "import", "changes"
+"""The activities that use the server. Each can have a problem of its own."""
 _PAUSES: Final = 0.1, 2.0
 _MEASURED_SECONDS: Final = 0.1
 _LOOKED_SECONDS: Final = 0.02
@@ -67,6 +71,11 @@ class Mirror:
         self.is_whole = False
         """Whether everything is imported, and only changes can be missing."""
         self.is_stopped = False
+        self.other_databases: Mapping[int, int] = {}
+        """Number of keys in each database of the server that is not followed."""
+        self._problems: dict[str, SourceFailed] = {}
+        """The last error of each activity that has not succeeded since."""
+        self._refused_at: float | None = None
         clock = SystemClock()
         self._stream = ReplicationStream(url, password)
         self._thread = SourceThread("stream")
@@ -96,14 +105,30 @@ class Mirror:
 
     @property
     def state(self) -> str:
-        if not self.is_connected:
+        """One of refused, stale, disconnected, importing, behind and following; see docs/import.md."""
+        if isinstance(self.problem, SourceRefused):
+            return "refused"
+        if isinstance(self.problem, SourceStale):
+            return "stale"
+        if self.problem or not self.is_connected:
             return "disconnected"
-        return "following" if self.is_whole else "importing"
+        if not self.is_whole or (lag := self.lag_seconds) is None:
+            return "importing"
+        return "following" if lag <= BEHIND_SECONDS and not self._is_emptied else "behind"
+
+    @property
+    def problem(self) -> SourceFailed | None:
+        """What keeps the mirror from following. Of several errors, the one that explains most."""
+        return min(
+            self._problems.values(),
+            key=lambda error: (not isinstance(error, SourceRefused), not isinstance(error, SourceStale)),
+            default=None,
+        )
 
     @property
     def is_complete(self) -> bool:
-        """Whether the cluster has everything that was heard of."""
-        return self.is_whole and self.is_connected and not (self._pending or self._is_emptied)
+        """Whether the cluster has everything that was heard of, from a server whose data is current."""
+        return self.is_whole and self.is_connected and not (self._pending or self._is_emptied or self.problem)
 
     @property
     def tally(self) -> KeyTally:
@@ -138,7 +163,8 @@ class Mirror:
         """Returns after `stop`.
 
         Raises SourceFailed if the server does not tell its changes, or if it fails during the first import;
-        and the error of the cluster if that does not answer for GIVE_UP_SECONDS.
+        SourceRefused if it refuses the user for GIVE_UP_SECONDS; and the error of the cluster if that does
+        not answer for so long.
         """
         tasks: list[asyncio.Task[None]] = []
         try:
@@ -166,7 +192,28 @@ class Mirror:
         goes_on = await self._thread.run(self._stream.connect)
         self._heard_up_to = self._stream.offset
         self.is_connected = True
+        self._solved(_STREAM)
         return goes_on
+
+    def _solved(self, activity: str) -> None:
+        self._problems.pop(activity, None)
+
+    def _note(self, activity: str, error: SourceFailed, context: str) -> None:
+        """Records an activity's problem, and tells it unless it is known.
+
+        Raises it if the server has refused us for GIVE_UP_SECONDS: a new password takes a new start.
+        """
+        is_known = any(str(error) == str(known) for known in self._problems.values())
+        was_refused = isinstance(self.problem, SourceRefused)
+        self._problems[activity] = error
+        if not is_known:
+            self._tell(f"{context}: {error}")
+        if isinstance(error, SourceRefused):
+            now = asyncio.get_running_loop().time()
+            if self._refused_at is None or not was_refused:
+                self._refused_at = now
+            elif now - self._refused_at > GIVE_UP_SECONDS:
+                raise error
 
     async def _listen(self) -> None:
         while not self.is_stopped:
@@ -192,30 +239,31 @@ class Mirror:
         self._heard_up_to = self._stream.offset
         if self._pending or self._is_emptied:
             self._has_work.set()
-        if changes.is_unclear:
-            self._start_over("a command does not say what it has changed")
+        if changes.not_understood and not self._has_gap.is_set():
+            self._start_over(f"the command {changes.not_understood} does not say what it has changed")
+        elif changes.not_understood:
+            self.is_whole = False
 
     async def _hear_the_rest(self) -> None:
         """Reads on to where the server is now: it acknowledges writes before their changes reach us."""
         try:
-            history, offset = await self._thread.run(self._stream.latest)
+            history, offset, self.other_databases = await self._thread.run(self._stream.latest)
             self.is_connected = history == self._stream.history
             while self.is_connected and self._heard_up_to < offset:
                 await self._hear()
+            self._solved(_STATUS)
         except SourceFailed as error:
-            self._lost(error)
+            self._note(_STREAM, error, "the last changes cannot be read")
 
-    def _lost(self, error: SourceFailed) -> None:
+    async def _reconnect(self, lost: SourceFailed) -> None:
         self.is_connected = False
-        self._tell(f"the connection is lost: {error}")
-
-    async def _reconnect(self, error: SourceFailed) -> None:
-        self._lost(error)
+        self._note(_STREAM, lost, "the connection is lost")
         pauses = Backoff(*_PAUSES)
         while not self.is_stopped:
             try:
                 goes_on = await self._connect()
-            except SourceFailed:
+            except SourceFailed as error:
+                self._note(_STREAM, error, "cannot connect again")
                 await asyncio.sleep(pauses.next())
                 continue
             if goes_on:
@@ -228,8 +276,8 @@ class Mirror:
             return
 
     def _start_over(self, reason: str) -> None:
-        self._tell(f"{reason}: everything is imported anew")
         self.is_whole = False
+        self._tell(f"{reason}: everything is imported anew")
         self._has_gap.set()
         if self._import is not None:
             self._import[1].stop()
@@ -245,12 +293,12 @@ class Mirror:
             importer = Importer(source, self._writer, self._rules, rate=self._rate)
             self._import = source, importer
             try:
-                await importer.run()
+                await importer.run(partial(self._solved, _IMPORT))
             except SourceFailed as error:
                 if self._same_at is None:
                     raise
                 self._has_failed = True
-                self._tell(f"the import has failed, and will begin again: {error}")
+                self._note(_IMPORT, error, "the import has failed, and will begin again")
                 await asyncio.sleep(pauses.next())
                 if self.is_connected:
                     self._has_gap.set()
@@ -277,6 +325,7 @@ class Mirror:
                 if self._has_heard_all or not self._are_large_resting:
                     await self._copy_a_large_one()
             except ImportStopped:
+                self.is_whole = False
                 return
             is_due = self._pending.has_new or (self._pending and not self._are_large_resting)
             if not (is_due or self._has_heard_all):
@@ -301,7 +350,6 @@ class Mirror:
         Raises ImportStopped if that is not possible before the end.
         """
         pauses = Backoff(*_PAUSES)
-        is_told = False
         look = partial(self._source.changed, keys, with_large=with_large)
         while keys:
             try:
@@ -309,13 +357,12 @@ class Mirror:
                 for batch in batches:
                     await self._changes.bring(batch)
                     self._changes.tally.add(batch.tally)
+                self._solved(_CHANGES)
                 return large
             except SourceFailed as error:
+                self._note(_CHANGES, error, "changed keys cannot be read")
                 if self.is_stopped:
                     raise ImportStopped from error
-                if self.is_connected and not is_told:
-                    self._tell(f"changed keys cannot be read: {error}")
-                    is_told = True
                 await asyncio.sleep(pauses.next())
         return []
 
@@ -336,8 +383,13 @@ class Mirror:
         """Finds out how far behind we are: asks where the server is, and waits until we are there, too."""
         while not self.is_stopped:
             asked_at = asyncio.get_running_loop().time()
-            with suppress(SourceFailed):
-                history, offset = await self._changes.thread.run(self._stream.latest)
+            try:
+                history, offset, self.other_databases = await self._changes.thread.run(self._stream.latest)
+            except SourceFailed as error:
+                self._note(_STATUS, error, "the cluster may have old values")
+            else:
+                if isinstance(self._problems.pop(_STATUS, None), SourceStale):
+                    self._tell("the server's data is current again")
                 # After a restart, the server may be at an earlier offset of another history.
                 while history == self._stream.history and not self.is_stopped:
                     if self._has_copied(offset):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from math import inf, isnan, nan
@@ -18,8 +19,9 @@ from cacheservice.importers.packing import (
     packed_set,
     packed_sorted_set,
 )
-from cacheservice.importers.rdb_compact import intset, listpack, ziplist
+from cacheservice.importers.rdb_compact import intset, listpack, ziplist, zipmap
 from cacheservice.importers.rdb_reader import RdbReader
+from cacheservice.importers.source import MAX_SOURCE_VALUE_BYTES, TOO_LARGE
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_COLLECTION_ELEMENTS
 
 _MAX_READ_BYTES: Final = MAX_COLLECTION_BYTES + 40 * MAX_COLLECTION_ELEMENTS
@@ -28,6 +30,17 @@ _SPECIAL_SCORES: Final = {253: nan, 254: inf, 255: -inf}
 _PLAIN_NODE, _PACKED_NODE = 1, 2
 
 Compact = Callable[[bytes], Iterator[bytes]]
+
+
+class Hash(dict[bytes, tuple[bytes, int]]):
+    """The value of each field, and when it expires, in milliseconds since 1970; 0 for never."""
+
+
+class SortedSet(dict[bytes, float]):
+    """The score of each member."""
+
+
+Elements = Hash | SortedSet | set[bytes] | deque[bytes]
 
 
 class _Parts:
@@ -125,6 +138,7 @@ _SORTED_SETS: Final[dict[int, Callable[[_Parts], Iterable[tuple[bytes, bytes | f
 }
 _HASHES: Final[dict[int, Callable[[_Parts], Iterable[Field]]]] = {
     4: lambda parts: ((parts.string(), parts.string(), 0) for _ in parts.each()),
+    9: lambda parts: ((name, value, 0) for name, value in parts.rows(zipmap, 2)),
     13: lambda parts: ((name, value, 0) for name, value in parts.rows(ziplist, 2)),
     16: lambda parts: ((name, value, 0) for name, value in parts.rows(listpack, 2)),
     # Valkey's, in which -1 stands for never.
@@ -134,22 +148,37 @@ _HASHES: Final[dict[int, Callable[[_Parts], Iterable[Field]]]] = {
 }
 
 COLLECTION_TYPES: Final = frozenset({*_LISTS, *_SETS, *_SORTED_SETS, *_HASHES})
-"""The types of rdb_shapes.py that can be read: all that Redis has written since version 2.6."""
+"""The types of rdb_shapes.py that can be read: all that Redis has written since version 2.0."""
 
 
-def read_collection(reader: RdbReader, value_type: int, wall_ms: int) -> bytes:
-    """Reads a value of one of COLLECTION_TYPES, and returns it as the functions of packing.py do.
+def read_elements(reader: RdbReader, value_type: int, kind: str) -> Elements | bytearray:
+    """Reads a string, or a value of one of COLLECTION_TYPES. `kind` is the name of the type.
 
     Raises UnreadableRdb; or Unfit, and then is somewhere within the value.
     """
+    if kind == "string":
+        if (string := reader.string_up_to(MAX_SOURCE_VALUE_BYTES)) is None:
+            raise Unfit(TOO_LARGE)
+        return bytearray(string)
     parts = _Parts(reader)
     try:
         if value_type in _HASHES:
-            return packed_hash(_HASHES[value_type](parts), wall_ms)
+            return Hash((name, (value, expires)) for name, value, expires in _HASHES[value_type](parts))
         if value_type in _SETS:
-            return packed_set(_at_most(_SETS[value_type](parts)))
+            return set(_at_most(_SETS[value_type](parts)))
         if value_type in _LISTS:
-            return packed_list(_at_most(_LISTS[value_type](parts)))
-        return packed_sorted_set({member: _score(score) for member, score in _SORTED_SETS[value_type](parts)})
+            return deque(_at_most(_LISTS[value_type](parts)))
+        if value_type in _SORTED_SETS:
+            return SortedSet((member, _score(score)) for member, score in _SORTED_SETS[value_type](parts))
     except ValueError as error:
         raise reader.error(str(error)[:100]) from None
+    raise Unfit(kind)
+
+
+def packed_elements(elements: Elements, wall_ms: int) -> bytes:
+    """Returns the collection as the functions of packing.py do. Raises Unfit."""
+    if isinstance(elements, Hash):
+        return packed_hash(((name, *field) for name, field in elements.items()), wall_ms)
+    if isinstance(elements, SortedSet):
+        return packed_sorted_set(elements)
+    return packed_set(elements) if isinstance(elements, set) else packed_list(list(elements))

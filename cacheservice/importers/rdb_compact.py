@@ -27,6 +27,22 @@ def ziplist(data: bytes) -> Iterator[bytes]:
     return _entries(data, 10, _ziplist_entry)
 
 
+def zipmap(data: bytes) -> Iterator[bytes]:
+    """Hashes up to Redis 2.4: a count in 1 byte, fields and values, and _END.
+
+    Each has its size in 1 byte, or in 4 after 254. A value's size is followed by the number of unused bytes
+    after the value.
+    """
+    at, is_value = 1, False
+    while at < len(data) - 1:
+        size, at = (_number(data, at + 1, 4), at + 5) if data[at] == 254 else (data[at], at + 1)
+        unused, at = (_number(data, at, 1), at + 1) if is_value else (0, at)
+        yield data[at : at + size]
+        at, is_value = at + size + unused, not is_value
+    if data[at:] != bytes([_END]):
+        raise ValueError("a zipmap has not the size that it should have")
+
+
 def intset(data: bytes) -> Iterator[bytes]:
     """The size of each integer and their number, in 4 bytes each, and the integers."""
     width, count = _number(data, 0, 4), _number(data, 4, 4)

@@ -1,135 +1,53 @@
-"""Reads an RDB file of Redis or Valkey."""
+"""Checks an RDB file of Redis or Valkey, and lists its keys."""
 
 from __future__ import annotations
 
-import os
 import re
-from collections import Counter
-from collections.abc import Iterator
-from functools import partial
-from pathlib import Path
+from collections.abc import Callable, Iterator, Mapping
 from typing import BinaryIO, Final, NamedTuple
 
 from crcmod import mkCrcFun
 
-from cacheservice.clock import Clock
-from cacheservice.importers.packing import Unfit
-from cacheservice.importers.rdb_collections import COLLECTION_TYPES, read_collection
 from cacheservice.importers.rdb_reader import RdbReader, UnreadableRdb
 from cacheservice.importers.rdb_shapes import Shape, dialect, skip
-from cacheservice.importers.source import (
-    MAX_BATCH_BYTES,
-    MAX_SOURCE_VALUE_BYTES,
-    TOO_LARGE,
-    KeyBatch,
-    Position,
-    Selects,
-    SourceFailed,
-    SourceValue,
-)
-from cacheservice.importers.tally import KeyTally
 
-MAX_PASSED: Final = 100_000
-"""Maximum number of keys without a value to import after which there is a batch all the same."""
-
-_TITLE: Final = re.compile(rb"REDIS\d{4}|VALKEY\d{3}")
+_TITLE: Final = re.compile(rb"(?:[^\x00-\x08\n]*\n)*?(REDIS(\d{4})|VALKEY\d{3})")
+"""Lines before it are messages that were redirected with the data, such as redis-cli's about passwords."""
+_AFTER_THE_END: Final = re.compile(rb"([0-9a-f]{40})?([ -~]{10,}\n)*")
+"""The marker that `redis-cli --rdb -` cannot cut off a pipe, and its last messages."""
+_HEAD_BYTES: Final = 4_096
 _TITLE_BYTES: Final = 9
+_FIRST_WITH_CHECKSUM: Final = 5
 _CHECKSUM_BYTES: Final = 8
 _PIECE_BYTES: Final = 1024 * 1024
 _END: Final = 255
 _DATABASE: Final = 254
 _EXPIRES_SECONDS: Final = 253
 _EXPIRES_MS: Final = 252
+_ABOUT: Final = 250
+_SLOT: Final = 244
 
 _crc = mkCrcFun(0x1AD93D23594C935A9, initCrc=0, rev=True)
 """CRC-64 with the polynomial of David T. Jones."""
 
 
-class RdbSource:
-    """The strings and collections of one database in the file.
+class UnknownRdbType(UnreadableRdb):
+    """The file has a type that this version does not know. It need not be damaged."""
 
-    A position is the number of keys before it, and is good for as long as the file does not change.
-    """
 
-    def __init__(self, path: Path, selects: Selects, clock: Clock, page: int, database: int = 0) -> None:
-        """`page` is the maximum number of keys in a batch. Raises SourceFailed if there is no such file."""
-        self._selects = selects
-        self._clock = clock
-        self._page = page
-        self._database = database
-        try:
-            self._file = path.open("rb")
-            status = os.fstat(self._file.fileno())
-        except OSError as error:
-            raise SourceFailed(f"it cannot be read: {error.strerror}") from None
-        self._size = status.st_size
-        self._stamp = [status.st_size, status.st_mtime_ns]
-        self._reader: RdbReader | None = None
-        self.other_databases: Counter[int] = Counter()
+class RdbLayout(NamedTuple):
+    """Where a file has its RDB data, and what that tells about the file."""
 
-    def batches(self, start: Position | None) -> Iterator[KeyBatch]:
-        check(self._file)
-        self._reader = reader = RdbReader(self._file)
-        done = start["keys"] if start and start["file"] == self._stamp else 0
-        # The beginning of 1970, by Clock.now_ms.
-        epoch = self._clock.now_ms() - self._clock.wall_ms()
-        values: dict[bytes, SourceValue] = {}
-        tally, size, number = KeyTally(), 0, 0
-        for number, key in enumerate(keys_of(reader), 1):
-            expires_ms = epoch + key.expires_ms if key.expires_ms else 0
-            if key.database != self._database:
-                self.other_databases[key.database] += 1
-                skip(reader, key.shape)
-            elif number <= done or not self._is_wanted(key, expires_ms, tally):
-                skip(reader, key.shape)
-            elif key.kind != "string":
-                if packed := self._collection(reader, key, tally):
-                    values[key.name] = SourceValue(packed, expires_ms, is_collection=True)
-                    size += len(packed)
-            elif (value := reader.string_up_to(MAX_SOURCE_VALUE_BYTES)) is None:
-                tally.leave_out(TOO_LARGE, key.name)
-            else:
-                values[key.name] = SourceValue(value, expires_ms)
-                size += len(value)
-            if len(values) == self._page or size >= MAX_BATCH_BYTES or number % MAX_PASSED == 0:
-                yield self._batch(values, tally, number)
-                values, tally, size = {}, KeyTally(), 0
-        yield self._batch(values, tally, number)
-
-    def progress(self) -> float:
-        return self._reader.position / self._size if self._reader else 0
-
-    def close(self) -> None:
-        self._file.close()
-
-    def _is_wanted(self, key: RdbKey, expires_ms: int, tally: KeyTally) -> bool:
-        """Whether the value is to be read. Otherwise counts the key."""
-        if not self._selects(key.name):
-            tally.not_selected += 1
-        elif key.kind != "string" and key.value_type not in COLLECTION_TYPES:
-            tally.leave_out(key.kind, key.name)
-        elif 0 != expires_ms <= self._clock.now_ms():
-            tally.gone += 1
-        else:
-            return True
-        return False
-
-    def _collection(self, reader: RdbReader, key: RdbKey, tally: KeyTally) -> bytes:
-        """Reads the key's collection. If there is nothing to import, counts the key and returns no bytes."""
-        start = reader.position
-        try:
-            packed = read_collection(reader, key.value_type, self._clock.wall_ms())
-        except Unfit as reason:
-            tally.leave_out(str(reason), key.name)
-            reader.go_to(start)
-            skip(reader, key.shape)
-            return b""
-        if not packed:
-            tally.gone += 1
-        return packed
-
-    def _batch(self, values: dict[bytes, SourceValue], tally: KeyTally, number: int) -> KeyBatch:
-        return KeyBatch(list(values), partial(_some_of, values), tally, {"file": self._stamp, "keys": number})
+    start: int
+    end: int
+    values: Mapping[int, tuple[str, Shape]]
+    """The names and shapes of its types."""
+    has_commands: bool
+    """Whether commands follow the end, as in an AOF."""
+    is_base: bool
+    """Whether it was written as the base of an appendonlydir."""
+    is_of_a_cluster: bool
+    """Known from Redis 7.4 and Valkey 8 on."""
 
 
 class RdbKey(NamedTuple):
@@ -145,33 +63,59 @@ class RdbKey(NamedTuple):
     """When it expires, in milliseconds since 1970; 0 for never."""
 
 
-def check(file: BinaryIO) -> None:
-    """Reads the whole file and compares its checksum, unless it has none. Then goes back to the beginning.
+def has_title(head: bytes) -> bool:
+    """Whether a file that begins with these bytes has RDB data."""
+    return _TITLE.match(head) is not None
+
+
+def check(file: BinaryIO) -> RdbLayout:
+    """Reads all of the RDB data, and compares its checksum unless it has none.
 
     Raises UnreadableRdb if the file is damaged or incomplete, so that nothing of it is imported.
     """
-    title = file.read(_TITLE_BYTES)
-    left = file.seek(0, os.SEEK_END) - _CHECKSUM_BYTES
-    if not _TITLE.fullmatch(title) or left < _TITLE_BYTES:
+    file.seek(0)
+    if not (title := _TITLE.match(file.read(_HEAD_BYTES))):
         raise UnreadableRdb("this is no RDB file")
-    file.seek(left - 1)
-    # A file that is cut off after eight zeros would otherwise pass for one without a checksum.
-    if file.read(1)[0] != _END:
-        raise UnreadableRdb("the file is damaged or incomplete: its end is missing")
-    expected = int.from_bytes(file.read(_CHECKSUM_BYTES), "little")
-    file.seek(0)
+    start = file.seek(title.start(1))
+    reader = RdbReader(file)
+    about: dict[bytes, bytes | None] = {}
+    try:
+        for key in keys_of(reader, about.__setitem__):
+            skip(reader, key.shape)
+        size = reader.position - start
+        has_checksum = not title[2] or int(title[2]) >= _FIRST_WITH_CHECKSUM
+        expected = int.from_bytes(reader.take(_CHECKSUM_BYTES), "little") if has_checksum else 0
+        if expected and _checksum(file, start, size) != expected:
+            raise UnreadableRdb("its checksum is wrong")
+        end = file.seek(reader.position)
+        rest = file.read(_HEAD_BYTES)
+        has_commands = rest.startswith((b"*", b"#"))
+        if not has_commands and (len(rest) == _HEAD_BYTES or not _AFTER_THE_END.fullmatch(rest)):
+            raise reader.error("other data follows its end")
+    except UnknownRdbType:
+        raise
+    except UnreadableRdb as error:
+        has_passed_a_terminal = title[0].endswith(b"\r\n" + title[1])
+        hint = " (a terminal has changed it: use kubectl or docker exec without -t)" * has_passed_a_terminal
+        raise UnreadableRdb(f"the file is damaged or incomplete: {error}{hint}") from None
+    values, _ = dialect(is_valkey=not title[2])
+    return RdbLayout(start, end, values, has_commands, about.get(b"aof-base") == b"1", b"slot-info" in about)
+
+
+def _checksum(file: BinaryIO, start: int, size: int) -> int:
+    file.seek(start)
     found = 0
-    while expected and (piece := file.read(min(left, _PIECE_BYTES))):
+    while piece := file.read(min(size, _PIECE_BYTES)):
         found = _crc(piece, found)
-        left -= len(piece)
-    if found != expected:
-        raise UnreadableRdb("the file is damaged or incomplete: its checksum is wrong")
-    file.seek(0)
+        size -= len(piece)
+    return found
 
 
-def keys_of(reader: RdbReader) -> Iterator[RdbKey]:
+def keys_of(
+    reader: RdbReader, note: Callable[[bytes, bytes | None], None] = lambda *_: None
+) -> Iterator[RdbKey]:
     """Yields all keys, from the beginning of the file on. Before the next one, the value has to be read or
-    skipped. Raises UnreadableRdb."""
+    skipped. `note` gets the name and value of each field about the server. Raises UnreadableRdb."""
     values, records = dialect(is_valkey=reader.take(_TITLE_BYTES).startswith(b"VALKEY"))
     database = expires_ms = 0
     while (first := reader.byte()) != _END:
@@ -185,13 +129,14 @@ def keys_of(reader: RdbReader) -> Iterator[RdbKey]:
             expires_ms = int.from_bytes(reader.take(4), "little", signed=True) * 1_000
         elif first == _DATABASE:
             database = reader.length()
+        elif first == _ABOUT:
+            note(reader.string_up_to(_HEAD_BYTES) or b"", reader.string_up_to(_HEAD_BYTES))
         elif first in records:
+            if first == _SLOT:
+                note(b"slot-info", None)  # As Valkey calls it.
             skip(reader, records[first])
         else:
-            raise reader.error(
-                f"type {first} is unknown: the file may be of a later version; import from the server instead"
+            raise UnknownRdbType(
+                f"type {first} is unknown, at byte {reader.position}: the file may be of a later version;"
+                " import from the server instead"
             )
-
-
-def _some_of(values: dict[bytes, SourceValue], keys: list[bytes]) -> dict[bytes, SourceValue]:
-    return {key: values[key] for key in keys}

@@ -26,8 +26,10 @@ class UnreadableRdb(SourceFailed):
 class RdbReader:
     """Reads a file from its current position on. All methods raise UnreadableRdb."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, piece_bytes: int = _PIECE_BYTES) -> None:
+        """`piece_bytes` is how much is read ahead."""
         self._file = file
+        self._piece_bytes = piece_bytes
         self._piece = b""
         self._at = 0
         self._next_piece = file.tell()
@@ -48,7 +50,7 @@ class RdbReader:
             return data
         self._check_left(size)
         start = self._piece[self._at :]
-        self._piece = self._read(max(_PIECE_BYTES, size - len(start)))
+        self._piece = self._read(max(self._piece_bytes, size - len(start)))
         self._at = size - len(start)
         if self._at > len(self._piece):
             raise self.error("the file has become shorter")

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
-import re
+import secrets
+import time
 from collections.abc import Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
-from urllib.parse import parse_qs, urlsplit
 
 import redis
-from hiredis import pack_command
-from redis.backoff import ExponentialWithJitterBackoff
-from redis.retry import Retry
 
+from cacheservice.address import join_address
 from cacheservice.clock import Clock
 from cacheservice.importers.packing import TOO_MANY, TOO_MANY_BYTES, Unfit
 from cacheservice.importers.rdb_reader import UnreadableRdb
-from cacheservice.importers.redis_dump import dumped_value
+from cacheservice.importers.redis_connection import (
+    AnyRedis,
+    Command,
+    answers,
+    if_allowed,
+    is_refusal,
+    redis_client,
+    redis_errors,
+    refusal,
+    required,
+)
+from cacheservice.importers.redis_dump import UnknownType, dumped_value
+from cacheservice.importers.redis_plain import measured_size, plain_value
+from cacheservice.importers.redis_status import SLOTS, other_databases, shards_of, status_of
 from cacheservice.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
     TOO_LARGE,
@@ -32,10 +43,6 @@ from cacheservice.importers.source import (
 from cacheservice.importers.tally import KeyTally
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_COLLECTION_ELEMENTS
 
-ANSWER_SECONDS: Final = 10.0
-"""Time that a server has for each answer."""
-RETRIES: Final = 3
-"""Number of times that a command is repeated after the connection was lost."""
 LARGE_BYTES: Final = 128 * 1024
 """Size of a collection above which changes of other keys should not wait for it."""
 
@@ -43,56 +50,22 @@ _COUNTS: Final = {b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "Z
 """The commands that count the elements of collections, by their types."""
 _FOR_COLLECTIONS: Final = frozenset({*_COUNTS.values(), "MEMORY", "DUMP"})
 """The commands that a server may refuse without ending the import: strings do not need them."""
-_NO_SUCH_COMMAND: Final = re.compile(r"unknown (sub)?command|.*\bnot allowed", re.IGNORECASE)
-"""How servers answer to a command that is switched off. That error has no code of its own."""
-_UNKNOWN_FORMAT: Final = "collection that DUMP gives in an unknown format"
+_FORBIDDEN_KEY: Final = "key that the user has no right to read"
+_CHECKED_SECONDS: Final = 1.0
+"""How often a server is asked whether its data is still current."""
+_MAX_SCANS: Final = 5
+"""How often the keys of a server are listed from the beginning, if it may have been restarted meanwhile."""
 _ELEMENT_BYTES: Final = 64
 """What an element counts at least in the size of a collection, because each takes time to read."""
 _MAX_OVERHEAD_BYTES: Final = 256
 """What a server needs at most for an element, beside twice its bytes."""
-
-URL_OPTIONS: Final = ("db", "username", "password", "client_name", "socket_timeout", "socket_connect_timeout")
-TLS_OPTIONS: Final = (
-    "ssl_ca_certs",
-    "ssl_ca_path",
-    "ssl_certfile",
-    "ssl_keyfile",
-    "ssl_password",
-    "ssl_cert_reqs",
-    "ssl_check_hostname",
-    "ssl_ciphers",
-)
-
-AnyRedis = Any
-"""A redis.Redis, whose types are those of its asyncio variant, too."""
-Command = tuple[str | bytes, ...]
-
-
-def redis_options(url: str, password: str | None) -> dict[str, Any]:
-    """What our connections to this URL have in common. `password` is for one without.
-
-    Raises ValueError if the URL has a part that redis-py would ignore, or fail on later.
-    """
-    parts = urlsplit(url)
-    database = parts.path.strip("/")
-    if database and not database.isdecimal():
-        raise ValueError(f"what follows the port is the number of a database, not {database!r}")
-    known = URL_OPTIONS + (TLS_OPTIONS if parts.scheme == "rediss" else ())
-    for name in parse_qs(parts.query, keep_blank_values=True):
-        if name not in known:
-            raise ValueError(f"{parts.scheme}:// has no option {name!r}, only {', '.join(known)}")
-    return {
-        "password": password,
-        "socket_timeout": ANSWER_SECONDS,
-        "socket_connect_timeout": ANSWER_SECONDS,
-        "retry": Retry(ExponentialWithJitterBackoff(cap=2, base=0.1), RETRIES),
-    }
 
 
 class RedisSource:
     """Lists keys with SCAN, and reads strings with GET and collections with DUMP, with their times to live.
 
     DUMP gives a collection as it is at one moment, with the times of its fields, and as RDB files have it.
+    Where it is forbidden, see redis_plain.py.
 
     A position names the servers that are done, and the cursor of the next one. That is good for as long as
     the server's process lives; a new one is read from the beginning.
@@ -107,42 +80,31 @@ class RedisSource:
         Raises ValueError for another URL.
         """
         self.other_databases: dict[int, int] = {}
-        self._url = url
-        self._options = redis_options(url, password)
+        self.gaps: list[str] = []
+        self.warnings: list[str] = []
+        self._connect = partial(redis_client, url, password)
         self._selects = selects
         self._clock = clock
         self._page = page
-        self._client: AnyRedis = redis.Redis.from_url(url, **self._options)
-        self._cluster: Any = None
+        self._client: AnyRedis = self._connect()
+        self._shards: dict[str, AnyRedis] = {}
+        self._run = secrets.token_hex(8)
         self._keys = 0
         self._seen = 0
 
     def batches(self, start: Position | None) -> Iterator[KeyBatch]:
         with redis_errors():
-            servers = self._servers()
-            self._keys = sum(client.dbsize() for client in servers.values())
-            self.other_databases = self._count_others()
+            slots = shards_of(self._client) if status_of(self._client).is_cluster else None
+            servers = {"": self._client} if slots is None else self._open_shards(slots)
+            for client in servers.values():
+                self._look_at(client)
             done: list[str] = start["done"] if start else []
             for address, client in servers.items():
-                if address in done:
-                    continue
-                process = _process_of(client)
-                cursor = 0
-                if start and (start["server"], start["process"]) == (address, process):
-                    cursor = start["cursor"]
-                seen = self._seen
-                while True:
-                    at = {"done": done, "server": address, "process": process, "cursor": cursor}
-                    cursor, keys = client.scan(cursor, count=self._page)
-                    is_done = not cursor
-                    if is_done and (now := _process_of(client)) != process:
-                        # Another process has answered since. It has another order, so keys may be missing.
-                        process, self._seen, is_done = now, seen, False
-                    if is_done:
-                        done = [*done, address]
-                    yield from self._page_of(client, keys, at, {**at, "done": done, "cursor": cursor})
-                    if is_done:
-                        break
+                if address not in done:
+                    yield from self._scan(client, address, done, start)
+                    done = [*done, address]
+            if slots is not None and shards_of(self._client) != slots:
+                self.gaps.append("slots have moved between shards, so keys may be missing: run it again")
 
     def changed(self, keys: Mapping[bytes, bool], *, with_large: bool) -> tuple[list[KeyBatch], list[bytes]]:
         """Returns these keys in batches, whose `read` returns what can be imported of them now. Unless
@@ -167,20 +129,69 @@ class RedisSource:
 
     def close(self) -> None:
         self._client.close()
-        if self._cluster is not None:
-            self._cluster.close()
+        for client in self._shards.values():
+            client.close()
 
-    def _count_others(self) -> dict[int, int]:
-        own = self._client.get_connection_kwargs().get("db") or 0
-        counts = {int(name[2:]): each["keys"] for name, each in self._client.info("keyspace").items()}
-        return {database: count for database, count in counts.items() if database != own}
+    def _open_shards(self, slots: Mapping[tuple[str, int], set[int]]) -> dict[str, AnyRedis]:
+        """Returns the primaries of a cluster, by address."""
+        if unassigned := SLOTS - sum(map(len, slots.values())):
+            self.gaps.append(
+                f"{unassigned:,} of the cluster's {SLOTS:,} slots have no primary, and were not read"
+            )
+        self._shards = {join_address(host, port): self._connect(host=host, port=port) for host, port in slots}
+        return self._shards
 
-    def _servers(self) -> dict[str, AnyRedis]:
-        """Returns the servers that have keys, by address."""
-        if not self._client.info("cluster").get("cluster_enabled"):
-            return {"": self._client}
-        self._cluster = redis.RedisCluster.from_url(self._url, **self._options)
-        return {node.name: node.redis_connection for node in self._cluster.get_primaries()}
+    def _look_at(self, client: AnyRedis) -> None:
+        """Notes how many keys a server has, and what it has or may have beside them."""
+        status = status_of(client)
+        if status.doubt:
+            self.gaps.append(status.doubt)
+        self._keys += if_allowed(client, "DBSIZE") or 0
+        others = other_databases(client, status)
+        if others is None:
+            self.warnings.append(
+                "other databases may have keys: the server allows neither INFO nor SELECT with DBSIZE"
+            )
+        for database, count in (others or {}).items():
+            self.other_databases[database] = self.other_databases.get(database, 0) + count
+
+    def _scan(
+        self, client: AnyRedis, address: str, done: list[str], start: Position | None
+    ) -> Iterator[KeyBatch]:
+        """Yields the keys of one server."""
+        process, checked = self._process_of(client), time.monotonic()
+        cursor = start["cursor"] if start and (start["server"], start["process"]) == (address, process) else 0
+        seen, scans, is_done = self._seen, 1, False
+        while not is_done:
+            at = {"done": done, "server": address, "process": process, "cursor": cursor}
+            following, keys = required(client, "SCAN", str(cursor), "COUNT", str(self._page))
+            cursor = int(following)
+            is_done = not cursor
+            if is_done or time.monotonic() - checked > _CHECKED_SECONDS:
+                now, checked = self._process_of(client), time.monotonic()
+                if now != process:
+                    # Another process has another order, so keys may be missing.
+                    process, cursor, self._seen, is_done, scans = now, 0, seen, False, scans + 1
+            if scans > _MAX_SCANS:
+                raise SourceFailed(f"the server was restarted, or the connection lost, {_MAX_SCANS} times")
+            after = {
+                **at,
+                "done": [*done, address] if is_done else done,
+                "process": process,
+                "cursor": cursor,
+            }
+            yield from self._page_of(client, keys, at, after)
+
+    def _process_of(self, client: AnyRedis) -> str:
+        """Returns a text that changes when the server is restarted. Raises what `status_of` does."""
+        if run_id := status_of(client).info.get("run_id"):
+            return run_id
+        # Without INFO, only an unbroken connection shows that the process is the same.
+        connection = client.connection_pool.get_connection()
+        try:
+            return f"{self._run}:{connection._sock.getsockname()[1]}"
+        finally:
+            client.connection_pool.release(connection)
 
     def _page_of(
         self, client: AnyRedis, keys: list[bytes], before: Position, after: Position
@@ -219,6 +230,8 @@ class RedisSource:
         for key, value, expires_ms in self._answered(client, "GET", keys):
             if value is None:
                 replaced.append(key)
+            elif isinstance(value, Unfit):
+                values[key] = SourceValue(b"", 0, unfit=str(value))
             else:
                 values[key] = SourceValue(value, expires_ms)
         return values, replaced
@@ -227,30 +240,32 @@ class RedisSource:
         values: dict[bytes, SourceValue] = {}
         for key, dump, expires_ms in self._answered(client, "DUMP", keys):
             try:
-                if isinstance(dump, Unfit):
-                    raise dump
-                if dump and (value := dumped_value(dump, expires_ms, self._clock.wall_ms())):
+                if dump and (value := self._collection(client, key, dump, expires_ms)):
                     values[key] = value
             except Unfit as reason:
                 values[key] = SourceValue(b"", expires_ms, unfit=str(reason))
-            except UnreadableRdb:
-                values[key] = SourceValue(b"", expires_ms, unfit=_UNKNOWN_FORMAT)
         return values
+
+    def _collection(
+        self, client: AnyRedis, key: bytes, dump: bytes | Unfit, expires_ms: int
+    ) -> SourceValue | None:
+        """Returns the value in the reply to DUMP; if that is a refusal or unreadable, asks in another way."""
+        wall_ms = self._clock.wall_ms()
+        if not isinstance(dump, Unfit):
+            with suppress(UnreadableRdb, UnknownType):
+                return dumped_value(dump, expires_ms, wall_ms)
+        return plain_value(client, key, expires_ms, wall_ms)
 
     def _answered(self, client: AnyRedis, name: str, keys: list[bytes]) -> Iterator[tuple[bytes, Any, int]]:
         """Yields the keys that are there, with the result of this command, and when they expire."""
         # From before the question on, so that no entry lives longer than in Redis.
         now = self._clock.now_ms()
-        answers = _results(client, [command for key in keys for command in ((name, key), ("PTTL", key))])
-        for key, result, ttl_ms in zip(keys, answers[::2], answers[1::2], strict=True):
-            if ttl_ms > 0 or ttl_ms == -1:
+        replies = _results(client, [command for key in keys for command in ((name, key), ("PTTL", key))])
+        for key, result, ttl_ms in zip(keys, replies[::2], replies[1::2], strict=True):
+            if isinstance(ttl_ms, Unfit):
+                yield key, ttl_ms, 0
+            elif ttl_ms > 0 or ttl_ms == -1:
                 yield key, result, now + ttl_ms if ttl_ms > 0 else 0
-
-
-def _process_of(client: AnyRedis) -> str:
-    """Returns the id of the server's process."""
-    process: str = client.info("server")["run_id"]
-    return process
 
 
 @dataclass(slots=True)
@@ -279,27 +294,32 @@ def _survey(client: AnyRedis, keys: Sequence[bytes]) -> _Survey:
     for key, size in zip(keys, _results(client, [("STRLEN", key) for key in keys]), strict=True):
         if size is None:
             rest.append(key)
+        elif isinstance(size, Unfit):
+            found.others[key] = str(size)
         elif size > MAX_SOURCE_VALUE_BYTES:
             found.others[key] = TOO_LARGE
         else:
             found.strings.append((key, size))
-    counting: dict[bytes, Command] = {}
+    kinds: dict[bytes, bytes] = {}
     for key, kind in zip(rest, _results(client, [("TYPE", key) for key in rest]), strict=True):
         if kind in _COUNTS:
-            counting[key] = _COUNTS[kind], key
+            kinds[key] = kind
+        elif isinstance(kind, Unfit):
+            found.others[key] = str(kind)
         elif kind == b"string":  # It has just become one.
             found.strings.append((key, 0))
         else:
             found.others[key] = "" if kind == b"none" else kind.decode()
-    _measure(client, counting, found)
+    _measure(client, kinds, found)
     return found
 
 
-def _measure(client: AnyRedis, counting: Mapping[bytes, Command], found: _Survey) -> None:
+def _measure(client: AnyRedis, kinds: Mapping[bytes, bytes], found: _Survey) -> None:
     """Adds collections to the survey. They are counted first, because the server looks at each element to
     tell their size. From samples, it would miss a single huge one."""
     counts: dict[bytes, int] = {}
-    for key, count in zip(counting, _results(client, list(counting.values())), strict=True):
+    counting = [(_COUNTS[kind], key) for key, kind in kinds.items()]
+    for key, count in zip(kinds, _results(client, counting), strict=True):
         if isinstance(count, Unfit):
             found.others[key] = str(count)
         elif count and count > MAX_COLLECTION_ELEMENTS:
@@ -307,10 +327,15 @@ def _measure(client: AnyRedis, counting: Mapping[bytes, Command], found: _Survey
         else:
             counts[key] = count or 0
     sizes = _results(client, [("MEMORY", "USAGE", key, "SAMPLES", "0") for key in counts])
-    for (key, count), size in zip(counts.items(), sizes, strict=True):
-        if isinstance(size, Unfit):  # Unmeasured, its DUMP could take all of the server's memory.
-            found.others[key] = str(size)
-        elif size and size > 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES:
+    for (key, count), usage in zip(counts.items(), sizes, strict=True):
+        most = 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES
+        try:
+            # Unmeasured, its DUMP could take all of the server's memory.
+            size = measured_size(client, key, kinds[key], most) if isinstance(usage, Unfit) else usage
+        except Unfit as reason:
+            found.others[key] = str(reason)
+            continue
+        if size and size > most:
             found.others[key] = TOO_MANY_BYTES
         else:
             found.collections[key] = max(size or 0, count * _ELEMENT_BYTES)
@@ -327,16 +352,12 @@ def _leave_out(others: Mapping[bytes, str], tally: KeyTally) -> None:
 
 def _results(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
     """Returns the results of the commands; None for those that are not meant for the type of the value, and
-    an Unfit for those of _FOR_COLLECTIONS that the server does not allow."""
+    an Unfit for a forbidden key, and for those of _FOR_COLLECTIONS that the server does not allow."""
     if not commands:
         return []
-    connection = client.connection_pool.get_connection()
-    try:
-        results: list[Any] = connection.retry.call_with_retry(
-            partial(_answers, connection, commands), lambda _: connection.disconnect()
-        )
-    finally:
-        client.connection_pool.release(connection)
+    # The server is not to take our reads for uses, so that it evicts what it would have evicted. Older ones
+    # do not know this.
+    results = answers(client, [("CLIENT", "NO-TOUCH", "ON"), *commands])[1:]
     for position, result in enumerate(results):
         if isinstance(result, Exception):
             results[position] = _instead_of(result, commands[position])
@@ -347,35 +368,10 @@ def _instead_of(error: Exception, command: Command) -> Unfit | None:
     """Returns what stands for this error among the results, or raises it."""
     if str(error).startswith("WRONGTYPE"):
         return None
-    is_refused = isinstance(error, redis.exceptions.NoPermissionError) or _NO_SUCH_COMMAND.match(str(error))
-    if is_refused and command[0] in _FOR_COLLECTIONS:
+    if not is_refusal(error):
+        raise error
+    if isinstance(error, redis.exceptions.NoPermissionError) and "to access" in str(error):
+        return Unfit(_FORBIDDEN_KEY)
+    if command[0] in _FOR_COLLECTIONS:
         return Unfit(f"collection, as the server does not allow {command[0]!s}")
-    raise error
-
-
-def _answers(connection: Any, commands: Sequence[Command]) -> list[Any]:
-    """Sends the commands together. A pipeline of redis-py would take four times as long."""
-    # The server is not to take our reads for uses, so that it evicts what it would have evicted. Older ones
-    # do not know this.
-    packed = b"".join(map(pack_command, (("CLIENT", "NO-TOUCH", "ON"), *commands)))  # type: ignore[arg-type]
-    connection.send_packed_command([packed])
-    return [_answer(connection) for _ in range(len(commands) + 1)][1:]
-
-
-def _answer(connection: Any) -> Any:
-    try:
-        return connection.read_response()
-    except redis.ResponseError as error:
-        return error
-
-
-@contextmanager
-def redis_errors() -> Iterator[None]:
-    try:
-        yield
-    except redis.AuthenticationError as error:
-        raise SourceFailed(
-            f"the password is missing or wrong; the variable REDISCLI_AUTH can have it. {error}"
-        ) from error
-    except (redis.RedisError, OSError) as error:
-        raise SourceFailed(f"{type(error).__name__}: {error}") from error
+    raise refusal(str(command[0]), error)

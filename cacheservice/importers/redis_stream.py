@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import hiredis
-import redis
 
 from cacheservice.importers.redis_commands import KeyChanges, RedisCommands
-from cacheservice.importers.redis_server import AnyRedis, redis_errors, redis_options
-from cacheservice.importers.source import SourceFailed
+from cacheservice.importers.redis_connection import CUT_OFF, LOADING, AnyRedis, redis_client, redis_errors
+from cacheservice.importers.redis_status import other_databases, status_of
+from cacheservice.importers.source import SourceFailed, SourceRefused, SourceStale
 
 SILENT_SECONDS: Final = 60.0
 """How long the server may say nothing. It sends a PING every ten seconds, unless it is set otherwise."""
@@ -29,6 +29,22 @@ _ACKNOWLEDGED_SECONDS: Final = 1.0
 _READ_SECONDS: Final = 0.1
 _RECEIVED_BYTES: Final = 256 * 1024
 _END_MARK: Final = b"$EOF:"
+
+
+class StreamEnd(NamedTuple):
+    """Where a server's stream is at one moment."""
+
+    history: str
+    offset: int
+    other_databases: dict[int, int]
+    """Number of keys in each database that is not followed."""
+
+
+def _forbidden(name: str, answer: str = "") -> SourceRefused:
+    return SourceRefused(
+        f"the server does not allow {name}{f' ({answer})' if answer else ''}: a mirror needs the rights"
+        " +psync +replconf +info +command, and `cacheservice import` works without them"
+    )
 
 
 class ReplicationStream:
@@ -44,7 +60,7 @@ class ReplicationStream:
         """The database that the stream had selected there."""
         self._has_gap = True
         """Whether changes before `offset` may be missing, and nobody was told."""
-        self._client: AnyRedis = redis.Redis.from_url(url, **{**redis_options(url, password), "protocol": 2})
+        self._client: AnyRedis = redis_client(url, password)
         self._connection: Any = None
         self._commands: RedisCommands | None = None
         self._data = b""
@@ -64,20 +80,23 @@ class ReplicationStream:
         beginning, as they are the first time."""
         self.close()
         with redis_errors():
+            end = self.latest()
             if not self.history:
-                self._begin()
+                # If the server has had replicas before, it goes on from there. Otherwise it forks first.
+                self.history, self.offset, _ = end
             self._connection = self._client.connection_pool.make_connection()
             self._connection.connect()
             self._reader, self._data = hiredis.Reader(), b""
             self._send("REPLCONF", "capa", "eof", "capa", "psync2")
-            self._line()
+            self._answer_to("REPLCONF")
             # So that the server need not send its entries; we ask for those by ourselves. Redis 6 sends them.
             self._send("REPLCONF", "rdb-filter-only", "")
-            self._line(may_fail=True)
+            self._line()
             self._send("PSYNC", self.history, str(self.offset + 1))
-            answer, *rest = self._line().split()
+            answer, *rest = self._answer_to("PSYNC").split()
             if answer != b"+CONTINUE":
-                self.history, self.offset = rest[0].decode(), int(rest[1])
+                history, offset = rest
+                self.history, self.offset = history.decode(), int(offset)
                 self._selected, self._has_gap = None, True
                 self._skip_entries()
             elif rest:
@@ -105,6 +124,8 @@ class ReplicationStream:
                     raise
             self._data = b""
             while (command := self._reader.gets()) is not False:
+                if not (isinstance(command, list) and command):
+                    raise SourceFailed(f"its stream has something other than a command: {command!r:.100}")
                 offset += _size(command)
                 if command[0] == b"REPLCONF":  # It asks how far we are.
                     self._acknowledged = 0.0
@@ -113,23 +134,23 @@ class ReplicationStream:
         self.offset, self._selected = offset, self._commands.selected
         return changes
 
-    def latest(self) -> tuple[str, int]:
-        """Returns the history and the offset that the server has now."""
+    def latest(self) -> StreamEnd:
+        """Returns where the server is now. Raises SourceStale if its own data is not current."""
         with redis_errors():
-            found = self._client.info("replication")
-        return found["master_replid"], found["master_repl_offset"]
+            status = status_of(self._client)
+            if status.is_cluster:
+                raise SourceFailed("a Redis Cluster cannot be followed, only imported")
+            if not status.info:
+                raise _forbidden("INFO")
+            if not {"master_replid", "master_repl_offset"} <= status.info.keys():
+                raise SourceFailed("the server offers no replication stream, so it can only be imported")
+            others = other_databases(self._client, status) or {}
+            return StreamEnd(status.info["master_replid"], int(status.info["master_repl_offset"]), others)
 
     def close(self) -> None:
         if self._connection is not None:
             self._connection.disconnect()
             self._connection = None
-
-    def _begin(self) -> None:
-        """Takes the present end of the stream for where it ended. If the server has had replicas before, it
-        goes on from there; otherwise it forks first, as it does for each new replica."""
-        if self._client.info("cluster").get("cluster_enabled"):
-            raise SourceFailed("a Redis Cluster cannot be followed, only imported")
-        self.history, self.offset = self.latest()
 
     def _skip_entries(self) -> None:
         """Skips the RDB file that comes before a new stream."""
@@ -155,7 +176,16 @@ class ReplicationStream:
     def _send(self, *command: str) -> None:
         self._connection._sock.sendall(b"".join(self._connection.pack_command(*command)))
 
-    def _line(self, *, may_fail: bool = False) -> bytes:
+    def _answer_to(self, name: str) -> bytes:
+        line = self._line()
+        if not line.startswith(b"-"):
+            return line
+        error = line[1:].decode(errors="replace").partition(", with args")[0]
+        if error.startswith(("NOMASTERLINK", "LOADING")):
+            raise SourceStale(LOADING if error.startswith("LOADING") else CUT_OFF)
+        raise _forbidden(name, error)
+
+    def _line(self) -> bytes:
         """Returns the next line that is not empty: the server sends empty ones while it is busy."""
         while True:
             line, end, rest = self._data.partition(b"\n")
@@ -164,8 +194,6 @@ class ReplicationStream:
                 continue
             self._data = rest
             if line := line.strip():
-                if line.startswith(b"-") and not may_fail:
-                    raise SourceFailed(f"it does not send its changes: {line[1:].decode()}")
                 return line
 
     def _receive(self) -> bytes:

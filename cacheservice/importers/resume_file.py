@@ -34,9 +34,8 @@ class ResumeFile:
         if position is None:
             return None
         if options != self._options:
-            raise ValueError(
-                f"{self._path} belongs to a run with other options, {options}: name another file"
-            )
+            # They are not quoted: earlier versions have left passwords in them.
+            raise ValueError(f"{self._path} belongs to a run with other options: name another file")
         return position, tally
 
     def write(self, position: Position | None, tally: KeyTally) -> None:

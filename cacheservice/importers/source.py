@@ -26,6 +26,14 @@ class SourceFailed(Exception):
     """The source cannot be read, or not any further."""
 
 
+class SourceRefused(SourceFailed):
+    """The source does not accept the password, or the user lacks a right."""
+
+
+class SourceStale(SourceFailed):
+    """The source answers, but its data is not current: it is loading, or cut off from its primary."""
+
+
 class SourceValue(NamedTuple):
     value: bytes
     expires_ms: int
@@ -77,6 +85,20 @@ class Source(Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+class ReportingSource(Source, Protocol):
+    """A source that tells what it does not know. Both lists have sentences, once everything has been read."""
+
+    @property
+    def gaps(self) -> Sequence[str]:
+        """Why entries may be missing or out of date, beyond the keys that were counted."""
+        ...
+
+    @property
+    def warnings(self) -> Sequence[str]:
+        """What the operator should know, although everything that was asked for has been read."""
+        ...
 
 
 def batches_of(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import repeat
 
-from cacheservice.traces.request import LogFormat, NotARequest, Request, by_lines, lines_of
+from cacheservice.traces.request import Ignored, LogFormat, NotARequest, Request, by_lines, lines_of
 
 _NEEDED = {"key", "op", "size"}
 _OPERATIONS = {
@@ -24,7 +24,7 @@ def _matches(head: bytes) -> bool:
     return any(_NEEDED.issubset(line.split(",")) for line in lines_of(head)[:1])
 
 
-def _requests(lines: Iterator[str]) -> Iterator[Request]:
+def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     names = next(lines, "").rstrip("\n").split(",")
     if not _NEEDED.issubset(names):
         raise NotARequest(",".join(names))
@@ -38,7 +38,9 @@ def _requests(lines: Iterator[str]) -> Iterator[Request]:
             times = int(row.get("op_count", 1))
         except ValueError:
             raise NotARequest(line) from None
-        if operation is not None:  # CacheBench leaves out the others, too.
+        if operation is None:  # CacheBench leaves these out, too.
+            yield Ignored(row["op"][:40], times)
+        else:
             yield from repeat(Request(row["key"], size, ttl, operation, time), times)
 
 

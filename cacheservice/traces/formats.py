@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -15,30 +17,54 @@ from cacheservice.traces.lirs import LIRS
 from cacheservice.traces.memcached import MEMCACHED
 from cacheservice.traces.oracle_general import ORACLE_GENERAL
 from cacheservice.traces.redis import REDIS
-from cacheservice.traces.request import LogFormat, NotARequest, Request, lines_of, shown_line
+from cacheservice.traces.request import Ignored, LogFormat, NotARequest, Request, lines_of, shown_line
 from cacheservice.traces.twitter import TWITTER
 
 FORMATS: Final = {
     each.name: each for each in (KEYS, REDIS, MEMCACHED, ORACLE_GENERAL, TWITTER, CACHELIB, LIRS, ARC)
 }
 
+_MAX_KINDS: Final = 100
+"""Number of kinds of Ignored that are counted separately."""
 
-def read_trace(path: Path, limit: int | None = None, name: str | None = None) -> Iterator[Request]:
+_log = logging.getLogger(__name__)
+
+
+def read_trace(
+    path: Path, limit: int | None = None, name: str | None = None, ignored: Counter[str] | None = None
+) -> Iterator[Request]:
     """Yields the log's requests, at most `limit`, while it reads. `path` is plain, .gz or .zst.
 
     `name` is that of the format; without it, the format is detected. Raises ValueError if that is not
     possible, for the first line that is not of the format, and for damaged or truncated files.
+
+    Commands that would change the result and are not yielded are counted in `ignored`, and in a warning at
+    the end.
     """
+    ignored = Counter() if ignored is None else ignored
     try:
         with opened(path) as (head, content):
             if not head:
                 return
             form = detected(path, head) if name is None else FORMATS[name]
-            yield from islice(form.read(content), limit)
+            yield from islice(_requests(form.read(content), ignored), limit)
     except NotARequest as error:
         raise ValueError(f"{path}, {error} is not of the format {form.name}: {form.form}") from None
     except DAMAGED as error:
         raise ValueError(f"{path} cannot be read to its end: {error}") from None
+    if ignored:
+        counts = "; ".join(f"{what}: {count:,}" for what, count in ignored.most_common())
+        _log.warning("warning: the result may be off, because these were ignored in %s: %s", path, counts)
+
+
+def _requests(found: Iterator[Request | Ignored], ignored: Counter[str]) -> Iterator[Request]:
+    for each in found:
+        if isinstance(each, Request):
+            yield each
+        else:
+            ignored[each.what if each.what in ignored or len(ignored) < _MAX_KINDS else "others"] += (
+                each.times
+            )
 
 
 def detected(path: Path, head: bytes) -> LogFormat:

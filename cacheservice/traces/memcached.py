@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterator
 from urllib.parse import unquote
 
-from cacheservice.traces.request import LogFormat, NotARequest, Request, by_lines, has_only
+from cacheservice.traces.request import Ignored, LogFormat, NotARequest, Request, by_lines, has_only
 
 _LINE = re.compile(r"(OK|skipped=\d+|ts=\d+\.\d+ gid=\d+ type=.*)$")
 _HELD = 1_000
@@ -17,8 +16,6 @@ Each store looks the key up first, which is logged like a read. Lines of other t
 """
 _NEGATIVE = 1 << 31
 """Times to live from here on are negative, and were written as unsigned numbers: the entry has expired."""
-
-_log = logging.getLogger(__name__)
 
 
 class _HeldBack:
@@ -46,9 +43,8 @@ class _HeldBack:
         return [request for request in released if request is not None]
 
 
-def _requests(lines: Iterator[str]) -> Iterator[Request]:
+def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     held = _HeldBack()
-    skipped = 0
     for line in lines:
         if not line.endswith("\n"):
             break  # Whoever recorded the log has stopped in the middle of a line.
@@ -57,7 +53,7 @@ def _requests(lines: Iterator[str]) -> Iterator[Request]:
             if len(fields) > 1:
                 _read(fields, held)
             elif line.startswith("skipped="):
-                skipped += int(line[len("skipped=") :])
+                yield Ignored("requests that memcached had no time to log", int(line[len("skipped=") :]))
             elif fields != ["OK"]:
                 raise NotARequest(line)
         except (IndexError, ValueError):
@@ -65,8 +61,6 @@ def _requests(lines: Iterator[str]) -> Iterator[Request]:
         if len(held.requests) >= 2 * _HELD:
             yield from held.release(_HELD)
     yield from held.release(len(held.requests))
-    if skipped:
-        _log.warning("the log lacks %s requests, which memcached had no time to write", f"{skipped:,}")
 
 
 def _read(fields: list[str], held: _HeldBack) -> None:

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from array import array
 from collections.abc import Iterator, Sequence
 from zlib import crc32
 
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.traces.request import LogFormat, NotARequest, Request, by_lines, has_only
+from cacheservice.traces.request import Ignored, LogFormat, NotARequest, Request, by_lines, has_only
 
 _LINE = re.compile(r'OK$|\d+\.\d{6} \[\d+ [^"]+\] "')
 _ARGUMENT = re.compile(r'"((?:[^"\\]+|\\.)*)"')
 _SIZES = 1 << 22
 _POSITIVE = re.compile(r"[1-9][0-9]{0,18}")
-
-_log = logging.getLogger(__name__)
 
 
 def _names(text: str) -> frozenset[str]:
@@ -36,6 +33,15 @@ _CHANGES = _names("""
     XADD XDEL XTRIM ZADD ZINCRBY ZPOPMAX ZPOPMIN ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE
 """)
 """Writes that do not tell the size of the whole value."""
+_WITHOUT_EFFECT = _names("""
+    ACL ASKING AUTH BGREWRITEAOF BGSAVE CLIENT CLUSTER COMMAND CONFIG DBSIZE DISCARD ECHO EVAL EVALSHA
+    EVALSHA_RO EVAL_RO EXEC EXPIRETIME FCALL FCALL_RO FUNCTION HELLO INFO KEYS LASTSAVE LATENCY MEMORY MODULE
+    MONITOR MULTI OBJECT PEXPIRETIME PING PSUBSCRIBE PTTL PUBLISH PUBSUB PUNSUBSCRIBE QUIT RANDOMKEY READONLY
+    READWRITE REPLCONF RESET ROLE SAVE SCAN SCRIPT SELECT SLOWLOG SPUBLISH SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE
+    TIME TTL TYPE UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH
+""")
+"""Commands that neither read nor change values. The commands of a script have lines of their own."""
+_CONDITIONS = _names("NX XX IFEQ IFNE IFDEQ IFDNE")
 _EXPIRIES = _names("EX PX EXAT PXAT")
 _COMPARISONS = _names("IFEQ IFNE IFDEQ IFDNE")
 _SET_OPTIONS = (_EXPIRIES | {"KEEPTTL"}, _COMPARISONS | {"NX", "XX"}, _names("GET"))
@@ -65,14 +71,14 @@ class _Sizes:
         return size
 
 
-def _requests(lines: Iterator[str]) -> Iterator[Request]:
+def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     sizes = _Sizes()
-    rejected = 0
+    first_database = None
     for line in lines:
         if not line.endswith("\n"):
             break  # Whoever recorded the log has stopped in the middle of a line.
         time, _, rest = line.partition(" ")
-        _, found, command = rest.rstrip("\n").partition('] "')
+        client, found, command = rest.rstrip("\n").partition('] "')
         if not (found and command.endswith('"')):
             if line == "OK\n":
                 continue
@@ -80,18 +86,40 @@ def _requests(lines: Iterator[str]) -> Iterator[Request]:
         # Quotes within an argument are escaped, but its last one may stand before a space.
         is_plain = '\\" "' not in command
         arguments = command[:-1].split('" "') if is_plain else _ARGUMENT.findall(f'"{command}')
+        name = arguments[0].upper()
+        if name in _WITHOUT_EFFECT:
+            continue
+        database = client.partition(" ")[0]
+        first_database = first_database or database
+        if database != first_database:
+            yield Ignored("the database of commands in other databases than the first")
         try:
-            yield from _performed(arguments[0].upper(), arguments[1:], float(time), sizes)
+            requests = _performed(name, arguments[1:], float(time), sizes)
+            yield from _ignored_parts(name, arguments[1:]) if requests else [Ignored(_shown(name))]
+            yield from requests
         except _Rejected:
-            rejected += 1
+            yield Ignored("commands that the server has rejected")
         except (IndexError, ValueError):
             raise NotARequest(line) from None
-    if rejected:
-        _log.warning("left out commands that the server has rejected: %s", f"{rejected:,}")
+
+
+def _shown(name: str) -> str:
+    return name if re.fullmatch(r"[\w.-]{1,40}", name) else "others"
+
+
+def _ignored_parts(name: str, arguments: Sequence[str]) -> Iterator[Ignored]:
+    """Yields what the requests of a command lack of its effect."""
+    options = {option.upper() for option in arguments[2:]} if name == "SET" else set()
+    if name in ("SETNX", "MSETNX") or options & _CONDITIONS:
+        yield Ignored(f"the condition of {name}")
+    if "KEEPTTL" in options or (name == "GETEX" and arguments[1:]):
+        yield Ignored(f"the time to live of {'SET KEEPTTL' if options else name}")
+    if name in ("GETDEL", "GETSET") or "GET" in options:
+        yield Ignored(f"the read of {name}")
 
 
 def _performed(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) -> list[Request]:
-    """Returns the command's requests; none if it neither reads nor writes values. Raises _Rejected."""
+    """Returns the command's requests; none if it is not simulated. Raises _Rejected."""
     if not arguments:
         return []
     if name in _READS:

@@ -25,6 +25,13 @@ class Request(NamedTuple):
     """Seconds since a moment that is the same for the whole log; None if unknown."""
 
 
+class Ignored(NamedTuple):
+    """Something in a log that changes what a cache holds or answers, and for which there is no Request."""
+
+    what: str
+    times: int = 1
+
+
 class NotARequest(ValueError):
     """What stands at this place of a log is not of its format."""
 
@@ -39,7 +46,7 @@ class LogFormat:
     """What stands for a request."""
     matches: Callable[[bytes], bool]
     """Whether a log that begins like this has this format."""
-    read: Callable[[BinaryIO], Iterator[Request]]
+    read: Callable[[BinaryIO], Iterator[Request | Ignored]]
     """Yields the requests of a log. Raises NotARequest with the place where it has something else."""
 
 
@@ -70,15 +77,15 @@ def has_only(line: re.Pattern[str]) -> Callable[[bytes], bool]:
 
 
 def by_lines(
-    read: Callable[[Iterator[str]], Iterator[Request]],
-) -> Callable[[BinaryIO], Iterator[Request]]:
+    read: Callable[[Iterator[str]], Iterator[Request | Ignored]],
+) -> Callable[[BinaryIO], Iterator[Request | Ignored]]:
     """Makes a reader of logs from a reader of lines.
 
     The lines end with "\\n", except for one that is cut off. `read` raises NotARequest with the line that is
     not of its format.
     """
 
-    def read_file(file: BinaryIO) -> Iterator[Request]:
+    def read_file(file: BinaryIO) -> Iterator[Request | Ignored]:
         numbers = count(1)
         with io.TextIOWrapper(file, "utf-8") as text:
             try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 import random
@@ -66,12 +67,65 @@ def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server:
     done = cli(node, server.url)
     assert done.exit_code == 1
     assert "could not be imported" in done.stderr
+    assert "other databases were not read (1 key in database 3)" in done.stderr
     lines = {" ".join(line.split()) for line in done.stdout.splitlines()}
     assert f"imported {len(STRINGS) + 1 + len(COLLECTIONS)}" in {line.removesuffix(" -") for line in lines}
     assert "left out: stream 1 stream" in lines
     assert "left out: key is not UTF-8 1 \\xffkey" in lines
     assert "in database 3, which was not read 1 -" in lines
     assert cache.get("text") == STRINGS[b"text"]
+
+
+@pytest.mark.usefixtures("cache")
+def test_other_databases_fail_it_unless_one_is_named(node: NodeProcess, server: RedisProcess) -> None:
+    server.client.mset({"here": "v", "there": "v"})
+    server.client.move("there", 3)
+    server.client.save()
+    file = f"{server.client.config_get('dir')['dir']}/dump.rdb"
+    for source, named in ((server.url, [f"{server.url}/0"]), (file, [file, "--database", "0"])):
+        done = cli(node, source, "--json")
+        report = json.loads(done.stdout)
+        assert (done.exit_code, report["complete"], report["other_databases"]) == (1, False, {"3": 1})
+        assert done.stderr == f"error: {report['problems'][0]}\n"
+        assert cli(node, *named).exit_code == 0
+    accepted = cli(node, server.url, "--partial")
+    assert (accepted.exit_code, accepted.stderr[:24]) == (0, "warning: other databases")
+    assert cli(node, f"{server.url}/5").exit_code == 1
+
+
+def test_a_compressed_file_through_a_pipe(node: NodeProcess, cache: SyncClient) -> None:
+    command = [sys.executable, "-m", "cacheservice", "import", "-", "--match", "t*", "--target", node.address]
+    subprocess.run(command, input=gzip.compress(SAMPLE.read_bytes()), capture_output=True, check=True)
+    assert cache.get("tiny") == b"-7"
+
+
+@pytest.mark.parametrize("command", ["import", "mirror"])
+def test_no_password_is_shown_or_saved(node: NodeProcess, tmp_path: Path, command: str) -> None:
+    file = tmp_path / "position"
+    sound = "redis://:hunter2@127.0.0.1:1"
+    addresses = [
+        *(f"redis://:hunter2{sign}hunter2@127.0.0.1:1" for sign in "/?#[]@:&% \N{ACCOUNT OF}"),
+        *(f"redis://127.0.0.1:1?password=hunter2{sign}hunter2" for sign in "&#@"),
+        *(f"{start}:hunter2@127.0.0.1:1" for start in ("", "redis:/", "redis//", "REDIS://", "memcached://")),
+        *(f"redis://127.0.0.1{rest}hunter2" for rest in (":1/", ":1?", ":1:", ",password=", ":1?db=")),
+        "redis://user:1?hunter=hunter2@127.0.0.1:1",
+        "redis://hunter2@127.0.0.1:1",
+        "redis://:hunter2",
+        "127.0.0.1:1,password=hunter2",
+    ]
+    for arguments in (
+        *([command, address] for address in addresses),
+        [command, sound, sound],
+        [command, "redis://:x", "hunter2"],
+        [command, "--rate", sound, sound],
+        [command, sound, f"--rate={sound}"],
+        [command, sound, "--target", sound],
+        [sound],
+    ):
+        resume = ["--resume", str(file)] if command == "import" else []
+        done = CliRunner().invoke(app, [*arguments, *resume], env={"CACHESERVICE_TARGET": node.address})
+        assert isinstance(done.exception, SystemExit), arguments
+        assert "hunter" not in done.output + (file.read_text() if file.exists() else ""), arguments
 
 
 def test_a_file(node: NodeProcess, cache: SyncClient) -> None:
@@ -234,7 +288,7 @@ def test_a_password_from_the_environment(
 def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("redis", "crcmod"):
         monkeypatch.setitem(sys.modules, name, None)
-    for name in ("redis_server", "rdb_file"):
+    for name in ("redis_server", "redis_files", "rdb_file"):
         monkeypatch.delitem(sys.modules, f"cacheservice.importers.{name}", raising=False)
     done = cli(node, source)
     assert (done.exit_code, done.stdout) == (2, "")
@@ -246,7 +300,7 @@ def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch:
     [
         (["http://127.0.0.1"], 2, "http:// is not known"),
         (["127.0.0.1:6379"], 2, "redis://HOST:PORT"),
-        (["redis://127.0.0.1:1/sessions"], 2, "the number of a database, not 'sessions'"),
+        (["redis://127.0.0.1:1/sessions"], 2, "the number of a database"),
         (["redis://127.0.0.1:1?timeout=3"], 2, "no option 'timeout'"),
         (["redis://127.0.0.1:1?ssl_ca_certs=ca.pem"], 2, "no option 'ssl_ca_certs'"),
         (["redis://127.0.0.1:1", "--database", "3"], 2, "redis://HOST:PORT/3"),

@@ -135,7 +135,7 @@ def test_a_terminal_shows_one_line(node: NodeProcess, server: RedisProcess) -> N
         (["redis://localhost?timeout=3"], 2, "no option 'timeout'"),
         (["redis://127.0.0.1:1", "--match", "**"], 2, "more than one"),
         (["redis://127.0.0.1:1"], 1, "Connection refused"),
-        (["redis://user:secret@127.0.0.1:1"], 1, "redis://user@127.0.0.1:1: "),
+        (["redis://user:secret@127.0.0.1:1"], 1, "redis://127.0.0.1:1: "),
         (["redis://127.0.0.1:1", "--target", "127.0.0.1:1"], 1, "UNAVAILABLE"),
     ],
 )
@@ -148,7 +148,7 @@ def test_wrong_usage(node: NodeProcess, arguments: list[str], code: int, words: 
 
 def test_missing_packages_are_named(node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)
-    for name in ("mirror", "mirror_writer", "redis_commands", "redis_server", "redis_stream"):
+    for name in ("mirror", "mirror_writer", "redis_commands", "redis_connection", "redis_stream"):
         monkeypatch.delitem(sys.modules, f"cacheservice.importers.{name}", raising=False)
     done = CliRunner().invoke(app, ["mirror", "redis://127.0.0.1:1", "--target", node.address])
     assert (done.exit_code, done.stdout) == (2, "")

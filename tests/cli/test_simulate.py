@@ -46,6 +46,19 @@ def test_counts_as_a_plain_cache_does(log: Path) -> None:
     assert figures["policy"] == "lru"
 
 
+def test_ignored_commands_are_counted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    commands = ["GET a", "EXPIRE a 1", "expire b 1", "PING", "FLUSHALL", "SET a v NX", "GET a", "RENAME a b"]
+    lines = [
+        f'1.000000 [0 lua] "{command}"\n'.replace(command, '" "'.join(command.split()))
+        for command in commands
+    ]
+    path = tmp_path / "monitor.log"
+    path.write_text("".join(lines))
+    figures = simulate("--trace", str(path), "--max-entries", "9", "--limit", "3")
+    assert figures["ignored"] == {"EXPIRE": 2, "FLUSHALL": 1, "the condition of SET": 1}
+    assert "EXPIRE: 2; FLUSHALL: 1" in caplog.text
+
+
 def test_limit_and_policy(log: Path) -> None:
     figures = simulate("--trace", str(log), "--max-entries", "200", "--limit", "100", "--policy", "fifo")
     assert (figures["requests"], figures["policy"]) == (100, "fifo")

@@ -19,7 +19,7 @@ from cacheservice.clock import SystemClock
 from cacheservice.importers.importer import Importer
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.packing import NAME_NOT_UTF8, NAME_SIZE, TOO_MANY, TOO_MANY_BYTES
-from cacheservice.importers.rdb_file import RdbSource
+from cacheservice.importers.redis_files import FileSource
 from cacheservice.importers.redis_server import RedisSource
 from cacheservice.importers.source import Source
 from cacheservice.importers.tally import KeyTally, Named
@@ -60,7 +60,7 @@ class Importing:
         if self.file is None:
             return RedisSource(self.server.url, KeyRules().selects, SystemClock(), 1_000)
         self.server.client.save()
-        return RdbSource(self.file, KeyRules().selects, SystemClock(), 1_000)
+        return FileSource(self.file, KeyRules().selects, SystemClock(), 1_000)
 
     def __call__(self, *, overwrite: bool = False) -> KeyTally:
         async def run() -> KeyTally:

@@ -17,8 +17,10 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.mirror import Mirror
+from cacheservice.importers.redis_commands import KeyChanges, RedisCommands
+from cacheservice.importers.redis_connection import redis_client
 from cacheservice.importers.redis_stream import ReplicationStream
-from cacheservice.importers.source import SourceFailed
+from cacheservice.importers.source import SourceFailed, SourceRefused
 from tests.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.importers.servers import RedisProcess
 from tests.integration.processes import DEADLINE_SECONDS, NodeProcess, free_port
@@ -367,6 +369,96 @@ async def test_all_nodes_are_restarted(server: RedisProcess, tmp_path: Path) -> 
         node.kill()
 
 
+@pytest.mark.usefixtures("cache")
+async def test_a_server_that_is_cut_off_from_its_primary(node: NodeProcess, server: RedisProcess) -> None:
+    async with Client(node.address, timeout=10) as client:
+        followed = Followed(server.url, client)
+        await followed.catch_up()
+        server.client.replicaof("127.0.0.1", 1)
+        await followed.say("cut off from its primary")
+        assert followed.mirror.state == "stale"
+        server.client.replicaof("no", "one")
+        await until(lambda: followed.mirror.state == "following")
+        server.client.replicaof("127.0.0.1", 1)
+        followed.mirror.stop()
+        await followed.running
+        assert not followed.mirror.is_complete
+        assert "cut off" in str(followed.mirror.problem)
+
+
+@pytest.mark.usefixtures("cache")
+async def test_a_changed_password_ends_it(
+    node: NodeProcess, server: RedisProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Client(node.address, timeout=10) as client:
+        followed = Followed(server.url, client)
+        await followed.catch_up()
+        server.client.config_set("requirepass", "new")
+        server.client.client_kill_filter(_type="replica")
+        await followed.say("the password is missing or wrong")
+        assert followed.mirror.state == "refused"
+        monkeypatch.setattr("cacheservice.importers.mirror.GIVE_UP_SECONDS", 0)
+        with pytest.raises(SourceRefused, match="password"):
+            await followed.running
+
+
+@pytest.mark.usefixtures("cache")
+async def test_a_revoked_right(node: NodeProcess, server: RedisProcess) -> None:
+    async with Client(node.address, timeout=10) as client:
+        followed = Followed(server.url, client)
+        await followed.catch_up()
+        server.client.execute_command("ACL", "SETUSER", "default", "-get")
+        server.client.set("k", "v")
+        await followed.say("needs the right +get")
+        assert followed.mirror.state == "refused"
+        followed.mirror.stop()
+        await followed.running
+        assert not followed.mirror.is_complete
+
+
+async def test_renamed_commands_and_moves_are_followed(
+    node: NodeProcess, cache: SyncClient, tmp_path: Path
+) -> None:
+    renamed = ("--rename-command", "FLUSHALL", "wipe", "--rename-command", "APPEND", "extend")
+    server = RedisProcess(tmp_path, "redis-server", *renamed)
+    try:
+        server.client.set("wiped", "v")
+        async with following(node, server) as followed:
+            await followed.catch_up()
+            for command in (
+                "wipe",
+                "extend k v",
+                "MSET gone v back v",
+                "MOVE gone 3",
+                "MOVE back 3",
+                "XADD s * a b",
+            ):
+                server.client.execute_command(*command.split())
+                await followed.catch_up()
+            with redis.Redis(port=server.port, db=3) as other:
+                other.move("back", 0)
+            await followed.catch_up()
+        assert in_cluster(cache) == {b"k": b"v", b"back": b"v"}
+        assert not any("anew" in said for said in followed.said)
+        assert followed.mirror.other_databases == {3: 1}
+        assert followed.mirror.tally.left_out.keys() == {"stream"}
+    finally:
+        server.stop()
+
+
+def test_a_command_without_known_keys_is_not_understood(server: RedisProcess) -> None:
+    client = redis_client(server.url, None)
+    commands = RedisCommands(client, 0)
+    for command, name in {
+        b"ft.dropindex i DD": "FT.DROPINDEX",
+        b"debug reload": "DEBUG",
+        b"publish a b": "",
+    }.items():
+        commands.note(command.split(), changes := KeyChanges())
+        assert changes.not_understood == name
+    client.close()
+
+
 def test_the_address_may_lack_the_usual_parts() -> None:
     assert ReplicationStream("redis://").address == "localhost:6379/0"
 
@@ -391,7 +483,9 @@ async def test_servers_that_cannot_be_followed(node: NodeProcess, tmp_path: Path
         rights = {"keys": ["*"], "passwords": ["+pw"], "enabled": True}
         server.client.acl_setuser("reader", commands=["+@all", "-psync"], **rights)
         url = server.url.replace("//", "//reader:pw@")
-        assert "does not send its changes: NOPERM" in await error_of(url)
+        assert "does not allow PSYNC" in await error_of(url)
+        server.client.acl_setuser("reader", commands=["+@all", "-@dangerous"], **rights)
+        assert "a mirror needs the rights +psync" in await error_of(url)
         server.client.set("k", "v")
         server.client.acl_setuser("reader", commands=["+@all", "-get"], **rights)
         assert "permissions to run the 'get' command" in await error_of(url)

@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from cacheservice.clock import ManualClock
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.lzf import decompress
-from cacheservice.importers.rdb_file import RdbSource, check
+from cacheservice.importers.rdb_file import check
 from cacheservice.importers.rdb_reader import UnreadableRdb
+from cacheservice.importers.redis_files import FileSource
 from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.importers.tally import KeyTally
 from cacheservice.limits import MAX_TTL_SECONDS
@@ -30,12 +31,12 @@ each_sample = pytest.mark.parametrize("name", SAMPLES)
 
 def opened(
     path: Path, *match: str, wall_ms: int = WALL_MS, page: int = 1_000, database: int = 0
-) -> RdbSource:
-    return RdbSource(path, KeyRules(match).selects, ManualClock(NOW_MS, wall_ms), page, database)
+) -> FileSource:
+    return FileSource(path, KeyRules(match).selects, ManualClock(NOW_MS, wall_ms), page, database)
 
 
 def read(
-    source: RdbSource, start: Position | None = None
+    source: FileSource, start: Position | None = None
 ) -> tuple[dict[bytes, SourceValue], KeyTally, list[KeyBatch]]:
     with closing(source):
         batches = list(source.batches(start))
@@ -150,7 +151,7 @@ def test_without_a_checksum_damage_ends_with_an_error_or_other_entries(
         read(opened(path))
 
 
-@pytest.mark.parametrize("content", [b"", b"REDIS0010", b"a text that is long enough to have a checksum"])
+@pytest.mark.parametrize("content", [b"", b"REDIS", b"a text that is long enough to have a checksum"])
 def test_other_files_are_refused(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "file"
     path.write_bytes(content)

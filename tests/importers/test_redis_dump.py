@@ -34,6 +34,7 @@ def compact(entries: bytes, count: int, *, tail: bytes = b"") -> bytes:
 @pytest.mark.parametrize(
     ("value", "expected"),
     [
+        (b"\x09" + string(b"\x02\x01a\x01\x02b..\x01c\x00\x00\xff"), {b"a": b"b", b"c": b""}),
         (b"\x01\x02\x01a\xc0\x07", [b"a", b"7"]),
         (b"\x03\x03\x01a\x031.5\x01b\xfe\x01c\xff", {b"a": 1.5, b"b": inf, b"c": -inf}),
         (b"\x0a" + compact(b"\x00\x01a\x03\xf3", 2, tail=b"\x0d\0\0\0"), [b"a", b"2"]),
@@ -79,7 +80,7 @@ def test_any_entries_give_an_error_or_a_collection_that_nodes_take(
     [
         (b"\x02\x80" + (100_001).to_bytes(4), TOO_MANY),
         (b"\x01\x01\xc3\x01\x80" + (20_000_000).to_bytes(4) + b"\0", TOO_MANY_BYTES),
-        (b"\x09\x00", "hash"),
+        (b"\x0f\x00", "stream"),
         (b"\x63", "type 99 of a later version"),
     ],
 )

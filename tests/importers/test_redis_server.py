@@ -12,11 +12,19 @@ import redis
 
 from cacheservice.clock import SystemClock
 from cacheservice.importers.key_rules import KeyRules
+from cacheservice.importers.packing import TOO_MANY_BYTES
 from cacheservice.importers.redis_server import RedisSource
-from cacheservice.importers.source import KeyBatch, Position, SourceFailed, SourceValue
+from cacheservice.importers.source import (
+    KeyBatch,
+    Position,
+    SourceFailed,
+    SourceRefused,
+    SourceStale,
+    SourceValue,
+)
 from cacheservice.importers.tally import KeyTally
 from tests.certificates import Authority
-from tests.importers.contents import collections_among, unpacked
+from tests.importers.contents import collections_among, field_times, unpacked
 from tests.importers.servers import (
     COLLECTIONS,
     EXPIRES_MS,
@@ -221,38 +229,108 @@ def left_out(url: str) -> tuple[set[bytes], dict[bytes, str]]:
     return found.keys() - reasons.keys(), reasons
 
 
-def test_strings_come_without_the_rights_that_collections_need(server: RedisProcess) -> None:
+def user(server: RedisProcess, *rights: str) -> str:
+    """Returns the address for a user with these rights."""
+    server.client.execute_command("ACL", "SETUSER", "reader", "reset", "on", ">pw", *rights)
+    return server.url.replace("//", "//reader:pw@")
+
+
+def finished(url: str) -> RedisSource:
+    with closing(RedisSource(url, KeyRules().selects, SystemClock(), 1_000)) as source:
+        list(source.batches(None))
+    return source
+
+
+def test_the_rights_of_a_managed_service_are_enough(server: RedisProcess) -> None:
+    fill(server.client.client())
+    expected = read(server.url)[0]
+    for rights in ("+@all -@admin -@dangerous", "+@read -dump", "+@read -memory -dbsize"):
+        found = read(user(server, "~*", *rights.split()))[0]
+        assert found.keys() == expected.keys()
+        assert collections_among(found) == COLLECTIONS
+        assert (
+            field_times(found[b"hash:expiring"].value).keys()
+            == field_times(expected[b"hash:expiring"].value).keys()
+        )
+    source = finished(user(server, "~*", "+@all", "-@dangerous"))
+    assert (source.other_databases, source.gaps, source.warnings) == ({OTHER_DATABASE: 1}, [], [])
+    assert "other databases may have keys" in finished(user(server, "~*", "+@read")).warnings[0]
+
+
+def test_a_missing_right_is_named(server: RedisProcess) -> None:
     server.client.set("k", "v")
     server.client.sadd("set", "a")
-    for name in ("DUMP", "MEMORY", "SCARD"):
-        rights = ["+@all", f"-{name}"]
-        server.client.acl_setuser(name, enabled=True, passwords=["+pw"], keys=["*"], commands=rights)
-        reasons = {b"set": f"collection, as the server does not allow {name}"}
-        assert left_out(server.url.replace("//", f"//{name}:pw@")) == ({b"k"}, reasons)
+    for rights, reason in (
+        ("~* +@all -scard", "collection, as the server does not allow SCARD"),
+        ("~* +@all -dump -smembers", "collection, as the server does not allow SMEMBERS"),
+        ("~* +@all -memory -sscan", "collection, as the server does not allow SSCAN"),
+        ("~k +@all", "key that the user has no right to read"),
+    ):
+        assert left_out(user(server, *rights.split())) == ({b"k"}, {b"set": reason})
+    with pytest.raises(SourceRefused, match=r"needs the right \+scan"):
+        read(user(server, "~*", "+@all", "-scan"))
+
+
+def test_a_huge_collection_is_not_read_without_memory_usage(server: RedisProcess) -> None:
+    server.client.rpush("list", *[bytes(200_000)] * 100)
+    assert read(user(server, "~*", "+@all", "-memory"))[1].left_out.keys() == {TOO_MANY_BYTES}
 
 
 @pytest.mark.parametrize(
-    ("renamed", "words"),
+    "renamed",
     [
-        ({"DUMP": ""}, "does not allow DUMP"),
-        ({"MEMORY": ""}, "does not allow MEMORY"),
-        ({"DUMP": "", "SRANDMEMBER": "DUMP"}, "unknown format"),
+        dict.fromkeys(("DUMP", "MEMORY", "INFO", "CONFIG", "CLIENT", "CLUSTER", "COMMAND", "KEYS"), ""),
+        {"DUMP": "", "SRANDMEMBER": "DUMP"},
     ],
 )
-def test_strings_come_from_a_server_that_lacks_a_command_or_answers_otherwise(
-    tmp_path: Path, renamed: dict[str, str], words: str
-) -> None:
+def test_a_server_that_lacks_commands_or_answers_otherwise(tmp_path: Path, renamed: dict[str, str]) -> None:
     """As managed services do, and other servers with the protocol of Redis."""
     options = [word for names in renamed.items() for word in ("--rename-command", *names)]
     server = RedisProcess(tmp_path, "redis-server", *options)
     try:
-        server.client.set("k", "v")
         server.client.sadd("set", b"\x02\x05")
-        come, reasons = left_out(server.url)
+        assert collections_among(read(server.url)[0]) == {b"set": {b"\x02\x05"}}
     finally:
         server.stop()
-    assert come == {b"k"}
-    assert words in reasons[b"set"]
+
+
+def test_a_server_without_auth_does_not_get_the_password_quoted(tmp_path: Path) -> None:
+    server = RedisProcess(tmp_path, "redis-server", "--rename-command", "AUTH", "")
+    try:
+        with pytest.raises(SourceFailed, match=r"unknown command 'AUTH'$"):
+            read(server.url.replace("//", "//:hunter2@"))
+    finally:
+        server.stop()
+
+
+def test_a_restart_is_noticed_without_info(tmp_path: Path) -> None:
+    server = RedisProcess(tmp_path, "redis-server", "--rename-command", "INFO", "")
+    try:
+        test_a_restart_meanwhile(server)
+    finally:
+        server.stop()
+
+
+def test_a_replica_without_its_primary(server: RedisProcess) -> None:
+    server.client.set("k", "old")
+    server.client.replicaof("127.0.0.1", 1)
+    for url in (server.url, user(server, "~*", "+@read", "+role")):
+        with pytest.raises(SourceStale, match="cut off from its primary"):
+            read(url)
+    assert "may be cut off" in finished(user(server, "~*", "+@read")).gaps[0]
+
+
+def test_shards_that_cannot_be_read(tmp_path: Path) -> None:
+    server = RedisProcess(
+        tmp_path, "redis-server", "--cluster-enabled", "yes", "--cluster-port", str(free_port())
+    )
+    try:
+        server.client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 383)
+        assert "16,000 of the cluster's" in finished(user(server, "~*", "+@all", "-@dangerous")).gaps[0]
+        with pytest.raises(SourceFailed, match=r"other shards.*\+cluster\|slots"):
+            read(user(server, "~*", "+@read"))
+    finally:
+        server.stop()
 
 
 def test_another_database_is_counted(server: RedisProcess) -> None:

@@ -1,0 +1,79 @@
+"""Addresses of sources, which may contain a password.
+
+In a misspelt address, the password can be anywhere. So messages name only a host and a port that were parsed
+without doubt, and errors never quote the address.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+from cacheservice.address import split_address
+
+URL_OPTIONS: Final = ("db", "username", "password", "client_name", "socket_timeout", "socket_connect_timeout")
+TLS_OPTIONS: Final = (
+    "ssl_ca_certs",
+    "ssl_ca_path",
+    "ssl_certfile",
+    "ssl_keyfile",
+    "ssl_password",
+    "ssl_cert_reqs",
+    "ssl_check_hostname",
+    "ssl_ciphers",
+)
+
+_HOST: Final = re.compile(r"[\w.-]*|[0-9a-fA-F:.]+(%\w+)?")
+_DATABASE: Final = re.compile(r"[0-9]{0,9}")
+_ESCAPING: Final = (
+    "A password with / ? # & [ or ] has to be percent-encoded, or given in the variable REDISCLI_AUTH"
+)
+
+
+class RedisAddress(NamedTuple):
+    name: str
+    """The address for messages and files: without user, password and options."""
+    database: int | None
+    """None if the address names none."""
+
+
+def redis_address(url: str) -> RedisAddress:
+    """Checks a redis:// or rediss:// URL.
+
+    Raises ValueError if it has a part that redis-py would ignore, or fail on later.
+    """
+    try:
+        parts = urlsplit(url)
+        host, _ = parts.hostname or "", parts.port
+    except ValueError:
+        host = None
+    if host is None or "#" in url or "@" in parts.path or not _HOST.fullmatch(host):
+        raise ValueError(f"it is not redis://USER:PASSWORD@HOST:PORT/DATABASE. {_ESCAPING}")
+    if parts.scheme not in ("redis", "rediss") or "://" not in url:
+        raise ValueError("it has to begin with redis:// or rediss://")
+    known = URL_OPTIONS + (TLS_OPTIONS if parts.scheme == "rediss" else ())
+    options = parse_qsl(parts.query, keep_blank_values=True)
+    for position, (name, value) in enumerate(options):
+        if name not in known:
+            # Otherwise it may be the rest of a password that contains ? or &.
+            is_a_name = position == 0 and value and "@" not in url and re.fullmatch(r"[a-z_]+", name)
+            problem = f"no option {name!r}" if is_a_name else "no such option"
+            raise ValueError(f"{parts.scheme}:// has {problem}, only {', '.join(known)}. {_ESCAPING}")
+    in_path = parts.path.strip("/")
+    database = next((value for name, value in options if name == "db" and value), in_path)
+    if not (_DATABASE.fullmatch(in_path) and _DATABASE.fullmatch(database)):
+        raise ValueError("only the number of a database can follow the port, as in redis://HOST:PORT/3")
+    server = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
+    return RedisAddress(f"{server}/{database}", int(database)) if database else RedisAddress(server, None)
+
+
+def memcached_servers(addresses: str) -> list[tuple[str, int]]:
+    """Returns the hosts and ports in "HOST:PORT,HOST:PORT". Raises ValueError for anything else."""
+    try:
+        servers = [split_address(part) for part in addresses.split(",")]
+    except ValueError:
+        servers = []
+    if not servers or not all(_HOST.fullmatch(host) for host, _ in servers):
+        raise ValueError("it is not memcached://HOST:PORT,HOST:PORT. A user or password is not supported")
+    return servers
