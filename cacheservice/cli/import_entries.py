@@ -201,6 +201,8 @@ def _opened(source: str, selects: Selects, page: int, database: int | None) -> _
 
             return _Opened(source, MemcachedSource(memcached_servers(rest), selects, clock, page), None)
     except SourceFailed as error:
+        if os.path.exists(source):
+            fail(f"{source}: {error}")
         # What is no file may be a misspelt address.
         shown = source if re.fullmatch(r"[\w./~-]*", source) else _SOURCE
         fail(f"{shown}: {error}\n{_SERVERS}", code=2)

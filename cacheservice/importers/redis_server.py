@@ -29,7 +29,7 @@ from cacheservice.importers.redis_connection import (
 )
 from cacheservice.importers.redis_dump import UnknownType, dumped_value
 from cacheservice.importers.redis_plain import measured_size, plain_value
-from cacheservice.importers.redis_status import SLOTS, other_databases, shards_of, status_of
+from cacheservice.importers.redis_status import SLOTS, is_migrating, other_databases, shards_of, status_of
 from cacheservice.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
     TOO_LARGE,
@@ -103,7 +103,7 @@ class RedisSource:
                 if address not in done:
                     yield from self._scan(client, address, done, start)
                     done = [*done, address]
-            if slots is not None and shards_of(self._client) != slots:
+            if slots and (any(map(is_migrating, servers.values())) or shards_of(self._client) != slots):
                 self.gaps.append("slots have moved between shards, so keys may be missing: run it again")
 
     def changed(self, keys: Mapping[bytes, bool], *, with_large: bool) -> tuple[list[KeyBatch], list[bytes]]:
@@ -149,9 +149,9 @@ class RedisSource:
         self._keys += if_allowed(client, "DBSIZE") or 0
         others = other_databases(client, status)
         if others is None:
-            self.warnings.append(
-                "other databases may have keys: the server allows neither INFO nor SELECT with DBSIZE"
-            )
+            self.warnings[:] = [
+                "other databases may have keys: the server forbids INFO, and SELECT or DBSIZE"
+            ]
         for database, count in (others or {}).items():
             self.other_databases[database] = self.other_databases.get(database, 0) + count
 

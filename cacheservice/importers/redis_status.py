@@ -71,7 +71,7 @@ def status_of(client: AnyRedis) -> ServerStatus:
 
 def other_databases(client: AnyRedis, status: ServerStatus) -> dict[int, int] | None:
     """Returns the number of keys in each other database that has some; None if the server does not tell."""
-    counts = status.databases if status.info or status.is_cluster else _tried_databases(client)
+    counts = status.databases if status.info else _tried_databases(client)
     if counts is None:
         return None
     return {number: count for number, count in counts.items() if count and number != database_of(client)}
@@ -91,6 +91,11 @@ def shards_of(client: AnyRedis) -> dict[tuple[str, int], set[int]]:
     for first, last, (host, port, *_), *_ in ranges:
         shards.setdefault((host.decode() if host else own, port), set()).update(range(first, last + 1))
     return shards
+
+
+def is_migrating(client: AnyRedis) -> bool:
+    """Whether a primary is known to be handing over the keys of a slot to another one."""
+    return b"->-" in (if_allowed(client, "CLUSTER", "NODES") or b"")
 
 
 def _without_info(client: AnyRedis) -> ServerStatus:
@@ -130,7 +135,7 @@ def _tried_databases(client: AnyRedis) -> dict[int, int] | None:
     for number in range(_MAX_DATABASES):
         selected, count, _ = answers(client, [("SELECT", str(number)), ("DBSIZE",), back])
         if isinstance(selected, Exception):
-            return None if is_refusal(selected) else counts
+            return None if is_refusal(selected) and "cluster mode" not in str(selected) else counts
         if isinstance(count, Exception):
             return None
         counts[number] = count

@@ -14,9 +14,17 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import hiredis
+import redis
 
 from cacheservice.importers.redis_commands import KeyChanges, RedisCommands
-from cacheservice.importers.redis_connection import CUT_OFF, LOADING, AnyRedis, redis_client, redis_errors
+from cacheservice.importers.redis_connection import (
+    CUT_OFF,
+    LOADING,
+    AnyRedis,
+    is_refusal,
+    redis_client,
+    redis_errors,
+)
 from cacheservice.importers.redis_status import other_databases, status_of
 from cacheservice.importers.source import SourceFailed, SourceRefused, SourceStale
 
@@ -183,7 +191,11 @@ class ReplicationStream:
         error = line[1:].decode(errors="replace").partition(", with args")[0]
         if error.startswith(("NOMASTERLINK", "LOADING")):
             raise SourceStale(LOADING if error.startswith("LOADING") else CUT_OFF)
-        raise _forbidden(name, error)
+        if error.startswith("NOAUTH"):
+            raise redis.AuthenticationError(error)
+        if error.startswith("NOPERM") or is_refusal(redis.ResponseError(error)):
+            raise _forbidden(name, error)
+        raise SourceFailed(f"it does not send its changes, which a mirror needs: {name} fails with {error}")
 
     def _line(self) -> bytes:
         """Returns the next line that is not empty: the server sends empty ones while it is busy."""
