@@ -99,19 +99,20 @@ class AofReplay:
                 )
         except (ArithmeticError, LookupError, TypeError, ValueError):
             raise SourceFailed(f"a command {shown} does not fit its arguments or its key") from None
-        self._keys.settle(sum(len(part) for part in command))
+        self._keys.settle(sum(map(len, command)))
 
-    def _change(self, key: bytes, kind: type, change: Callable[..., Any], *arguments: Any) -> Any:
+    def _change(self, key: bytes, kind: type[Any], change: Callable[..., Any], *arguments: Any) -> Any:
         """Calls `change` with the key's value, and returns its result; or the value, if it is LeftOut."""
         stored = self._keys.get(self.database, key) or StoredKey(kind())
         if isinstance(stored.value, LeftOut):
             return stored.value
+        value: Any = stored.value
         if type(stored.value) is not kind:
             raise TypeError
         result = None
         try:
-            result = change(stored.value, *arguments)
-            if kind is not bytearray and len(stored.value) > MAX_COLLECTION_ELEMENTS:
+            result = change(value, *arguments)
+            if kind is not bytearray and len(value) > MAX_COLLECTION_ELEMENTS:
                 raise Unfit(TOO_MANY)
         except Unfit as reason:
             stored.value = LeftOut(str(reason))

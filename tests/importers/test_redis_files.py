@@ -46,7 +46,7 @@ def logging_server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[R
 
 
 def write_at_random(client: Any, chosen: random.Random, times: int) -> None:
-    def filled(word: str) -> str | int:
+    def filled(word: str) -> object:
         if word in "slehzk":
             return f"{chosen.choice('slehz') if word == 'k' else word}{chosen.randrange(12)}"
         values = {"v": chosen.randrange(6), "n": chosen.randrange(-3, 4), "T": soon + chosen.randrange(9)}
@@ -65,7 +65,7 @@ def contents(path: Path) -> dict[bytes, Contents | bytes]:
 
 
 def aof(*commands: str) -> bytes:
-    return b"".join(pack_command(tuple(command.split())) for command in commands)
+    return b"".join(pack_command(tuple(command.split())) for command in commands)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("base", ["yes", "no"], ids=["rdb", "commands"])
