@@ -6,10 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from cacheservice.clock import Clock
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.deferred import LOAD, WaitingFor
 from cacheservice.node.shard.leases import Leases
 from cacheservice.node.shard.operations import Answer, Get, GetAnswer
 
+WAITER_BYTES = 8 * 1024
+"""Approximate size of a wait, with its task and the longest key."""
 FIRST_LOOK_MS = 5
 LAST_LOOK_MS = 250
 LONGER_EACH_TIME = 1.5
@@ -46,12 +49,14 @@ class LeaseWaits:
         leases: Leases,
         clock: Clock,
         most_waiting: int,
+        budgets: Budgets,
     ) -> None:
         self.waiting = 0
         self._execute = execute
         self._leases = leases
         self._clock = clock
-        self._most_waiting = most_waiting
+        self._budgets = budgets
+        self._budget = budgets.add("lease waiters", most_waiting * WAITER_BYTES)
         self._looks: dict[str, _Look] = {}
         self._begun = 0
 
@@ -59,13 +64,14 @@ class LeaseWaits:
         """Repeats a read that wants the lease, until the value, the lease or a failure is returned.
 
         After `wait_ms`, or shortly before `timeout_ms` have passed, returns the last answer, which says what
-        the caller is waiting for. Returns None at once if too many callers are already waiting.
+        the caller is waiting for. Returns None at once if the key's account has no room for a wait.
         """
-        if self.waiting >= self._most_waiting:
+        account = self._budgets.accounts.of(read.key)
+        if self._budget.room(account) < WAITER_BYTES:
             return None
         self.waiting += 1
         try:
-            with WaitingFor(LOAD):
+            with self._budget.taken(account, WAITER_BYTES), WaitingFor(LOAD):
                 return await self._wait(read, self._clock.now_ms() + min(wait_ms, timeout_ms - MARGIN_MS))
         finally:
             self.waiting -= 1

@@ -157,7 +157,7 @@ class Node:
             self._warmup,
         )
         shard.leases.is_first_owner = self.is_first_owner
-        self.lease_waits = LeaseWaits(self._read_one, shard.leases, clock, config.most_waiting)
+        self.lease_waits = LeaseWaits(self._read_one, shard.leases, clock, config.most_waiting, shard.budgets)
 
     def now_ms(self) -> int:
         return self._clock.now_ms()

@@ -200,6 +200,7 @@ class NodeServer:
                 int(settings.max_message_bytes),
                 min(settings.max_collection_bytes, settings.max_value_bytes),
                 Compression(store, namespaces, self._learning.learn),
+                self._access.budgets,
             ),
             clock,
             self._transport,

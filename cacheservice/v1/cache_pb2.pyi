@@ -18,6 +18,11 @@ Conventions that hold for every rpc of this file:
   - A request longer than the setting max_message_bytes ends with RESOURCE_EXHAUSTED from gRPC itself,
     without ErrorInfo; trying it again is no use. Answers may exceed the 4 MiB that many gRPC clients
     take by default: raise their limit where values or batches are large.
+  - With an access file, rights follow what a response reveals. A caller without the right to read a key may
+    learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
+    can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
+    So Set, Delete and Touch need `write`; Increment, ReleaseLease, RenewLeases and reads that ask for a lease
+    need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
   - ring_epoch is the answering node's hash of the ring's members. A caller that saw another one has
     another ring, and should ask ClusterService.Describe.
 """
@@ -408,7 +413,9 @@ class GetResponse(_message.Message):
     was written in the last moments may be missing.
     """
     held_bytes: _builtins.int
-    """Not 0: the node that answered has compressed the value, which takes so many bytes in its memory."""
+    """Not 0: the node that answered has compressed the value, which takes so many bytes in its memory.
+    Always 0 for a caller that may not read all keys.
+    """
     ring_epoch: _builtins.int
     """The called node's ring epoch. In a batch it stands in the batch's answer instead."""
     @_builtins.property
@@ -1935,10 +1942,15 @@ class WatchRequest(_message.Message):
 
     PREFIXES_FIELD_NUMBER: _builtins.int
     THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
     this_node_only: _builtins.bool
     """True: only what happens on the called node, for callers that watch each node by itself. False: what
     happens on all nodes, as far as the called one can reach them; one that it cannot reach has a gap, and
     no heartbeats. After each change of the ring every other node in it has a heartbeat or a gap.
+    """
+    caller: _builtins.str
+    """Only between nodes: the application for which the calling node watches, and which is charged for the stream.
+    Ignored from other callers.
     """
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1951,10 +1963,11 @@ class WatchRequest(_message.Message):
         *,
         prefixes: _abc.Iterable[_builtins.str] | None = ...,
         this_node_only: _builtins.bool = ...,
+        caller: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes", "this_node_only", b"this_node_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "prefixes", b"prefixes", "this_node_only", b"this_node_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2285,7 +2298,9 @@ class EntryInfo(_message.Message):
     asked for, is in a form of the nodes' own.
     """
     held_bytes: _builtins.int
-    """What the value takes in the node's memory, in bytes: less than value_bytes if the node has compressed it."""
+    """What the value takes in the node's memory, in bytes: less than value_bytes if the node has compressed it.
+    Always value_bytes for a caller that may not read all keys.
+    """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""

@@ -208,7 +208,8 @@ class CacheServiceServicer(object):
         """Streams invalidations of the keys under the given prefixes, for near caches: every change of what a node
         holds, as owner or as replica, but for expiry and eviction. The first message is a heartbeat: what happens
         from then on is sent. Ends with UNAVAILABLE when the node drains; what happened until the next stream
-        begins counts as a gap. A thousand callers may watch a node at a time, RESOURCE_EXHAUSTED tells others.
+        begins counts as a gap. A node has room for a thousand watchers, or fewer with long prefixes; an application of
+        the access file for three quarters of the room that others leave. RESOURCE_EXHAUSTED tells the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

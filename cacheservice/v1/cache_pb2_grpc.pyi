@@ -18,6 +18,11 @@ Conventions that hold for every rpc of this file:
   - A request longer than the setting max_message_bytes ends with RESOURCE_EXHAUSTED from gRPC itself,
     without ErrorInfo; trying it again is no use. Answers may exceed the 4 MiB that many gRPC clients
     take by default: raise their limit where values or batches are large.
+  - With an access file, rights follow what a response reveals. A caller without the right to read a key may
+    learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
+    can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
+    So Set, Delete and Touch need `write`; Increment, ReleaseLease, RenewLeases and reads that ask for a lease
+    need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
   - ring_epoch is the answering node's hash of the ring's members. A caller that saw another one has
     another ring, and should ask ClusterService.Describe.
 """
@@ -94,7 +99,8 @@ class CacheServiceStub:
     """Streams invalidations of the keys under the given prefixes, for near caches: every change of what a node
     holds, as owner or as replica, but for expiry and eviction. The first message is a heartbeat: what happens
     from then on is sent. Ends with UNAVAILABLE when the node drains; what happened until the next stream
-    begins counts as a gap. A thousand callers may watch a node at a time, RESOURCE_EXHAUSTED tells others.
+    begins counts as a gap. A node has room for a thousand watchers, or fewer with long prefixes; an application of
+    the access file for three quarters of the room that others leave. RESOURCE_EXHAUSTED tells the rest.
     """
     InvalidateTag: _grpc.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]
     """Removes every entry that was written with the tag, on all nodes. Idempotent."""
@@ -152,7 +158,8 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """Streams invalidations of the keys under the given prefixes, for near caches: every change of what a node
     holds, as owner or as replica, but for expiry and eviction. The first message is a heartbeat: what happens
     from then on is sent. Ends with UNAVAILABLE when the node drains; what happened until the next stream
-    begins counts as a gap. A thousand callers may watch a node at a time, RESOURCE_EXHAUSTED tells others.
+    begins counts as a gap. A node has room for a thousand watchers, or fewer with long prefixes; an application of
+    the access file for three quarters of the room that others leave. RESOURCE_EXHAUSTED tells the rest.
     """
     InvalidateTag: _aio.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]  # type: ignore[assignment]
     """Removes every entry that was written with the tag, on all nodes. Idempotent."""
@@ -279,7 +286,8 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         """Streams invalidations of the keys under the given prefixes, for near caches: every change of what a node
         holds, as owner or as replica, but for expiry and eviction. The first message is a heartbeat: what happens
         from then on is sent. Ends with UNAVAILABLE when the node drains; what happened until the next stream
-        begins counts as a gap. A thousand callers may watch a node at a time, RESOURCE_EXHAUSTED tells others.
+        begins counts as a gap. A node has room for a thousand watchers, or fewer with long prefixes; an application of
+        the access file for three quarters of the room that others leave. RESOURCE_EXHAUSTED tells the rest.
         """
 
     @_abc_1.abstractmethod

@@ -18,6 +18,8 @@ The conventions of cache.proto hold here, too. In addition:
     near caches may have copies of one that was evicted.
   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,
     it also removes an entry that says that the key is absent.
+  - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
+    response tells of the members, fields or elements that were there.
   - A request lists at most 10,000 members, fields or elements, and so does an answer, but for one with all fields
     of a hash.
 """

@@ -64,7 +64,8 @@ class TopicServiceServicer(object):
         """Streams the messages of a topic from now on. The first response has no message: what is published after it
         is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
         when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-        RESOURCE_EXHAUSTED tells others.
+        or fewer with long requests; an application of the access file for three quarters of the room that others
+        leave. RESOURCE_EXHAUSTED tells the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

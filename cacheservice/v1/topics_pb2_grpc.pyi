@@ -50,7 +50,8 @@ class TopicServiceStub:
     """Streams the messages of a topic from now on. The first response has no message: what is published after it
     is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
     when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-    RESOURCE_EXHAUSTED tells others.
+    or fewer with long requests; an application of the access file for three quarters of the room that others
+    leave. RESOURCE_EXHAUSTED tells the rest.
     """
 
 @_typing.type_check_only
@@ -67,7 +68,8 @@ class TopicServiceAsyncStub(TopicServiceStub):
     """Streams the messages of a topic from now on. The first response has no message: what is published after it
     is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
     when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-    RESOURCE_EXHAUSTED tells others.
+    or fewer with long requests; an application of the access file for three quarters of the room that others
+    leave. RESOURCE_EXHAUSTED tells the rest.
     """
 
 class TopicServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -93,7 +95,8 @@ class TopicServiceServicer(metaclass=_abc_1.ABCMeta):
         """Streams the messages of a topic from now on. The first response has no message: what is published after it
         is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
         when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-        RESOURCE_EXHAUSTED tells others.
+        or fewer with long requests; an application of the access file for three quarters of the room that others
+        leave. RESOURCE_EXHAUSTED tells the rest.
         """
 
 def add_TopicServiceServicer_to_server(servicer: TopicServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

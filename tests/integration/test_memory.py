@@ -18,7 +18,7 @@ from cacheservice.http2.headers import request_head
 from cacheservice.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.http2.protocol import Http2Protocol
 from cacheservice.http2.stream import Stream
-from cacheservice.node.shard.leases import MAX_LEASES
+from cacheservice.node.shard.leases import LEASE_BYTES, MAX_LEASE_BYTES
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.grpcio import from_rpc_error
@@ -110,11 +110,12 @@ async def test_a_large_write_is_refused_with_a_delay_while_others_take_all_memor
 async def test_leases_that_nobody_fills_leave_the_entries_their_room(tmp_path: Path) -> None:
     """As many as a node keeps, and then entries that take four fifths of the default memory."""
     node = NodeProcess(tmp_path, "n1", "--max-memory", "256MiB", "--lease-seconds", "1", *PATIENT)
+    leases = (MAX_LEASE_BYTES // LEASE_BYTES // 1_000 + 1) * 1_000
     batches, value = 210, Random(1).randbytes(10_000)
     try:
         async with grpc.aio.insecure_channel(node.address) as channel:
             cache: Any = CacheServiceStub(channel)
-            for first in range(0, MAX_LEASES, 1_000):
+            for first in range(0, leases, 1_000):
                 keys = [f"product:{number:012}:details" for number in range(first, first + 1_000)]
                 await cache.BatchGet(pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions()))
             for batch in range(batches):
@@ -123,6 +124,6 @@ async def test_leases_that_nobody_fills_leave_the_entries_their_room(tmp_path: P
         stats = node.stats()
     finally:
         node.stop()
-    assert stats.leases_granted == MAX_LEASES
+    assert stats.leases_granted == leases
     assert stats.bytes > stats.entries * len(value)
     assert stats.entries >= 0.95 * batches * 100

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import EntryTooLarge, Overloaded
+from cacheservice.node.budgets import Budget
 from cacheservice.node.shard import events as events_module
 from cacheservice.node.shard.events import Backlog, ChangeEvent, Events, Lost, News
 from cacheservice.node.shard.namespaces import Namespaces
@@ -29,7 +30,7 @@ class Fixture:
         self.woken = 0
 
     def backlog(self) -> Backlog:
-        return Backlog(self._wake)
+        return self.events.backlog(self._wake)
 
     def do(self, operation: Operation) -> int:
         result = self.shard.apply(operation)[0]
@@ -153,8 +154,8 @@ def test_the_shard_tells_nobody_when_nobody_watches(at: Fixture) -> None:
     assert [len(told(backlog)) for backlog in (one, other)] == [2, 1]
 
 
-def test_watchers_are_bounded(at: Fixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events_module, "MAX_WATCHERS", 2)
+def test_watchers_are_bounded(at: Fixture) -> None:
+    at.shard.budgets.by_resource["watchers"].limit = 2 * events_module.WATCHER_BYTES
     with ExitStack() as stack:
         for _ in range(2):
             stack.enter_context(at.events.watched([], at.backlog()))
@@ -185,7 +186,7 @@ def test_nothing_is_lost_in_silence(
 ) -> None:
     """Of each node the events told and those told to be lost are all there were, and numbered so; news of a
     node come in order, and a gap before whatever follows it."""
-    backlog = Backlog(lambda: None, size)
+    backlog = Backlog(lambda: None, events_module.QueuedNews(Budget("events", 1 << 20), ""), size)
     added: dict[str, list[News]] = {"n1": [], "n2": []}
     seen: dict[str, list[tuple[News, int]]] = {"n1": [], "n2": []}
 

@@ -28,7 +28,8 @@ class FencesAgainstList(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.patch = pytest.MonkeyPatch()
-        self.patch.setattr(tombstones, "MAX_FENCES", FEW)
+        # Room for so many, whatever their patterns.
+        self.patch.setattr(tombstones, "MAX_FENCE_BYTES", (FEW + 1) * tombstones.FENCE_BYTES - 1)
         self.clock = ManualClock()
         self.fences = Fences(self.clock)
         self.model: list[tuple[Fence, int]] = []

@@ -27,21 +27,22 @@ def test_a_lease_takes_little_memory() -> None:
         leases.take(key, count(1).__next__, 1_000)
     taken, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert taken < 400 * LEASES
+    assert taken < leases_module.LEASE_BYTES * LEASES
 
 
 def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases_module, "MAX_LEASES", 10)
+    for bound in ("MAX_LEASE_BYTES", "MAX_FAILURE_BYTES"):
+        monkeypatch.setattr(leases_module, bound, 11 * leases_module.LEASE_BYTES)
     leases = Leases(ManualClock(), Random(1))
     given = [leases.take(f"k{number}", lambda: 1, LEASE_MS) for number in range(12)]
     assert leases.held == 10
     assert isinstance(given[0], Lease)
     assert not leases.is_held_with("k0", given[0].token)
-    for number in range(12, 12 + leases_module.MAX_FAILURES + 5):
+    for number in range(12, 30):
         lease = leases.take(f"k{number}", lambda: 1, LEASE_MS)
         assert isinstance(lease, Lease)
         leases.release(f"k{number}", lease.token, "down", RETRY_MS)
-    assert len(leases._failed) == leases_module.MAX_FAILURES
+    assert len(leases._failed.rows) == 10
 
 
 def test_a_late_token_counts_for_a_while_and_is_then_forgotten() -> None:

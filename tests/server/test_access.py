@@ -22,13 +22,14 @@ from cacheservice.grpc_channel import node_connector
 from cacheservice.http2.calls import CallFailed
 from cacheservice.limits import MAX_BATCH
 from cacheservice.membership import State
+from cacheservice.node.shard import events as events_module
 from cacheservice.server.access import access
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2, peer_pb2
 from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
 from tests.certificates import NAME, Authority, settings_of
-from tests.server.serving import address_of, started
+from tests.server.serving import address_of, settled, started
 from tests.server.telemetry.fetching import samples_of
 from tests.server.test_refusals import joining
 from tests.waiting import until
@@ -150,7 +151,7 @@ async def test_an_application_watches_what_it_may_read(start: Start, identity: C
 async def test_one_application_leaves_places_for_other_watchers(
     start: Start, identity: Callable[[str], Tls], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(access, "MAX_WATCHERS_OF_ONE", 2)
+    monkeypatch.setattr(events_module, "MAX_WATCHER_BYTES", events_module.WATCHER_BYTES * 15 // 4)
     address = address_of(await start())
     async with (
         Client(address, tls=identity("shop.test"), timeout=20) as shop,
@@ -158,7 +159,7 @@ async def test_one_application_leaves_places_for_other_watchers(
     ):
         watches = [shop.nodes.at(address).cache.Watch(pb.WatchRequest()) for _ in range(3)]
         events = [await anext(aiter(watch)) for watch in watches[:2]]
-        with pytest.raises(CallFailed, match="shop watches this node 2 times already"):
+        with pytest.raises(CallFailed, match="shop holds its share of this node's memory for watchers"):
             await anext(aiter(watches[2]))
         watches.append(web.nodes.at(address).cache.Watch(pb.WatchRequest()))
         events.append(await anext(aiter(watches[3])))
@@ -171,6 +172,40 @@ async def test_one_application_leaves_places_for_other_watchers(
         assert len(events) == 4
         for watch in watches:
             watch.cancel()
+
+
+async def test_a_watch_of_all_nodes_is_charged_to_its_caller_on_each(
+    start: Start, identity: Callable[[str], Tls]
+) -> None:
+    """An application cannot have another one charged."""
+    one = await start(node_id="n1")
+    two = await start(node_id="n2", seeds=(address_of(one),), http_listen="127.0.0.1:0")
+    await settled(one, two)
+    here, there = (server._access.budgets.by_resource["watchers"].held for server in (one, two))
+    async with Client(address_of(one), tls=identity("shop.test"), timeout=20) as shop:
+        watch = shop.nodes.at(address_of(one)).cache.Watch(pb.WatchRequest(caller="web"))
+        await anext(aiter(watch))
+        await until(lambda: there)
+        assert here == there == {"shop": events_module.WATCHER_BYTES}
+        samples = await samples_of(two.http_port)
+        assert (
+            samples.of("cacheservice_shared_usage_bytes", resource="watchers", caller="shop") == there["shop"]
+        )
+        watch.cancel()
+        await until(lambda: not (here or there))
+
+
+async def test_tombstones_are_charged_by_the_rules_in_force(
+    start: Start, identity: Callable[[str], Tls], rules: Path
+) -> None:
+    server = await start()
+    budgets = server._access.budgets
+    async with Client(address_of(server), tls=identity("shop.test"), timeout=20) as shop:
+        await shop.delete("cart:1")
+        write(rules, RULES + 'write = ["cart:"]\n')
+        await until(lambda: budgets.accounts.of("cart:") != "shop")
+        await shop.delete("cart:2")
+    assert list(budgets.by_resource["tombstones"].held) == ["shop", "shop+web"]
 
 
 async def test_a_watcher_does_not_learn_names_of_tags_that_it_may_not_read(

@@ -11,7 +11,7 @@ import pytest
 from cacheservice import Client, TopicMessage
 from cacheservice.certificates import Tls
 from cacheservice.errors import Overloaded, PermissionDenied
-from cacheservice.server.services import topics
+from cacheservice.node.topics import topics
 from tests.server.serving import address_of
 from tests.server.test_access import (
     RULES,
@@ -63,7 +63,7 @@ async def test_one_application_leaves_places_for_other_subscribers(
     identity: Callable[[str], Tls],  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(topics, "MAX_SUBSCRIBERS_OF_ONE", 1)
+    monkeypatch.setattr(topics, "MAX_SUBSCRIBER_BYTES", topics.SUBSCRIBER_BYTES * 5 // 2)
     address = address_of(await start())
     async with (
         Client(address, tls=identity("shop.test"), timeout=20) as shop,
@@ -71,5 +71,5 @@ async def test_one_application_leaves_places_for_other_subscribers(
         shop.subscribe("product:1"),
         web.subscribe("product:1"),
     ):
-        with pytest.raises(Overloaded, match="shop subscribes at this node 1 times already"):
+        with pytest.raises(Overloaded, match="shop holds its share of this node's memory for subscribers"):
             await shop.subscribe("product:1").__aenter__()

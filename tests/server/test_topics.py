@@ -11,6 +11,7 @@ import pytest
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Overloaded, TooFewMembers
 from cacheservice.node.topics import subscriptions
+from cacheservice.node.topics import topics as node_topics
 from cacheservice.server.app import NodeServer
 from cacheservice.server.services import topics as service
 from cacheservice.v1 import topics_pb2 as pb
@@ -130,7 +131,7 @@ async def test_subscriptions_last(nodes: Callers, monkeypatch: pytest.MonkeyPatc
 async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncExitStack) -> None:
     [caller] = await callers(stack, servers := await cluster(stack, 1))
     memory = servers[0]._topics.topics.subscriptions._memory
-    memory.free = 4_000_000
+    memory.budget.limit = 4_000_000
     subscription = await caller.subscribe("a")
     count = 30
     for number in range(count):
@@ -148,7 +149,7 @@ async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncE
     assert len(had) + lost == count
 
 
-async def test_bounds(nodes: Callers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bounds(nodes: Callers) -> None:
     most = 1024 * 1024
     subscription = await nodes[0].subscribe("t" * 1_024)
     assert await nodes[1].publish("t" * 1_024, b"v" * most) == 1
@@ -165,8 +166,15 @@ async def test_bounds(nodes: Callers, monkeypatch: pytest.MonkeyPatch) -> None:
         assert error.metadata["field"] == field
     error = await nodes[0].begin("t", *[pb.TopicPosition()] * 101).error()
     assert isinstance(error, InvalidArgument)
-    monkeypatch.setattr(subscriptions, "MAX_SUBSCRIBERS", 1)
-    assert isinstance(await nodes[0].begin("t").error(), Overloaded)
+
+
+async def test_subscribers_are_bounded(stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_topics, "MAX_SUBSCRIBER_BYTES", 2 * node_topics.SUBSCRIBER_BYTES)
+    [caller] = await callers(stack, await cluster(stack, 1))
+    _first = await caller.subscribe("t")
+    assert isinstance(await caller.begin("t", *[pb.TopicPosition()] * 100).error(), Overloaded)
+    _second = await caller.subscribe("t")
+    assert isinstance(await caller.begin("t").error(), Overloaded)
 
 
 async def test_silence_has_heartbeats(stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch) -> None:

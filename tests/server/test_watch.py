@@ -76,7 +76,7 @@ class Nodes:
         return Watch(self.cache(node_id).Watch(request))
 
     def watchers(self, node_id: str) -> int:
-        return self.servers[node_id]._node.events._count
+        return sum(map(len, self.servers[node_id]._node.events._watchers.values()))
 
 
 class Watch:
@@ -290,7 +290,7 @@ async def test_prefixes_are_bounded(nodes: Nodes, prefixes: list[str], field: st
 
 
 async def test_watchers_are_bounded(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events_module, "MAX_WATCHERS", 1)
+    monkeypatch.setattr(events_module, "MAX_WATCHER_BYTES", events_module.WATCHER_BYTES)
     await nodes.start("n1")
     watch = nodes.watch("n1")
     await watch.next()

@@ -24,7 +24,13 @@ from cacheservice.node.shard.operations import (
     SetAnswer,
     WriteCollection,
 )
-from cacheservice.node.shard.tombstones import MAX_FENCES, MAX_TOMBSTONE_BYTES, TOMBSTONE_BYTES, FenceKind
+from cacheservice.node.shard.tombstones import (
+    FENCE_BYTES,
+    MAX_FENCE_BYTES,
+    MAX_TOMBSTONE_BYTES,
+    TOMBSTONE_BYTES,
+    FenceKind,
+)
 from tests.simulation.world import SimNode, World
 
 TIMEOUT_MS = 5_000
@@ -231,7 +237,10 @@ def check_bounds(world: World) -> None:
         world.has_evicted |= any(store.stats.evictions for store in stores)
         if held > world.max_bytes:
             raise Violation(f"{name} holds {held} bytes, of {world.max_bytes} at most")
-        if len(shard.tombstones) * TOMBSTONE_BYTES > MAX_TOMBSTONE_BYTES or len(shard.fences) > MAX_FENCES:
+        if (
+            len(shard.tombstones) * TOMBSTONE_BYTES > MAX_TOMBSTONE_BYTES
+            or len(shard.fences) * FENCE_BYTES > MAX_FENCE_BYTES
+        ):
             raise Violation(f"{name} remembers {shard.tombstones} removals and {len(shard.fences)} fences")
 
 

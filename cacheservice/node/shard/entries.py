@@ -8,6 +8,7 @@ from random import Random
 
 from cacheservice.clock import Clock, HybridLogicalClock
 from cacheservice.errors import ResourceExhausted
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
@@ -37,14 +38,20 @@ class VersionedEntries:
     """The entries of a node by key and version. Each operation is a single step, which waits for nothing."""
 
     def __init__(
-        self, store: Store | PartitionedStore, compression: Compression, clock: Clock, random: Random
+        self,
+        store: Store | PartitionedStore,
+        compression: Compression,
+        clock: Clock,
+        random: Random,
+        budgets: Budgets | None = None,
     ) -> None:
         self.store = store
         self.compression = compression
         """Expands what is read from the store. Version, times and tags can be read without it."""
-        self.fences = Fences(clock)
-        self.leases = Leases(clock, random)
-        self.tombstones = Tombstones(clock)
+        self.budgets = budgets or Budgets()
+        self.fences = Fences(clock, self.budgets)
+        self.leases = Leases(clock, random, self.budgets)
+        self.tombstones = Tombstones(clock, self.budgets)
         self.on_change: Callable[[str, int], None] | None = None
         """Called with the key and version after each write and removal here."""
         self.journal: Journal | None = None
@@ -172,7 +179,9 @@ class VersionedEntries:
     def why_void(self, key: str, token: bytes, tags: Sequence[str]) -> NotStored | None:
         """Returns why a value that was loaded with this lease must not be stored, or None."""
         given = version_in(token)
-        if given <= max(self.version(key), self.fences.above(key, tags), self.fences.forgotten):
+        if given <= max(
+            self.version(key), self.fences.above(key, tags), self.fences.forgotten_for(key, tags)
+        ):
             return NotStored.LEASE_VOID if given else NotStored.LEASE_UNKNOWN
         return None if self.leases.is_held_with(key, token) else NotStored.LEASE_UNKNOWN
 

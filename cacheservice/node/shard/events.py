@@ -8,11 +8,23 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
-from cacheservice.errors import Overloaded
+from cacheservice.node.budgets import UNRESTRICTED, Budget, text_bytes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 
-MAX_WATCHERS = 1_000
+WATCHER_BYTES = 16 * 1024
+"""The least that a watcher is charged."""
+MAX_WATCHER_BYTES = 1_000 * WATCHER_BYTES
+STREAM_BYTES = 5 * 1024
+"""Approximate size of one of a watcher's streams, its own or one to another node, without the prefixes."""
+PREFIX_BYTES = 100
+"""Approximate size of a prefix without its characters."""
+MAX_BACKLOG_BYTES = 32 << 20
+"""Maximum size of the messages that are queued for all watchers."""
+NEWS_BYTES = 350
+"""Approximate size of a message without its key."""
+PLACE_BYTES = 8
+"""Size of a message's place in one queue."""
 MAX_BACKLOG = 10_000
 """Maximum number of messages that are queued for one watcher."""
 
@@ -44,31 +56,63 @@ class News(NamedTuple):
     """None if nothing happened: the message shows that the node is alive."""
 
 
-class Backlog:
-    """Queue of messages for one watcher.
+class QueuedNews:
+    """Charges an account for the messages in its watchers' queues: once, however many queues share one."""
 
-    Beyond `size`, the oldest are dropped, and the watcher is told so.
+    def __init__(self, budget: Budget, account: str) -> None:
+        self._budget = budget
+        self._account = account
+        self._places: dict[int, int] = {}
+        """Number of places in queues, by the identity of the message."""
+
+    def room(self) -> int:
+        return self._budget.room(self._account)
+
+    def count(self, news: News, size: int, change: int) -> None:
+        """Records that the message has entered a queue (`change` is 1) or left one (-1)."""
+        before = self._places.pop(id(news), 0)
+        if before + change:
+            self._places[id(news)] = before + change
+        is_shared = before and before + change
+        self._budget.charge(self._account, change * (PLACE_BYTES if is_shared else PLACE_BYTES + size))
+
+
+class Backlog:
+    """Queue of messages for one watcher. Call `clear` at the end.
+
+    Beyond `size` messages, or if it is larger than the room that its account has left, the oldest are
+    dropped, and the watcher is told so.
     """
 
-    def __init__(self, on_news: Callable[[], object], size: int = MAX_BACKLOG) -> None:
+    def __init__(self, on_news: Callable[[], object], memory: QueuedNews, size: int = MAX_BACKLOG) -> None:
         self._on_news = on_news
+        self._memory = memory
         self._size = size
+        self._bytes = 0
         self._waiting: deque[News] = deque()
         self._lost: dict[str, News] = {}
         self._sequences: Counter[str] = Counter()
 
     def add(self, news: News) -> None:
-        if len(self._waiting) == self._size:
-            self._lose(self._waiting.popleft())
         self._waiting.append(news)
+        self._count(news, 1)
+        # The newest stays in any case: a watcher without heartbeats would take the node for dead.
+        while len(self._waiting) > self._size or (
+            len(self._waiting) > 1 and self._bytes > self._memory.room()
+        ):
+            self._lose(self._pop())
         self._on_news()
+
+    def clear(self) -> None:
+        while self._waiting:
+            self._pop()
 
     def take(self) -> tuple[News, int] | None:
         """Returns the next message and its sequence number for its node; None if the queue is empty."""
         if self._lost:
             news = self._lost.pop(next(iter(self._lost)))
         elif self._waiting:
-            news = self._waiting.popleft()
+            news = self._pop()
         else:
             return None
         match news.what:
@@ -77,6 +121,17 @@ class Backlog:
             case Lost(count):
                 self._sequences[news.node_id] += count
         return news, self._sequences[news.node_id]
+
+    def _pop(self) -> News:
+        news = self._waiting.popleft()
+        self._count(news, -1)
+        return news
+
+    def _count(self, news: News, change: int) -> None:
+        what = news.what
+        size = NEWS_BYTES + (text_bytes(what.name) if isinstance(what, ChangeEvent) else 0)
+        self._bytes += change * size
+        self._memory.count(news, size, change)
 
     def _lose(self, news: News) -> None:
         match news.what:
@@ -102,24 +157,38 @@ class Events:
         self._ring_epoch = ring_epoch
         self._watchers: dict[tuple[str, ...], list[Backlog]] = {}
         """Watchers by the key prefixes that they watch."""
-        self._count = 0
+        self._budget = shard.budgets.add("watchers", MAX_WATCHER_BYTES)
+        self._backlogs = shard.budgets.add("watch events", MAX_BACKLOG_BYTES)
+        self._queued: dict[str, QueuedNews] = {}
+        """By account."""
+
+    def backlog(self, on_news: Callable[[], object], account: str = UNRESTRICTED) -> Backlog:
+        """Returns a new queue, whose messages are charged to the account."""
+        if account not in self._queued:
+            self._queued[account] = QueuedNews(self._backlogs, account)
+        return Backlog(on_news, self._queued[account])
 
     @contextmanager
-    def watched(self, prefixes: Iterable[str], backlog: Backlog) -> Iterator[None]:
+    def watched(
+        self, prefixes: Iterable[str], backlog: Backlog, account: str = UNRESTRICTED, relays: int = 0
+    ) -> Iterator[None]:
         """Fills the backlog while the context is active; without prefixes, every key is watched.
 
-        Raises Overloaded if there are already MAX_WATCHERS watchers.
+        `relays` is the number of other nodes that this one watches for the caller. Raises Overloaded if the
+        account has no room for the watcher.
         """
-        if self._count >= MAX_WATCHERS:
-            raise Overloaded(f"{MAX_WATCHERS} callers watch this node already")
-        watched = tuple(sorted(set(prefixes))) or ("",)
+        given = list(prefixes)
+        watched = tuple(sorted(set(given))) or ("",)
+        # A stream keeps the prefixes as they came, and decoded.
+        stream_bytes = STREAM_BYTES + sum([PREFIX_BYTES + 3 * text_bytes(prefix) for prefix in given])
+        size = max(WATCHER_BYTES, (1 + relays) * stream_bytes)
+        self._budget.take(account, size)
         self._watchers.setdefault(watched, []).append(backlog)
-        self._count += 1
         self._shard.on_change = self._changed
         try:
             yield
         finally:
-            self._count -= 1
+            self._budget.charge(account, -size)
             self._watchers[watched].remove(backlog)
             if not self._watchers[watched]:
                 del self._watchers[watched]

@@ -8,21 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
-from cachetools import LRUCache
-
 from cacheservice.clock import Clock
+from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.shard.load_limits import LoadLimit
 
-MAX_LEASES = 100_000
-"""Maximum number of leases. Beyond it, the oldest are dropped, and their tokens no longer store anything."""
-MAX_FAILURES = 10_000
-"""Maximum number of keys whose failed loads are remembered, and of those whose loads are delayed; then the
-least recently used are dropped."""
+MAX_LEASE_BYTES = 32 << 20
+"""Maximum size of all leases. Beyond it, the oldest of the largest account are dropped, and their tokens no
+longer store anything."""
+MAX_FAILURE_BYTES = 4 << 20
+"""Maximum size of the failed loads that are remembered, and also of the delayed ones."""
+LEASE_BYTES = 450
+"""Approximate size of a lease, a failed load or a delayed load, without key and error."""
+TOKEN_BYTES = 80
+"""Approximate size of an expired token."""
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
 FIRST_PAUSE_MS = 250
 """Time after a first failed load during which the value is not loaded again.
@@ -108,7 +110,7 @@ class _Failed:
 class Leases:
     """The leases for the keys that this node owns. Times are those of Clock.now_ms."""
 
-    def __init__(self, clock: Clock, random: Random) -> None:
+    def __init__(self, clock: Clock, random: Random, budgets: Budgets | None = None) -> None:
         self.stats = LeaseStats()
         self.may_exist = False
         """Whether `settle` can have anything to do. Only it resets this."""
@@ -116,13 +118,12 @@ class Leases:
         """Whether callers ask this node first for the lease of a key. The node sets it."""
         self._clock = clock
         self._random = random
-        self._held: OrderedDict[str, _Held] = OrderedDict()
-        """In the order in which they were last granted or renewed.
-
-        To find its first item, a dict would have to skip the places of all that were removed before it.
-        """
-        self._failed: LRUCache[str, _Failed] = LRUCache(MAX_FAILURES)
-        self._delayed: LRUCache[str, None] = LRUCache(MAX_FAILURES)
+        budgets = budgets or Budgets()
+        self._table: BudgetedTable[str, _Held] = BudgetedTable(budgets, "leases", MAX_LEASE_BYTES)
+        self._held = self._table.rows
+        """In the order in which they were last granted or renewed."""
+        self._failed: BudgetedTable[str, _Failed] = BudgetedTable(budgets, "failed loads", MAX_FAILURE_BYTES)
+        self._delayed: BudgetedTable[str, None] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
         """Keys that wait for their turn, so that each counts once."""
 
     @property
@@ -142,7 +143,7 @@ class Leases:
         held = self._held.get(key)
         if held is not None and now < held.until:
             return None
-        failed = self._failed.get(key)
+        failed = self._failed.rows.get(key)
         if failed is not None and now < failed.retry_at:
             return Failure(failed.error, failed.retry_at - now)
         if limit is not None and (wait_ms := limit.wait_ms(now)):
@@ -155,12 +156,11 @@ class Leases:
             self.stats.failed += 1
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
         token = next_version().to_bytes(_TOKEN_VERSION_BYTES) + random.to_bytes(_TOKEN_RANDOM_BITS // 8)
-        self._held[key] = _Held(token, now + lease_ms, earlier)
-        if self._delayed:
-            self._delayed.pop(key, None)
+        self._put(key, _Held(token, now + lease_ms, earlier))
+        self._delayed.remove(key)
         self.may_exist = True
-        if len(self._held) > MAX_LEASES:
-            self._end(next(iter(self._held)))
+        while self._table.is_overdrawn():
+            self._end(self._table.victim())
         self.stats.granted += 1
         return Lease(token, lease_ms)
 
@@ -179,7 +179,7 @@ class Leases:
         if held is None or held.token != token:
             return False
         held.until = self._clock.now_ms() + lease_ms
-        self._held.move_to_end(key)
+        self._put(key, held)
         return True
 
     def upkeep(self) -> bool:
@@ -190,8 +190,6 @@ class Leases:
         long_ago = self._clock.now_ms() - LATE_MS
         for _ in range(DROPPED_AT_A_TIME):
             if not self._held:
-                # Only this frees the table.
-                self._held.clear()
                 return False
             key = next(iter(self._held))
             if self._held[key].until > long_ago:
@@ -206,9 +204,8 @@ class Leases:
         """
         if key in self._held:
             self._end(key)
-        if key in self._failed:
-            del self._failed[key]
-        self.may_exist = bool(self._held or self._failed)
+        self._failed.remove(key)
+        self.may_exist = bool(self._held or self._failed.rows)
 
     def release(self, key: str, token: bytes, error: str, retry_ms: int) -> bool:
         """Ends the lease, because the load failed with `error`, or was given up if `error` is empty.
@@ -246,21 +243,28 @@ class Leases:
         # 1 - random() is in (0, 1], so its logarithm is defined.
         return -load_ms * beta * math.log(1 - self._random.random()) >= ttl_ms
 
+    def _put(self, key: str, held: _Held) -> None:
+        self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + TOKEN_BYTES * len(held.earlier))
+
     def _delay(self, key: str, wait_ms: int) -> Failure:
-        if key not in self._delayed:
+        if key not in self._delayed.rows:
             self.stats.delayed += 1
-        self._delayed[key] = None
+        self._delayed.put(key, None, key, LEASE_BYTES + text_bytes(key))
+        self._delayed.trim()
         return Failure(TOO_MANY_LOADS, wait_ms, may_wait=True)
 
     def _note_failure(self, key: str, error: str, now: int, retry_ms: int) -> None:
-        before = self._failed.get(key)
+        before = self._failed.rows.get(key)
         times = before.times + 1 if before else 1
         pause_ms = FIRST_PAUSE_MS if times == 1 else retry_ms
-        self._failed[key] = _Failed(error, times, now + pause_ms)
+        size = LEASE_BYTES + text_bytes(key) + text_bytes(error)
+        self._failed.put(key, _Failed(error, times, now + pause_ms), key, size)
+        self._failed.trim()
         self.stats.failed += 1
 
     def _end(self, key: str) -> None:
-        ended = self._held.pop(key).ended
+        ended = self._held[key].ended
+        self._table.remove(key)
         if ended is not None:
             ended.set()
 

@@ -9,6 +9,7 @@ from typing import cast
 
 from cacheservice.clock import Clock
 from cacheservice.errors import ResourceExhausted
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.held import NO_IDS
 from cacheservice.node.counters import added
 from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond
@@ -90,9 +91,10 @@ class Shard(VersionedEntries):
         max_answer_bytes: int = MAX_ANSWER_BYTES,
         max_collection_bytes: int = MAX_COLLECTION_BYTES,
         compression: Compression | None = None,
+        budgets: Budgets | None = None,
     ) -> None:
         """`max_answer_bytes` limits the size of the values in one answer."""
-        super().__init__(store, compression or Compression(store, namespaces), clock, random)
+        super().__init__(store, compression or Compression(store, namespaces), clock, random, budgets)
         self.max_answer_bytes = max_answer_bytes
         self._random = random
         self._node_id = node_id

@@ -5,20 +5,18 @@ A tombstone stands for a single key, a fence for all entries with a tag or prefi
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from cachetools import Cache, TTLCache
-
 from cacheservice.clock import Clock
+from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 
 TOMBSTONE_MS = 600_000
 """Time for which a removal is remembered; longer than any copy can be in flight."""
-MAX_TOMBSTONE_BYTES = 16 << 20
-"""Maximum size of all tombstones; beyond it, the least recently used are dropped."""
-TOMBSTONE_BYTES = 200
+MAX_TOMBSTONE_BYTES = 32 << 20
+"""Maximum size of all tombstones; beyond it, the oldest of the largest account are dropped."""
+TOMBSTONE_BYTES = 400
 """Approximate size of a tombstone without its key."""
 MAX_KEPT_BYTES = 32 << 20
 """Maximum size of what `Tombstones.keep` remembers."""
@@ -34,16 +32,19 @@ class Tombstones:
     While entries may still come from snapshots, more is kept; see `keep`.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
         self.may_exist = False
         """Whether there can be any.
 
         Checking the table itself costs more than looking up a key in the store.
         """
-        self._found: TTLCache[str, tuple[int, int]] = TTLCache(
-            MAX_TOMBSTONE_BYTES, TOMBSTONE_MS, timer=clock.now_ms, getsizeof=_size
+        self._clock = clock
+        self._found: BudgetedTable[str, tuple[int, int]] = BudgetedTable(
+            budgets or Budgets(), "tombstones", MAX_TOMBSTONE_BYTES
         )
-        """Version of the removal, and length of the key."""
+        """Version and time of each removal."""
+        self._expires_at = 0
+        """No tombstone expires before this time."""
         self.keeps = False
         """Whether `keep` was called, and `release` not yet."""
         self._kept: dict[str, int] = {}
@@ -52,14 +53,18 @@ class Tombstones:
         self._since = 0
 
     def __len__(self) -> int:
-        return len(self._found)
+        self._expire(self._clock.now_ms())
+        return len(self._found.rows)
 
     def keys(self) -> list[str]:
-        """Returns the keys, also those of expired tombstones: to leave them out takes fifty times as long."""
-        return list(Cache.__iter__(self._found))
+        """Returns the keys, in no particular order; also those of expired tombstones."""
+        return list(dict.__iter__(self._found.rows))  # Ten times as fast as in order.
 
     def add(self, key: str, version: int) -> None:
-        self._found[key] = version, len(key)
+        now = self._clock.now_ms()
+        self._expire(now)
+        self._found.put(key, (version, now), key, TOMBSTONE_BYTES + text_bytes(key))
+        self._found.trim()
         self.may_exist = True
         self.outdate(key, version)
 
@@ -68,11 +73,20 @@ class Tombstones:
         kept = self._kept.get(key, 0) if self.keeps else 0
         if not self.may_exist:
             return kept
-        self.may_exist = bool(self._found)
-        return max(kept, self._found.get(key, _NOTHING)[0])
+        self._expire(self._clock.now_ms())
+        self.may_exist = bool(self._found.rows)
+        return max(kept, self._found.rows.get(key, _NOTHING)[0])
 
     def forget(self, key: str) -> None:
-        self._found.pop(key, None)
+        self._found.remove(key)
+
+    def _expire(self, now: int) -> None:
+        rows = self._found.rows
+        while now >= self._expires_at and rows:
+            key = next(iter(rows))
+            self._expires_at = rows[key][1] + TOMBSTONE_MS
+            if now >= self._expires_at:
+                self._found.remove(key)
 
     def keep(self, since: int) -> None:
         """From now on no new tombstone is forgotten, and each write above version `since` leaves one for the
@@ -100,16 +114,15 @@ class Tombstones:
         known = self._kept.get(key, 0)
         if version > known and (known or self.has_kept_all):
             self._kept[key] = version
-            self._kept_bytes += 0 if known else KEPT_BYTES + len(key)
-
-
-def _size(tombstone: tuple[int, int]) -> int:
-    return TOMBSTONE_BYTES + tombstone[1]
+            self._kept_bytes += 0 if known else KEPT_BYTES + text_bytes(key)
 
 
 FENCE_MS = 600_000
 """Time for which an invalidation is remembered; longer than any entry can be in flight."""
-MAX_FENCES = 100_000
+MAX_FENCE_BYTES = 32 << 20
+"""Maximum size of all fences; beyond it, the oldest of the largest account are dropped."""
+FENCE_BYTES = 600
+"""Approximate size of a fence without its pattern."""
 
 
 class FenceKind(IntEnum):
@@ -127,25 +140,22 @@ class Fence(NamedTuple):
 
 
 class Fences:
-    """The fences of the last ten minutes, the highest for each pattern.
+    """The fences of the last ten minutes, the highest for each pattern."""
 
-    Beyond MAX_FENCES, the oldest are dropped.
-    """
-
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
         self.forgotten = 0
-        """Highest version of the fences that were dropped.
-
-        If an older entry arrives now, it is no longer known whether one of them covers it.
-        """
+        """Highest version of the fences that were dropped; see `forgotten_for`."""
+        self._forgotten: dict[tuple[FenceKind, str], int] = {}
+        """The same by kind, and by the prefix in the access file that their patterns start with."""
+        self._budgets = budgets or Budgets()
         self.keeps_all = False
         """Whether none may be dropped, because a node restores entries that it had removed before."""
         self._clock = clock
-        self._found: OrderedDict[tuple[FenceKind, str], tuple[int, int]] = OrderedDict()
-        """Version and time of each fence, by kind and pattern; the oldest first.
-
-        Each lookup checks the first one, for which a dict would skip the places of all that have expired.
-        """
+        self._table: BudgetedTable[tuple[FenceKind, str], tuple[int, int]] = BudgetedTable(
+            self._budgets, "fences", MAX_FENCE_BYTES
+        )
+        self._found = self._table.rows
+        """Version and time of each fence, by kind and pattern; the oldest first."""
         self._prefixes: dict[int, dict[str, int]] = {}
         """Versions of the fences for prefixes, by their length, the shortest first.
 
@@ -161,7 +171,8 @@ class Fences:
             return False
         if known is not None:
             self._remove(name)
-        self._found[name] = (fence.version, self._clock.now_ms())
+        size = FENCE_BYTES + text_bytes(fence.pattern)
+        self._table.put(name, (fence.version, self._clock.now_ms()), fence.pattern, size)
         if fence.kind is FenceKind.PREFIX:
             length = len(fence.pattern)
             if length not in self._prefixes:
@@ -186,6 +197,18 @@ class Fences:
             highest = max(highest, self._found.get((FenceKind.TAG, tag), _NOTHING)[0])
         return highest
 
+    def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
+        """Returns the version up to which a dropped fence may have covered such an entry, or 0.
+
+        So the fences that one application has lost put no doubt on the entries of another.
+        """
+        highest = 0
+        for (kind, prefix), version in self._forgotten.items():
+            names = tags if kind is FenceKind.TAG and prefix else (key,)
+            if version > highest and any(name.startswith(prefix) for name in names):
+                highest = version
+        return highest
+
     def holds(self, fence: Fence) -> bool:
         """Whether the fence is remembered and has not been replaced by a higher one."""
         self._expire()
@@ -202,14 +225,19 @@ class Fences:
     def _expire(self) -> None:
         now = self._clock.now_ms()
         while self._found and not self.keeps_all:
-            name, (version, noted) = next(iter(self._found.items()))
-            if now - noted < FENCE_MS and len(self._found) <= MAX_FENCES:
-                return
+            name = next(iter(self._found))
+            if now - self._found[name][1] < FENCE_MS:
+                if not self._table.is_overdrawn():
+                    return
+                name = self._table.victim()
+            version = self._found[name][0]
+            scope = (name[0], self._budgets.accounts.prefix_of(name[1]))
+            self._forgotten[scope] = max(self._forgotten.get(scope, 0), version)
             self.forgotten = max(self.forgotten, version)
             self._remove(name)
 
     def _remove(self, name: tuple[FenceKind, str]) -> None:
-        del self._found[name]
+        self._table.remove(name)
         kind, pattern = name
         if kind is FenceKind.PREFIX:
             versions = self._prefixes[len(pattern)]

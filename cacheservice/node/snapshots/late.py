@@ -21,6 +21,7 @@ from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.node.snapshots.blocks import SnapshotBlock, changes_from, without_dead
 from cacheservice.node.snapshots.slices import slices
 from cacheservice.ring import Ring
+from cacheservice.store import tags_of
 
 ROWS_BETWEEN_CALLS = 128
 """Number of entries that are stored in one step, of about a millisecond."""
@@ -130,8 +131,14 @@ class LateRestore:
         """Leaves out entries of which tombstones and fences do not tell whether they are out of date."""
         shard = self._node.shard
         # A version may be above those of later writes, if a clock was ahead.
-        least, most = shard.fences.forgotten, self._began
-        changes = [change for change in changes if least < change.version < most]
+        changes = [change for change in changes if change.version < self._began]
+        fences = shard.fences
+        changes = [
+            change
+            for change in changes
+            if change.version > fences.forgotten
+            or change.version > fences.forgotten_for(change.key, _tags_in(change))
+        ]
         if shard.leases.may_exist:
             # The entry would end the lease, and what is being loaded would be refused.
             changes = [change for change in changes if not shard.leases.is_held(change.key)]
@@ -148,3 +155,8 @@ class LateRestore:
 
     def _has_owned(self, keys: list[str]) -> bool:
         return all(ring.holds(self._node.node_id, keys, ring.replication_factor) for ring in self._rings)
+
+
+def _tags_in(change: Change) -> tuple[str, ...]:
+    packed = change.packed
+    return () if packed is None else tags_of(packed)

@@ -6,10 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
+
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
 """Maximum size of all messages that wait on a node, for its subscribers and for other nodes."""
 MESSAGE_OVERHEAD: Final = 200
-"""Approximate memory that a waiting message needs beside its value, in bytes."""
+"""Approximate memory that a waiting message needs beside its topic and value, in bytes."""
 
 
 class MessagePosition(NamedTuple):
@@ -46,8 +48,9 @@ def lost_since(last: MessagePosition, now: MessagePosition) -> int | None:
 class WaitingBytes:
     """The memory that the queues of a node share."""
 
-    def __init__(self, limit: int = MAX_WAITING_BYTES) -> None:
-        self.free = limit
+    def __init__(self, budgets: Budgets, limit: int = MAX_WAITING_BYTES) -> None:
+        self.budgets = budgets
+        self.budget = budgets.add("topic messages", limit)
         self.dropped = 0
         """Number of messages dropped so far because there was too little."""
 
@@ -55,12 +58,15 @@ class WaitingBytes:
 class DeliveryQueue:
     """The deliveries that wait for one reader. If there are too many, the oldest become a gap.
 
-    A queue may be as large as the memory that is still free. So a single slow reader gets half of it, and ten
-    leave an eleventh of it to the others (Choudhury and Hahne, "Dynamic Queue Length Thresholds", 1998).
+    A queue may be as large as the room that its account has left. So a single slow reader gets half of that,
+    and ten leave an eleventh to the account's other readers; see `Budget.room`.
     """
 
-    def __init__(self, on_news: Callable[[], object], memory: WaitingBytes) -> None:
+    def __init__(
+        self, on_news: Callable[[], object], memory: WaitingBytes, account: str = UNRESTRICTED
+    ) -> None:
         self._on_news = on_news
+        self._account = account
         self._memory = memory
         self._waiting: deque[Delivery] = deque()
         self._size = 0
@@ -70,7 +76,7 @@ class DeliveryQueue:
     def add(self, delivery: Delivery) -> None:
         self._waiting.append(delivery)
         self._resize(_size(delivery))
-        while self._size > self._memory.free and self._waiting:
+        while self._size > self._memory.budget.room(self._account) and self._waiting:
             self._drop()
         self._on_news()
 
@@ -110,8 +116,49 @@ class DeliveryQueue:
 
     def _resize(self, more: int) -> None:
         self._size += more
-        self._memory.free -= more
+        self._memory.budget.charge(self._account, more)
+
+
+class SessionQueue:
+    """The deliveries that wait for another node, in a queue for each account of their topics.
+
+    The queues take turns, so a flood of one application's messages neither drops nor delays another's.
+    """
+
+    def __init__(self, on_news: Callable[[], object], memory: WaitingBytes) -> None:
+        self._on_news = on_news
+        self._memory = memory
+        self._accounts = memory.budgets.accounts
+        self._queues: dict[str, DeliveryQueue] = {}
+        """By account; the one whose turn is next comes first."""
+
+    def add(self, delivery: Delivery) -> None:
+        if not self._queues:
+            # Only now can a topic move to another account without overtaking its own messages.
+            self._accounts = self._memory.budgets.accounts
+        account = self._accounts.of(delivery.topic)
+        queue = self._queues.get(account)
+        if queue is None:
+            queue = self._queues[account] = DeliveryQueue(self._on_news, self._memory, account)
+        queue.add(delivery)
+
+    def take(self, most_bytes: int, most: int) -> list[Delivery]:
+        """Same as `DeliveryQueue.take` of the next queue that is not empty."""
+        for account in list(self._queues):
+            queue = self._queues.pop(account)
+            taken = queue.take(most_bytes, most)
+            if taken:
+                self._queues[account] = queue
+                return taken
+        return []
+
+    def clear(self) -> None:
+        for queue in self._queues.values():
+            queue.clear()
+        self._queues.clear()
 
 
 def _size(delivery: Delivery) -> int:
-    return MESSAGE_OVERHEAD + (0 if delivery.value is None else len(delivery.value))
+    return (
+        MESSAGE_OVERHEAD + text_bytes(delivery.topic) + (0 if delivery.value is None else len(delivery.value))
+    )

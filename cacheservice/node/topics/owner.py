@@ -15,8 +15,8 @@ from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.topics.backlog import (
     Delivery,
-    DeliveryQueue,
     MessagePosition,
+    SessionQueue,
     WaitingBytes,
     lost_since,
 )
@@ -46,7 +46,7 @@ class Session:
         self.renewed_at = now
         self.is_open = True
         self.has_news = asyncio.Event()
-        self.queue = DeliveryQueue(self.has_news.set, memory)
+        self.queue = SessionQueue(self.has_news.set, memory)
 
 
 class Numbering:

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from itertools import islice
 
 from cacheservice.clock import Clock
-from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
+from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.topics.backlog import (
@@ -21,7 +21,6 @@ from cacheservice.node.topics.backlog import (
 )
 from cacheservice.node.topics.transport import Interest
 
-MAX_SUBSCRIBERS = 10_000
 RENEW_MS = 1_000
 """Interval at which an owner is asked whether it still knows this node's subscriptions."""
 RETRY_MS = 100
@@ -131,11 +130,15 @@ class Subscriptions:
             self._place(feed)
         self._spawn(self._keep_returning())
 
-    def add(self, topic: str, seen: Sequence[MessagePosition], on_news: Callable[[], object]) -> Subscriber:
-        """Adds a subscriber. Call `remove` in any case. Raises Overloaded if there are too many."""
-        if self.count >= MAX_SUBSCRIBERS:
-            raise Overloaded(f"this node has {MAX_SUBSCRIBERS:,} subscribers already")
-        subscriber = Subscriber(topic, seen, DeliveryQueue(on_news, self._memory))
+    def add(
+        self,
+        topic: str,
+        seen: Sequence[MessagePosition],
+        on_news: Callable[[], object],
+        account: str = UNRESTRICTED,
+    ) -> Subscriber:
+        """Adds a subscriber, whose queue is charged to the account. Call `remove` in any case."""
+        subscriber = Subscriber(topic, seen, DeliveryQueue(on_news, self._memory, account))
         self.count += 1
         feed = self._feeds.get(topic)
         if feed is None:

@@ -10,6 +10,7 @@ from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, WrongOwner, shown
+from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.topics.backlog import MessagePosition, WaitingBytes
@@ -17,6 +18,11 @@ from cacheservice.node.topics.owner import TopicOwner
 from cacheservice.node.topics.subscriptions import Subscriber, Subscriptions
 from cacheservice.node.topics.transport import Interest, TopicTransport
 
+SUBSCRIBER_BYTES = 8 * 1024
+"""Approximate size of a subscriber with its stream, and the least that it is charged."""
+MAX_SUBSCRIBER_BYTES = 10_000 * SUBSCRIBER_BYTES
+POSITION_BYTES = 200
+"""Approximate size of a position that a subscriber has seen."""
 SUBSCRIBE_MS = 1_000
 WRONG_OWNER_PAUSE_MS = 50
 
@@ -40,6 +46,7 @@ class Topics:
         random: Random,
         min_members: int = 1,
         forward_timeout_ms: int = 1_000,
+        budgets: Budgets | None = None,
     ) -> None:
         self._peers = peers
         self._transport = transport
@@ -47,7 +54,9 @@ class Topics:
         self._forward_timeout_ms = forward_timeout_ms
         self._tasks: asyncio.TaskGroup | None = None
         self._ring = peers.view.ring
-        self.memory = memory = WaitingBytes()
+        budgets = budgets or Budgets()
+        self._subscribers = budgets.add("subscribers", MAX_SUBSCRIBER_BYTES)
+        self.memory = memory = WaitingBytes(budgets)
         self.subscriptions = Subscriptions(
             peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
         )
@@ -102,14 +111,25 @@ class Topics:
 
     @contextmanager
     def subscribed(
-        self, topic: str, seen: Sequence[MessagePosition], on_news: Callable[[], object]
+        self,
+        topic: str,
+        seen: Sequence[MessagePosition],
+        on_news: Callable[[], object],
+        account: str = UNRESTRICTED,
     ) -> Iterator[Subscriber]:
-        """Provides a subscriber, whose queue is filled while the context is active; see Subscriber."""
-        subscriber = self.subscriptions.add(topic, seen, on_news)
-        try:
-            yield subscriber
-        finally:
-            self.subscriptions.remove(subscriber)
+        """Provides a subscriber, whose queue is filled while the context is active; see Subscriber.
+
+        Raises Overloaded if the account has no room for it.
+        """
+        request_bytes = 3 * text_bytes(topic) + POSITION_BYTES * len(seen)
+        with self._subscribers.taken(
+            account, max(SUBSCRIBER_BYTES, SUBSCRIBER_BYTES * 7 // 8 + request_bytes)
+        ):
+            subscriber = self.subscriptions.add(topic, seen, on_news, account)
+            try:
+                yield subscriber
+            finally:
+                self.subscriptions.remove(subscriber)
 
     def _owner(self, topic: str, unreachable: set[str]) -> str:
         """Returns the first owner that may answer."""

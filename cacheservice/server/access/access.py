@@ -6,8 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -22,11 +21,11 @@ from cacheservice.errors import (
 from cacheservice.http2.dispatch import CallCheck
 from cacheservice.http2.headers import trailers
 from cacheservice.http2.stream import Stream
-from cacheservice.node.shard import operations as ops
+from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.shard.columns import Errors
-from cacheservice.node.shard.events import MAX_WATCHERS
 from cacheservice.node.shard.operations import Operation
 from cacheservice.node.shard.quotas import Quota
+from cacheservice.server.access.rights import required_rights
 from cacheservice.server.access.rules import AccessFile, Action, Caller, Permission
 from cacheservice.server.rpc.context import Context, stream_of
 from cacheservice.server.rpc.requests import MaybePending
@@ -41,8 +40,6 @@ MAX_KNOWN = 10_000
 """Maximum number of identities whose callers are remembered."""
 LOOK_SECONDS = 1.0
 """Interval at which the file is checked for changes."""
-MAX_WATCHERS_OF_ONE = MAX_WATCHERS * 3 // 4
-"""Maximum number of Watch streams of one application on this node, so that others find a place."""
 LOG_SECONDS = 60.0
 """Interval at which refused calls are logged."""
 
@@ -97,8 +94,10 @@ class Access:
         self._for_operators = tuple(f"/{service}/" for service in for_operators)
         self._known: dict[tuple[tuple[str, ...], str], Caller] = {}
         self._rates: dict[str, Rate] = {}
-        self._watchers: Counter[tuple[str, str]] = Counter()
-        """Number of open streams that last, by application and by what it does with them."""
+        self.budgets = Budgets(self._had_no_room)
+        """The memory that callers share on this node."""
+        if file is not None:
+            self.budgets.accounts = file.rules.accounts
         self.refused: Counter[str] = Counter()
         """Number of refused calls and operations, by caller."""
         self.evicted: Counter[str] = Counter()
@@ -131,6 +130,7 @@ class Access:
             if self._file is not None and self._file.look():
                 self._known.clear()
                 self._rates.clear()
+                self.budgets.accounts = self._file.rules.accounts
                 end_calls(self._refusal_by_now)
                 end_refused()
             self._log()
@@ -252,17 +252,8 @@ class Access:
         caller = self.rights(call, count)
 
         def permitted(operation: Operation) -> Operation:
-            may_change = True
-            if isinstance(operation, ops.Get):
-                self._check(caller, caller.read, operation.key)
-                may_change = bool(operation.lease)
-            elif isinstance(operation, ops.ReadCollection):
-                joined = () if operation.join is None else (operation.join.prefix,)
-                for key in (operation.key, *operation.others, *joined):
-                    self._check(caller, caller.read, key)
-                may_change = False
-            if may_change:
-                self._check(caller, caller.write, operation.key)
+            for action, key in required_rights(operation):
+                self._check(caller, getattr(caller, action), key)
             return operation
 
         return permitted
@@ -290,23 +281,17 @@ class Access:
 
         return check
 
-    @contextmanager
-    def watching(self, context: Context, does: str = "watches", most: int | None = None) -> Iterator[None]:
-        """Counts a stream while it is open. Raises Overloaded if its application has `most` of this kind."""
-        caller = None if self._file is None else self.caller(stream_of(context))
-        if caller is None or caller.role != "application":
-            yield
-            return
-        kind = caller.name, does
-        most = MAX_WATCHERS_OF_ONE if most is None else most
-        if self._watchers[kind] >= most:
-            self.refuse(caller.name, why=f"which {does} this node {most} times already")
-            raise Overloaded(f"{caller.name} {does} this node {most} times already")
-        self._watchers[kind] += 1
-        try:
-            yield
-        finally:
-            self._watchers[kind] -= 1
+    def account(self, context: Context, on_behalf_of: str = "") -> str:
+        """Returns the account that is charged for a stream. Only a node can name another caller."""
+        if self._file is None:
+            return UNRESTRICTED
+        caller = self.caller(stream_of(context))
+        if caller.role == "application":
+            return caller.name
+        return on_behalf_of if caller.role == "node" else UNRESTRICTED
+
+    def _had_no_room(self, application: str, resource: str) -> None:
+        self.refuse(application, why=f"which holds its share of the memory for {resource}")
 
     def narrowed(self, request: WatchRequest, context: Context) -> WatchRequest:
         """Returns the request, limited to what the caller may read if it asks for all keys."""

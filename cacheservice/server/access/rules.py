@@ -25,6 +25,7 @@ from pydantic import (
 from cacheservice.errors import CacheServiceError, PermissionDenied, shown
 from cacheservice.files import WatchedFile
 from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.node.budgets import Accounts
 from cacheservice.node.shard.quotas import Quota
 from cacheservice.server.codecs.columns import MAX_DISTINCT_ERRORS
 from cacheservice.server.codecs.watch import MAX_PREFIXES
@@ -195,6 +196,7 @@ class Rules:
             for name, each in contents.applications.items()
             if each.max_memory
         ]
+        self.accounts = _accounts(contents.applications)
         self.names = [name for name, _ in contents.identities()]
         """Those of operators and applications."""
         self._by_token: dict[str, Caller] = {}
@@ -224,6 +226,15 @@ class Rules:
         """Whether a certificate with these names is that of a node; with `node_id`, of that one."""
         caller = self.caller(names, "")
         return caller is not None and (caller.role == "node" if node_id is None else caller.may_be(node_id))
+
+
+def _accounts(applications: dict[str, _Application]) -> Accounts:
+    """Charges each prefix to the application that may write or invalidate it; several share an account."""
+    names: dict[str, set[str]] = {}
+    for name, application in applications.items():
+        for prefix in (*application.write, *application.invalidate):
+            names.setdefault(prefix, set()).add(name)
+    return Accounts({prefix: "+".join(sorted(each)) for prefix, each in names.items()})
 
 
 def _caller(name: str, identity: _Identity) -> Caller:

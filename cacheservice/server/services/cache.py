@@ -17,8 +17,9 @@ from cacheservice.node.shard import operations as ops
 from cacheservice.node.shard.operations import Answer, Operation
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.server.access.access import Access
+from cacheservice.server.access.rights import hide_compressed_sizes
 from cacheservice.server.codecs import decode, encode
-from cacheservice.server.rpc.context import Context, time_left_ms
+from cacheservice.server.rpc.context import Context, stream_of, time_left_ms
 from cacheservice.server.rpc.requests import Admission
 from cacheservice.server.services.scan import ClusterScan
 from cacheservice.server.services.single_operations import SingleOperations
@@ -117,8 +118,10 @@ class CacheServicer(CacheServiceServicer):
 
     async def Watch(self, request: pb.WatchRequest, context: Context) -> None:  # type: ignore[override]
         self._admission.check_open()
-        with self._access.watching(context):
-            await self._watches.serve(self._access.narrowed(request, context), self._access.tell(context))
+        account = self._access.account(context, request.caller)
+        await self._watches.serve(
+            self._access.narrowed(request, context), self._access.tell(context), account
+        )
 
     async def InvalidateTag(
         self, request: pb.InvalidateTagRequest, context: Context
@@ -142,6 +145,9 @@ class CacheServicer(CacheServiceServicer):
         with self._admission:
             page = await self._cluster_scan.page(request, time_left_ms(context, self._default_timeout_ms))
         self._access.has_listed(len(page.entries), context)
+        if not self._access.may_read(stream_of(context), ""):  # See hide_compressed_sizes.
+            for entry in page.entries:
+                entry.held_bytes = entry.value_bytes
         return page
 
     async def _invalidate(self, kind: FenceKind, pattern: str, context: Context) -> InvalidationResult:
@@ -156,9 +162,12 @@ class CacheServicer(CacheServiceServicer):
         timeout_ms = time_left_ms(context, self._default_timeout_ms)
         with self._admission:
             answers = await self._node.execute(reads, timeout_ms=timeout_ms)
-        return await self._node.await_leases(
+        answers = await self._node.await_leases(
             reads, answers, wait_ms, time_left_ms(context, self._default_timeout_ms)
         )
+        if not self._access.may_read(stream_of(context), ""):
+            hide_compressed_sizes(answers)
+        return answers
 
     async def _results(
         self, response: Results, answers: Sequence[Answer], fill: Callable[[Any, Any], None]

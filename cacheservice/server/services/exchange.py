@@ -18,6 +18,7 @@ from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
 from cacheservice.node.shard.operations import Answer, GetAnswer, Operation, ReleaseAnswer
 from cacheservice.node.shard.traffic import CALLER
+from cacheservice.server.access.rights import hide_compressed_sizes
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import with_reads
@@ -157,7 +158,7 @@ class Exchange:
         if kind == "operations":
             batch = self._decoded(request.operations.operations, rights)
             answers = self._batches.execute(batch.operations, timeout_ms)
-            return answers, {}, partial(_encode_answers, batch)
+            return answers, {}, partial(_encode_answers, batch, rights)
         denied = None if rights is None else _denied(request, rights.denied)
         match kind:
             case "get":
@@ -285,7 +286,9 @@ def _encode_removals(removals: Removals) -> Encoded:
     return Encoded(codec.removals(removals))
 
 
-def _encode_answers(batch: decode.Decoded, answers: Sequence[Answer]) -> Encoded:
+def _encode_answers(batch: decode.Decoded, rights: Rights | None, answers: Sequence[Answer]) -> Encoded:
+    if rights is not None and not rights.may_read(""):
+        hide_compressed_sizes(answers)
     return Encoded(codec.results(batch.with_refusals(answers)))
 
 

@@ -27,6 +27,7 @@ class Rights(NamedTuple):
 
     denied: Denied
     permit: Callable[[int], Callable[[Operation], Operation]]
+    may_read: Callable[[str], bool]
 
 
 class SentDictionaries:
@@ -89,10 +90,10 @@ class ExchangeCaller:
 def caller_of(call: Stream, access: Access, compression: Compression) -> ExchangeCaller:
     """Returns the caller of a new stream."""
     caller = ExchangeCaller(access.name_of(call))
+    may_read = partial(access.may_read, call)
     if access.is_limited:
-        caller.rights = Rights(partial(access.denied, call), partial(access.permit, call))
+        caller.rights = Rights(partial(access.denied, call), partial(access.permit, call), may_read)
     if compression.is_on:
-        may_read = partial(access.may_read, call)
         caller.writes = CompressedWrites(compression, call.send, may_read)
         caller.share = call.share
         if call.headers.get(DICTIONARIES_HEADER) == ZSTANDARD:

@@ -12,10 +12,11 @@ from cacheservice.node.deferred import Deferred
 from cacheservice.node.forwarding import Forwarding
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.ownership import Ownership
-from cacheservice.node.shard.operations import Answer, Get, Operation
+from cacheservice.node.shard.operations import Answer, Get, GetAnswer, Operation
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.server.access.access import Access
+from cacheservice.server.access.rights import hide_compressed_sizes
 from cacheservice.server.rpc.context import Context, stream_of, time_left_ms
 from cacheservice.server.rpc.requests import Admission, PendingAnswer
 
@@ -56,6 +57,8 @@ class SingleOperations:
         """Executes the operation if the caller may. The results are those of Method.work."""
         if self._is_limited:
             self.permit(context)(operation)
+            if isinstance(operation, Get) and not self._access.may_read(stream_of(context), ""):
+                encode = partial(_without_compressed_size, encode)
         else:
             self._name_caller(stream_of(context))
         self._admission.check()
@@ -81,3 +84,8 @@ class SingleOperations:
     def _completed(self, done: Deferred[list[Answer]], encode: EncodeAnswer) -> Any:
         self._admission.ended()
         return self.answer(done.result(), encode)
+
+
+def _without_compressed_size(encode: EncodeAnswer, answer: GetAnswer, ring_epoch: int) -> Any:
+    hide_compressed_sizes((answer,))
+    return encode(answer, ring_epoch)

@@ -10,7 +10,6 @@ from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady
 from cacheservice.node.node import Node
 from cacheservice.node.topics.backlog import Delivery
-from cacheservice.node.topics.subscriptions import MAX_SUBSCRIBERS
 from cacheservice.node.topics.topics import Topics
 from cacheservice.node.topics.transport import TopicTransport
 from cacheservice.server.access.access import Access
@@ -26,8 +25,6 @@ from cacheservice.wire import to_status
 HEARTBEAT_SECONDS = 10.0
 BYTES_AT_A_TIME = 64 * 1024
 """Size of the messages that are taken from a subscriber's queue before they are sent."""
-MAX_SUBSCRIBERS_OF_ONE = MAX_SUBSCRIBERS * 3 // 4
-"""Maximum number of subscribers of one application on this node, so that others find a place."""
 
 
 class TopicServicer(TopicServiceServicer):
@@ -49,6 +46,7 @@ class TopicServicer(TopicServiceServicer):
             random.Random(),
             settings.min_members,
             round(settings.forward_timeout_seconds * 1_000),
+            node.shard.budgets,
         )
         self._ring_epoch = node.ring_epoch
         self._admission = admission
@@ -78,10 +76,7 @@ class TopicServicer(TopicServiceServicer):
         may_read = self._access.reader_of(topic, context)
         has_news = asyncio.Event()
         last: Delivery | None = None
-        with (
-            self._access.watching(context, "subscribes at", MAX_SUBSCRIBERS_OF_ONE),
-            self.topics.subscribed(topic, seen, has_news.set) as subscriber,
-        ):
+        with self.topics.subscribed(topic, seen, has_news.set, self._access.account(context)) as subscriber:
             self._readers.add(has_news)
             try:
                 while not self._closed:

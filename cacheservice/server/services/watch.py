@@ -30,9 +30,9 @@ class Relay:
     """
 
     def __init__(
-        self, prefixes: Sequence[str], backlog: Backlog, channels: PeerChannels, clock: Clock
+        self, prefixes: Sequence[str], account: str, backlog: Backlog, channels: PeerChannels, clock: Clock
     ) -> None:
-        self._request = pb.WatchRequest(prefixes=prefixes, this_node_only=True)
+        self._request = pb.WatchRequest(prefixes=prefixes, this_node_only=True, caller=account)
         self._backlog = backlog
         self._channels = channels
         self._clock = clock
@@ -114,14 +114,19 @@ class Watches:
             has_news.set()
 
     async def serve(
-        self, request: pb.WatchRequest, write: Callable[[pb.WatchResponse], Awaitable[None]]
+        self, request: pb.WatchRequest, write: Callable[[pb.WatchResponse], Awaitable[None]], account: str
     ) -> None:
-        """Writes the requested events. Raises NotReady when the node stops."""
+        """Writes the requested events. The account is charged for the stream, also on the other nodes.
+
+        Raises Overloaded if it has no room here, and NotReady when the node stops.
+        """
         prefixes = watch_codec.prefixes(request)
         has_news = asyncio.Event()
-        backlog = Backlog(has_news.set)
-        relay = None if request.this_node_only else Relay(prefixes, backlog, self._channels, self._clock)
-        with self._events.watched(prefixes, backlog):
+        backlog = self._events.backlog(has_news.set, account)
+        relay = (
+            None if request.this_node_only else Relay(prefixes, account, backlog, self._channels, self._clock)
+        )
+        with self._events.watched(prefixes, backlog, account, 0 if relay is None else len(self._peers)):
             self._has_news.add(has_news)
             try:
                 if relay is None:
@@ -135,6 +140,7 @@ class Watches:
                 if relay is not None:
                     self._relays.pop(relay, None)
                     relay.close()
+                backlog.clear()
         raise NotReady("this node is about to stop")
 
     async def _write_all(

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from opentelemetry.sdk.metrics.export import Metric
 
+from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.deferred import REASONS
 from cacheservice.node.node import Node
 from cacheservice.node.shard.operations import GetOutcome
@@ -28,6 +29,7 @@ from cacheservice.server.telemetry.timing import BOUNDARIES
 from cacheservice.store import FACTORS, Store
 
 NAMESPACE = "cacheservice.namespace"
+RESOURCE_LABEL = "cacheservice.resource"
 CALLER_LABEL = "cacheservice.caller"
 PART = "cacheservice.store.part"
 SHARED = "(shared)"
@@ -199,6 +201,23 @@ class NodeMetrics:
             "{entry}",
             "Entries removed because an application held more than its max_memory.",
             by(CALLER_LABEL, zeros | self._access.evicted),
+        )
+        budgets = self._access.budgets.by_resource.values()
+        series.gauge(
+            "cacheservice.shared.usage",
+            "By",
+            "Memory that a caller holds of a resource that all callers share.",
+            {
+                ((RESOURCE_LABEL, budget.resource), (CALLER_LABEL, account)): held
+                for budget in budgets
+                for account, held in ({UNRESTRICTED: 0} | budget.held).items()
+            },
+        )
+        series.gauge(
+            "cacheservice.shared.limit",
+            "By",
+            "Memory that all callers together may hold of that resource.",
+            by(RESOURCE_LABEL, {budget.resource: budget.limit for budget in budgets}),
         )
         series.counter(
             "cacheservice.slow_calls",

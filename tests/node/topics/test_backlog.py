@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.topics.backlog import (
     MESSAGE_OVERHEAD,
     NO_POSITION,
@@ -15,7 +16,7 @@ from cacheservice.node.topics.backlog import (
     lost_since,
 )
 
-LIMIT = 10 * MESSAGE_OVERHEAD
+LIMIT = 10 * (MESSAGE_OVERHEAD + len("a"))
 
 steps = st.lists(
     st.one_of(
@@ -30,7 +31,7 @@ steps = st.lists(
 @given(steps)
 def test_each_message_is_taken_or_counted_as_lost(steps: list[tuple[str, str, int]]) -> None:
     """Also if other gaps are among what is dropped."""
-    memory = WaitingBytes(LIMIT)
+    memory = WaitingBytes(Budgets(), LIMIT)
     queue = DeliveryQueue(lambda: None, memory)
     numbers = {"a": 0, "b": 0}
     known = {"a": 0, "b": 0}
@@ -57,18 +58,18 @@ def test_each_message_is_taken_or_counted_as_lost(steps: list[tuple[str, str, in
             numbers[topic] += size
             unknown[topic] |= not size
             queue.add(Delivery(topic, MessagePosition(1, numbers[topic]), None, size))
-        assert 0 <= memory.free <= LIMIT
+        assert 0 <= memory.budget.room("") <= LIMIT
     take(1 << 30)
     assert known == numbers
-    assert memory.free == LIMIT
+    assert memory.budget.room("") == LIMIT
 
 
 def test_a_slow_reader_leaves_half_to_others() -> None:
-    memory = WaitingBytes(LIMIT)
+    memory = WaitingBytes(Budgets(), LIMIT)
     slow, quick = DeliveryQueue(lambda: None, memory), DeliveryQueue(lambda: None, memory)
     for number in range(1, 21):
         slow.add(Delivery("a", MessagePosition(1, number), b""))
-    assert memory.free == LIMIT // 2
+    assert memory.budget.room("") == LIMIT // 2
     quick.add(Delivery("a", MessagePosition(1, 20), b""))
     assert [delivery.lost for delivery in quick.take(1 << 30)] == [None]
     taken = slow.take(1 << 30)
