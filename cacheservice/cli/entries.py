@@ -125,7 +125,7 @@ def touch(
 
     async def work() -> bool:
         async with open_client(split_targets(target)) as client:
-            return await client.touch(key, ttl)
+            return await client.touch(key, ttl or None)
 
     touched = run(work())
     if json:

@@ -23,7 +23,6 @@ from cacheservice.client.values.arguments import (
     called,
     checked_int64,
     checked_milliseconds,
-    checked_not_one,
     checked_text,
     checked_texts,
     checked_uint32,
@@ -35,6 +34,7 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key, checked_keys
 from cacheservice.client.values.results import Invalidated, Lookup, SetResult, Warmed
 from cacheservice.client.values.values import Values
+from cacheservice.errors import InvalidArgument
 from cacheservice.v1 import cache_pb2 as pb
 
 Default = TypeVar("Default")
@@ -303,6 +303,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         self,
         key: str | Callable[..., str],
         *,
+        ignore: Iterable[str] = (),
         ttl: Duration = 0,
         stale: Duration = 0,
         stale_if_error: Duration = 0,
@@ -315,7 +316,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
     ]:
         """Decorator that caches the results of an async function under a key made from its arguments.
 
-            @cache.cached("user:{user_id}", ttl=60, tags=("org:{org_id}",))
+            @cache.cached("user:{org_id}:{user_id}", ttl=60, tags=("org:{org_id}",))
             async def user(org_id: int, user_id: int) -> bytes: ...
 
         Options are those of `get_or_load`, except that a result of None is cached for `ttl` unless
@@ -325,9 +326,12 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         keys that would be too long end with a hash; `user.key(1, 2)` returns the key. `key` may also be a
         function that takes the arguments and returns the key. Tags contain the arguments as formatted by
         str().
-        """
 
-        checked_not_one("tags", tags)
+        A template must contain every parameter, including `self`, `cls`, `*args` and `**kwargs`; otherwise
+        decorating raises ValueError. `ignore` names the parameters that do not affect the result, such as
+        a database session: `ignore=["self", "session"]`.
+        """
+        tags, ignore = checked_texts("tags", tags, "tag"), checked_texts("ignore", ignore, "name")
         if absent_ttl is None:
             absent_ttl = ttl
         terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, (), cache_if)
@@ -341,7 +345,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         def decorate(
             function: Callable[Arguments, Awaitable[Result]],
         ) -> Cached[Arguments, Awaitable[Result], Awaitable[bool]]:
-            return cached(function, key, tags, read, lambda key: self.delete(key))
+            return cached(function, key, tags, ignore, read, lambda key: self.delete(key))
 
         return decorate
 
@@ -384,8 +388,16 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         return WriteBehind(lambda key, value: self.set(key, value, ttl), writer, max_pending, max_batch, wait)
 
     async def touch(self, key: str, ttl: Duration) -> bool:
-        """Lets the entry expire `ttl` seconds from now. Returns whether there was one."""
-        request = pb.TouchRequest(key=checked_key(key), ttl_seconds=checked_milliseconds("ttl", ttl) / 1_000)
+        """Lets the entry expire `ttl` seconds from now. Returns whether there was one.
+
+        With None, the namespace's default applies; without one, the entry no longer expires. 0 raises
+        InvalidArgument: use `delete` to end an entry now.
+        """
+        ttl_ms = checked_milliseconds("ttl", ttl)
+        if not ttl_ms and ttl is not None:
+            bound = "above 0, or None for the namespace's default, which may be no expiry"
+            raise InvalidArgument.of("ttl", bound, "0")
+        request = pb.TouchRequest(key=checked_key(key), ttl_seconds=ttl_ms / 1_000)
         with self._writing((key,)):
             response = await self._execute(OperationBatch, key, pb.KeyOperation(touch=request))
         return bool(response.outcome == pb.TOUCH_OUTCOME_TOUCHED)
@@ -393,7 +405,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
     async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int:
         """Adds `delta` to a counter and returns the result.
 
-        A missing counter starts at `initial` and expires after `ttl` seconds.
+        A missing counter starts at `initial`. `ttl` applies to a counter that has no time to live yet.
         """
         request = pb.IncrementRequest(
             key=checked_key(key),

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Generic
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Generic, Self
 
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.client.values.codecs import Value
@@ -15,7 +16,10 @@ PAGE_SIZE = 1_000
 
 
 class _Pages(Generic[Value]):
-    """The state of one scan: the next request, and the nodes that did not answer."""
+    """The state of one scan: the next request, the rest of the page, and the nodes that did not answer.
+
+    It is kept here and not in a generator, which an error or a cancellation would end as if it were complete.
+    """
 
     def __init__(self, prefix: str, include_values: bool, values: Values[Value]) -> None:
         self._values = values
@@ -23,6 +27,7 @@ class _Pages(Generic[Value]):
             prefix=checked_text("prefix", prefix), page_size=PAGE_SIZE, include_values=include_values
         )
         self._token: str | None = ""
+        self._entries: deque[pb.EntryInfo] = deque()
         self.unreachable: tuple[str, ...] = ()
         """Nodes that have not answered so far. Their entries may be missing."""
 
@@ -36,11 +41,11 @@ class _Pages(Generic[Value]):
         request.page_token = self._token
         return request
 
-    def take(self, page: pb.ScanResponse) -> Iterator[EntryInfo[Value]]:
-        """Accepts a page and returns its entries, which are decoded one at a time as the caller iterates."""
+    def take(self, page: pb.ScanResponse) -> None:
+        """Accepts a page. Its entries are decoded one at a time as the caller iterates."""
+        self._entries.extend(page.entries)
         self._token = page.next_page_token or None
         self.unreachable = tuple(page.unreachable)
-        return map(self._entry_info, page.entries)
 
     def _entry_info(self, entry: pb.EntryInfo) -> EntryInfo[Value]:
         has_value = entry.HasField("value") and not (entry.absent or entry.collection)
@@ -73,10 +78,15 @@ class Scan(_Pages[Value]):
         super().__init__(prefix, include_values, values)
         self._ask = ask
 
-    async def __aiter__(self) -> AsyncIterator[EntryInfo[Value]]:
-        while (request := self.next) is not None:
-            for entry in self.take(await self._ask(request)):
-                yield entry
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> EntryInfo[Value]:
+        while not self._entries:
+            if (request := self.next) is None:
+                raise StopAsyncIteration
+            self.take(await self._ask(request))
+        return self._entry_info(self._entries.popleft())
 
 
 class SyncScan(_Pages[Value]):
@@ -92,6 +102,12 @@ class SyncScan(_Pages[Value]):
         super().__init__(prefix, include_values, values)
         self._ask = ask
 
-    def __iter__(self) -> Iterator[EntryInfo[Value]]:
-        while (request := self.next) is not None:
-            yield from self.take(self._ask(request))
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> EntryInfo[Value]:
+        while not self._entries:
+            if (request := self.next) is None:
+                raise StopIteration
+            self.take(self._ask(request))
+        return self._entry_info(self._entries.popleft())

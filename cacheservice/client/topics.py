@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
+from collections.abc import Coroutine
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, Generic, Self
 
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.connection import ClusterConnection
-from cacheservice.client.values.arguments import checked_text
+from cacheservice.client.loading.load import finite, heard
+from cacheservice.client.values.arguments import Duration, checked_seconds, checked_text
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
 from cacheservice.errors import (
     DeadlineExceeded,
+    InvalidArgument,
     ResourceExhausted,
     Unavailable,
     Unimplemented,
+    shown,
 )
 from cacheservice.http2.calls import CallFailed
 from cacheservice.v1 import topics_pb2 as pb
@@ -47,15 +52,20 @@ class TopicGap:
 class Subscription(Generic[Value]):
     """Iterates over what happens in a topic while its context is active. Reconnects by itself."""
 
-    def __init__(self, cache: TopicMethods[Value], topic: str, values: Values[Value]) -> None:
+    def __init__(
+        self, cache: TopicMethods[Value], topic: str, values: Values[Value], timeout: float | None = None
+    ) -> None:
         self.topic = topic
         self.seen: dict[int, int] = {}
         """The number of the last message by epoch, the latest epoch last."""
+        self.pending: deque[TopicMessage[Value] | TopicGap] = deque()
+        """Items that were read from the stream but not yet returned to the application."""
         self._cache = cache
         self._values = values
+        self._timeout = timeout
         self._call: Any = None
-        self._gap: TopicGap | None = None
-        """What was lost before the current stream began, until the application knows."""
+        self._reading = asyncio.Lock()
+        self._reconnect: asyncio.Task[None] | None = None
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
@@ -72,28 +82,59 @@ class Subscription(Generic[Value]):
         return self
 
     async def __anext__(self) -> TopicMessage[Value] | TopicGap:
-        while not self._is_closed:
-            gap, self._gap = self._gap, None
-            if gap is not None:
-                return gap
-            try:
-                item = self._take(await anext(self._call))
-            except (CallFailed, StopAsyncIteration):
-                await self._begin_again()
-                continue
-            if item is not None:
-                return item
-        raise StopAsyncIteration
+        item = await self.receive()
+        if item is None:
+            raise StopAsyncIteration
+        return item
+
+    async def receive(self, timeout: Duration = None) -> TopicMessage[Value] | TopicGap | None:
+        """Returns the next message or gap, or None once the subscription is closed.
+
+        Raises DeadlineExceeded after `timeout` seconds, by default those given to `subscribe`; with 0, unless
+        an item has already arrived. A wait that times out or is cancelled consumes nothing.
+        """
+        seconds = self._timeout if timeout is None else checked_timeout(timeout)
+        if not await self.wait(seconds):
+            raise no_message(self.topic, seconds)
+        return None if self._is_closed else self.pending.popleft()
+
+    async def wait(self, seconds: float | None) -> bool:
+        """Waits until an item is `pending` or the subscription is closed. Returns False after `seconds`."""
+        try:
+            async with asyncio.timeout(seconds), self._reading:
+                while not (self.pending or self._is_closed):
+                    await self._read()
+        except TimeoutError:
+            return False
+        return True
 
     def close(self) -> None:
         """Ends the subscription, and the iteration if one is waiting for a message."""
         self._is_closed = True
         if self._call is not None:
             self._call.cancel()
+        if self._reconnect is not None:
+            self._reconnect.cancel()
 
     def follow(self, before: Subscription[Value]) -> None:
         """Takes the place of another one, maybe of another client. Must be called before `begin`."""
-        self.seen, self._gap = before.seen, before._gap
+        self.seen, self.pending = before.seen, before.pending
+
+    async def _read(self) -> None:
+        """Reads one response, or connects again. Safe to cancel."""
+        if self._call is not None:
+            try:
+                self._take(await anext(self._call))
+            except (CallFailed, StopAsyncIteration):
+                self._call = None
+            return
+        if self._reconnect is None:
+            # In a task, because waits that are shorter than an attempt to connect would abort each attempt.
+            self._reconnect = self._cache._start_reconnect(self._begin_again())
+        await asyncio.wait([self._reconnect])
+        ended, self._reconnect = self._reconnect, None
+        if not ended.cancelled():
+            ended.result()
 
     async def begin(self) -> None:
         """Subscribes at any node. Raises the last one's error if none answers within the client's timeout."""
@@ -136,8 +177,8 @@ class Subscription(Generic[Value]):
                 node = self._cache.nodes.at(address)
                 await node.connect()
                 call = node.topics.Subscribe(pb.SubscribeRequest(topic=self.topic, seen=seen))
-                first = self._take(await anext(aiter(call)))
-            self._gap = first if isinstance(first, TopicGap) else self._gap
+                first = await anext(aiter(call))
+            self._take(first)
             self._call, call = call, None
         except CallFailed as failure:
             raise from_call(*failure.status) from None
@@ -150,7 +191,7 @@ class Subscription(Generic[Value]):
             if call is not None:
                 call.cancel()
 
-    def _take(self, response: pb.SubscribeResponse) -> TopicMessage[Value] | TopicGap | None:
+    def _take(self, response: pb.SubscribeResponse) -> None:
         epoch = response.position.epoch
         self.seen.pop(epoch, None)
         self.seen[epoch] = response.position.sequence
@@ -159,15 +200,46 @@ class Subscription(Generic[Value]):
         match response.WhichOneof("event"):
             case "value":
                 value: Any = self._values.read(self.topic, response.value, _UNDECODABLE)
-                return TopicGap(1) if value is _UNDECODABLE else TopicMessage(value)
+                self.pending.append(TopicGap(1) if value is _UNDECODABLE else TopicMessage(value))
             case "gap":
-                return TopicGap(response.gap.lost)
-            case _:
-                return None
+                self.pending.append(TopicGap(response.gap.lost))
+
+
+def checked_timeout(timeout: Duration) -> float | None:
+    """Returns how many seconds to wait for a message, or None for no limit."""
+    if timeout is None:
+        return None
+    seconds = checked_seconds("timeout", timeout)
+    if not seconds >= 0:
+        raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
+    return finite(seconds)
+
+
+def no_message(topic: str, seconds: float | None) -> DeadlineExceeded:
+    return DeadlineExceeded(f"no message arrived in the topic {shown(topic)} within {seconds} s")
 
 
 class TopicMethods(ClusterConnection[Value]):
     """The methods of a client for topics."""
+
+    def _begin(self) -> None:
+        self._reconnects: set[asyncio.Task[None]] = set()
+        super()._begin()
+
+    def _start_reconnect(self, reconnect: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs the coroutine in a task that ends with the client at the latest."""
+        task = asyncio.create_task(reconnect)
+        self._reconnects.add(task)
+        task.add_done_callback(self._reconnects.discard)
+        task.add_done_callback(heard)
+        return task
+
+    async def close(self) -> None:
+        """Closes all connections. Calls in progress fail, and so do later ones in this event loop."""
+        await super().close()
+        for task in self._reconnects:
+            if not task.get_loop().is_closed():
+                task.cancel()
 
     async def publish(self, topic: str, value: Value) -> int:
         """Sends a message to all that have subscribed to the topic. Returns how many these are.
@@ -184,7 +256,7 @@ class TopicMethods(ClusterConnection[Value]):
         )
         return int(response.subscribers)
 
-    def subscribe(self, topic: str) -> Subscription[Value]:
+    def subscribe(self, topic: str, *, timeout: Duration = None) -> Subscription[Value]:
         """Subscribes to a topic.
 
             async with cache.subscribe("prices") as messages:
@@ -196,8 +268,11 @@ class TopicMethods(ClusterConnection[Value]):
         Each message comes once or not at all. Where some are missing there is a TopicGap, which has no value:
         load again what you derive from the messages, or skip it. A message that the codec cannot decode is a
         gap, too.
+
+        With `timeout`, each wait for an item raises DeadlineExceeded after that many seconds. The
+        subscription goes on, and the next wait returns the next item.
         """
-        return Subscription(self, checked_text("topic", topic), self._values)
+        return Subscription(self, checked_text("topic", topic), self._values, checked_timeout(timeout))
 
     def subscribable(self) -> list[str]:
         """Returns the addresses of the nodes. Raises Unavailable if the client is closed."""

@@ -173,3 +173,9 @@ async def test_mistakes_around_loaders_are_named(
 def test_an_option_that_is_no_switch_is_named(kind: Any, name: str) -> None:
     with pytest.raises(TypeError, match=f"{name} must be .* or None, not bool"):
         kind("127.0.0.1:1", **{name: True})
+
+
+async def test_none_removes_a_time_to_live(cache: Client) -> None:
+    await cache.set("a", b"1", ttl=60)
+    assert await cache.touch("a", None)
+    assert (await cache.lookup("a")).ttl == 0

@@ -45,7 +45,7 @@ def two(a: Any, b: Any = None) -> None: ...
 
 
 def key_of(template: str, *arguments: Any, function: Callable[..., Any] = two) -> str:
-    return checked_key(CallKeys(function, template, ()).key(arguments, {}))
+    return checked_key(CallKeys(function, template, (), ["b"] if function is two else []).key(arguments, {}))
 
 
 DIFFERENT = [
@@ -120,7 +120,8 @@ def test_a_text_that_does_not_tell_objects_apart_is_no_key() -> None:
 
 def test_a_function_can_make_the_key() -> None:
     keys = CallKeys(two, lambda a, b=3: f"{a}/{b}", ("t:{a}",))
-    assert keys.key(("x",), {}) == "x/3"
+    assert keys.key(("x",), {}) == "x/None"  # The default of the cached function counts.
+    assert keys.key(("x", 3), {}) == "x/3"
     assert keys.tags(("x",), {"b": 4}) == ("t:x",)
     assert len(keys.key(("x" * 5_000,), {})) == MAX_KEY_BYTES
     wrong: Any = 7

@@ -63,7 +63,7 @@ async def test_a_key_that_names_no_parameter_is_told_at_once(cache: Client) -> N
 async def test_a_class_method_is_cached(cache: Client) -> None:
     class Users:
         @classmethod
-        @cache.cached("named:{name}", ttl=60)
+        @cache.cached("named:{name}", ignore=["cls", "language"], ttl=60)
         async def named(cls, name: str, language: str = "en") -> bytes:
             return f"{name} in {language}".encode()
 
@@ -82,7 +82,7 @@ async def test_a_cached_function_passes_for_what_it_was(cache: Client) -> None:
         return bytes(request)
 
     class Views:
-        @cache.cached("view:{request}")
+        @cache.cached("view:{request}", ignore=["self"])
         async def get(self, request: int) -> bytes:
             return bytes(request)
 
@@ -108,7 +108,7 @@ async def test_a_decorator_above_a_cached_method_is_given_the_instance(cache: Cl
         name = b"Ada"
 
         @twice
-        @cache.cached("twice:{number}")
+        @cache.cached("twice:{self.name}:{number}")
         async def find(self, number: int) -> bytes:
             return self.name * number
 
@@ -198,3 +198,46 @@ async def test_a_plain_function_where_an_async_one_is_needed_is_named(address: s
 
     wrong_here: Any = needed
     await asyncio.to_thread(work)
+
+
+def report(self: Any, user: Any, page: int = 1, *more: Any, **filters: Any) -> None: ...
+
+
+@pytest.mark.parametrize("kind", [Client, SyncClient])
+@pytest.mark.parametrize(
+    ("template", "missing"),
+    [
+        ("{self.table}:{page}:{more}:{filters}", "user"),
+        ("{self.table}:{user.id}:{more}:{filters}", "page"),
+        ("{user[id]}:{page}:{more}:{filters}", "self"),
+        ("{self.table}:{user}:{page}:{more[0]}:{filters}", "more"),
+        ("{self.table}:{user}:{page}:{more}:{filters[year]}", "filters"),
+        ("{self.table}:{{user}}:{page}:{more}:{filters}", "user"),
+    ],
+)
+def test_a_template_must_contain_or_ignore_every_parameter(kind: Any, template: str, missing: str) -> None:
+    cache = kind("127.0.0.1:1")
+    with pytest.raises(ValueError, match=rf"leaves out {missing} of report.*ignore=\['{missing}'\]"):
+        cache.cached(template, tags=["{user}:{page}"])(report)
+    cache.cached(template, ignore=[missing])(report)
+
+
+def test_mistakes_in_ignore_are_refused() -> None:
+    cache = SyncClient("127.0.0.1:1")
+    with pytest.raises(ValueError, match="ignore names 'usr', which is no parameter"):
+        cache.cached("a", ignore=["usr"])(report)
+    with pytest.raises(TypeError, match="ignore must be a list"):
+        cache.cached("a", ignore="user")
+    with pytest.raises(ValueError, match="key templates only"):
+        cache.cached(lambda *_: "a", ignore=["user"])(report)
+
+
+def test_a_key_is_not_made_from_an_unknown_class() -> None:
+    class Users:
+        @classmethod
+        @SyncClient("127.0.0.1:1").cached("{cls!s}:{name}")
+        def named(cls, name: str) -> None: ...
+
+    as_in_python_3_13: Any = MethodType(vars(Users)["named"].__func__, Users)
+    with pytest.raises(TypeError, match="do not receive the class"):
+        as_in_python_3_13.key("ada")

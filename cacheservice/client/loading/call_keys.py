@@ -25,6 +25,8 @@ _LONGEST_CHARACTER: Final = 4
 _LONGEST_PLAIN: Final = MAX_KEY_BYTES - _LONGEST_CHARACTER
 """Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
 _SEPARATOR: Final = ":"
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+_BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 _TOLD_BY_TEXT: Final = (
     Number,
@@ -54,22 +56,34 @@ class CallKeys:
     """
 
     def __init__(
-        self, function: Callable[..., Any], key: str | Callable[..., str], tags: Iterable[str]
+        self,
+        function: Callable[..., Any],
+        key: str | Callable[..., str],
+        tags: Iterable[str],
+        ignore: Iterable[str] = (),
     ) -> None:
-        """Raises ValueError if a name in braces is not a parameter of the function."""
+        """`ignore` names the parameters that a key template may leave out.
+
+        Raises ValueError if the template leaves out another one, or if a name is not a parameter.
+        """
         self._name = getattr(function, "__qualname__", repr(function))
         self._signature = inspect.signature(function)
         self._tags = tuple(tags)
+        ignored = tuple(ignore)
         for template in (*((key,) if isinstance(key, str) else ()), *self._tags):
-            self._check_names(template)
+            self._check_parameters(repr(template), map(_parameter_of, _field_names(template)))
+        self._check_parameters("ignore", ignored)
         self._build: Callable[..., str]
         if isinstance(key, str):
+            self._check_complete(key, ignored)
             self._template = _Template.of(key, _declared_types(function))
             self._build = self._from_template
-        elif callable(key):
-            self._build = key
-        else:
+        elif not callable(key):
             raise TypeError(f"key must be a template or a function, not {type(key).__name__}")
+        elif ignored:
+            raise ValueError("ignore applies to key templates only: a key function receives all arguments")
+        else:
+            self._build = _with_defaults_of(self._signature, key)
 
     def key(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:
         """Returns the key for a call with these arguments.
@@ -96,11 +110,61 @@ class CallKeys:
         bound.apply_defaults()
         return bound.arguments
 
-    def _check_names(self, template: str) -> None:
-        for _, name, _, _ in Formatter().parse(template):
-            first = None if name is None else re.split(r"[.\[]", name)[0]
-            if first is not None and first not in self._signature.parameters:
-                raise ValueError(f"{template!r} names {first!r}, which is no parameter of {self._name}")
+    def _check_parameters(self, source: str, names: Iterable[str]) -> None:
+        for name in names:
+            if name not in self._signature.parameters:
+                raise ValueError(f"{source} names {name!r}, which is no parameter of {self._name}")
+
+    def _check_complete(self, template: str, ignored: Sequence[str]) -> None:
+        """An attribute or item, as in {user.id}, stands for its parameter. *args and **kwargs hold several
+        arguments, so they must appear as a whole."""
+        whole = _field_names(template)
+        partly = set(map(_parameter_of, whole))
+        missing = [
+            name
+            for name, parameter in self._signature.parameters.items()
+            if name not in ignored and name not in (whole if parameter.kind in _VARIADIC else partly)
+        ]
+        if missing:
+            additions = ", ".join(
+                f"{{{name}.ATTRIBUTE}}" if name in ("self", "cls") else f"{{{name}}}" for name in missing
+            )
+            raise ValueError(
+                f"the key {template!r} leaves out {', '.join(missing)} of {self._name}, so different calls"
+                f" would share one result: add {additions} to the key, or pass"
+                f" ignore={[*ignored, *missing]!r} if the result is the same for all values"
+            )
+
+
+def _field_names(template: str) -> list[str]:
+    return [name for _, name, _, _ in Formatter().parse(template) if name is not None]
+
+
+def _parameter_of(field_name: str) -> str:
+    return re.split(r"[.\[]", field_name)[0]
+
+
+def _with_defaults_of(signature: inspect.Signature, key: Callable[..., str]) -> Callable[..., str]:
+    """Wraps a key function so that it receives the cached function's defaults for omitted arguments.
+
+    With a different default of its own, it would give such a call the key of another call.
+    """
+    try:
+        accepted = inspect.signature(key).parameters
+    except ValueError:  # Some built-in functions have no signature.
+        return key
+    defaults = {
+        name: parameter.default
+        for name, parameter in signature.parameters.items()
+        if parameter.default is not parameter.empty and name in accepted and accepted[name].kind in _BY_NAME
+    }
+
+    def build(*arguments: Any, **keywords: Any) -> str:
+        given = signature.bind(*arguments, **keywords).arguments
+        omitted = {name: value for name, value in defaults.items() if name not in given}
+        return key(*arguments, **keywords, **omitted)
+
+    return build if defaults else key
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MethodType
-from typing import Any, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from cacheservice.client.loading.call_keys import CallKeys
 from cacheservice.errors import LoadFailed
@@ -45,15 +45,16 @@ def cached(
     function: Callable[Arguments, Result],
     key: str | Callable[..., str],
     tags: Iterable[str],
+    ignore: Iterable[str],
     read: Read,
     remove: Callable[[str], Removed],
 ) -> Cached[Arguments, Result, Removed]:
     """Wraps the function to read through the cache. The wrapper is async if `read` is.
 
-    `key` and `tags` are those of CallKeys. Raises TypeError if the results cannot be cached.
+    `key`, `tags` and `ignore` are those of CallKeys. Raises TypeError if the results cannot be cached.
     """
     _check(function)
-    keys = CallKeys(function, key, tags)
+    keys = CallKeys(function, key, tags, ignore)
     call = _through_cache(function, keys, read, remove, ())
     if _is_in_class(function):
         return cast("Cached[Arguments, Result, Removed]", CachedMethod(call, function, keys, read, remove))
@@ -84,7 +85,7 @@ class CachedMethod:
         self._parts = keys, read, remove
         if next(iter(inspect.signature(function).parameters), "") == "cls":
             # From Python 3.13 on, a class method passes its class to calls only, not to these two.
-            bound = _through_cache(function, *self._parts, (None,))
+            bound = _through_cache(function, *self._parts, (_UnknownClass(),))
             vars(self).update({name: getattr(bound, name) for name in ("key", "invalidate")})
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
@@ -95,6 +96,20 @@ class CachedMethod:
             return self._call
         # A real method, so that it can be pickled for another process, for instance.
         return MethodType(_through_cache(self._function, *self._parts, (instance,)), instance)
+
+
+class _UnknownClass:
+    """Replaces `cls` where Python does not pass it. A key that depends on the class fails, instead of
+    naming another entry."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise TypeError(
+            "from Python 3.13 on, `key` and `invalidate` of a class method do not receive the class,"
+            " which this key needs: cache a function that takes it as an argument"
+        )
+
+    def __repr__(self) -> str:
+        return self.__getattr__("__name__")
 
 
 def _check(function: Callable[..., Any]) -> None:

@@ -27,7 +27,7 @@ from cacheservice.client.sync.background import AwaitedCall, Background, Interru
 from cacheservice.client.sync.collections import SyncTypedKeys
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
-from cacheservice.client.values.arguments import Duration, called_here, checked_not_one, checked_wait
+from cacheservice.client.values.arguments import Duration, called_here, checked_texts, checked_wait
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.keys import checked_key, checked_keys, distinct
 from cacheservice.client.values.results import Invalidated, Lookup, SetResult, Warmed
@@ -297,6 +297,7 @@ class SyncClient(SyncTypedKeys[Value]):
         self,
         key: str | Callable[..., str],
         *,
+        ignore: Iterable[str] = (),
         ttl: Duration = 0,
         stale: Duration = 0,
         stale_if_error: Duration = 0,
@@ -309,7 +310,7 @@ class SyncClient(SyncTypedKeys[Value]):
 
         The function runs in the calling thread. See `Client.cached` for the options.
         """
-        checked_not_one("tags", tags)
+        tags, ignore = checked_texts("tags", tags, "tag"), checked_texts("ignore", ignore, "name")
         if absent_ttl is None:
             absent_ttl = ttl
         terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, (), cache_if)
@@ -321,7 +322,7 @@ class SyncClient(SyncTypedKeys[Value]):
             return self._loaded(checked_key(key), load, replace(terms, tags=tags), seconds)
 
         def decorate(function: Callable[Arguments, Result]) -> Cached[Arguments, Result, bool]:
-            return cached(function, key, tags, read, self.delete)
+            return cached(function, key, tags, ignore, read, self.delete)
 
         return decorate
 
@@ -388,9 +389,9 @@ class SyncClient(SyncTypedKeys[Value]):
         """Sends a message to all that have subscribed to the topic. Returns how many these are."""
         return self._run(lambda cache: cache.publish(topic, value))
 
-    def subscribe(self, topic: str) -> SyncSubscription[Value]:
+    def subscribe(self, topic: str, *, timeout: Duration = None) -> SyncSubscription[Value]:
         """Subscribes to a topic; see `Client.subscribe`. `close` ends an iteration in another thread."""
-        return SyncSubscription(self._run, topic)
+        return SyncSubscription(self._run, topic, timeout)
 
     def call(
         self, work: Callable[[Client[Value]], Coroutine[Any, Any, Result]], *, is_repeatable: bool = False

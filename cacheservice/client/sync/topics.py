@@ -2,29 +2,38 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from time import monotonic
 from types import TracebackType
 from typing import Any, Generic, Self
 
 from cacheservice.client.client import Client
-from cacheservice.client.topics import Subscription, TopicGap, TopicMessage
+from cacheservice.client.topics import Subscription, TopicGap, TopicMessage, checked_timeout, no_message
+from cacheservice.client.values.arguments import Duration
 from cacheservice.client.values.codecs import Value
+
+_LONGEST_WAIT_SECONDS = 5.0
+"""Limit of one wait in the background thread, so that the waits of interrupted callers do not pile up."""
 
 
 class SyncSubscription(Generic[Value]):
     """Iterates over what happens in a topic while its context is active. Reconnects by itself."""
 
-    def __init__(self, run: Callable[..., Any], topic: str) -> None:
+    def __init__(self, run: Callable[..., Any], topic: str, timeout: Duration = None) -> None:
         """`run` runs a coroutine with the client behind a SyncClient. It may begin again with another one."""
         self.topic = topic
         self._run = run
+        self._timeout = checked_timeout(timeout)
         self._client: Client[Value] | None = None
         self._subscription: Subscription[Value] | None = None
         self._is_closed = False
 
     def __enter__(self) -> Self:
         """Returns once the subscription has begun: what is published from now on arrives, or is a gap."""
-        self._run(self._begun)
+        self._run(self._begin)
         return self
 
     def __exit__(
@@ -36,30 +45,50 @@ class SyncSubscription(Generic[Value]):
         return self
 
     def __next__(self) -> TopicMessage[Value] | TopicGap:
-        item: TopicMessage[Value] | TopicGap | None = self._run(self._next, is_wait=True)
+        item = self.receive()
         if item is None:
             raise StopIteration
         return item
+
+    def receive(self, timeout: Duration = None) -> TopicMessage[Value] | TopicGap | None:
+        """Returns the next message or gap, or None once the subscription is closed.
+
+        Raises DeadlineExceeded after `timeout` seconds, by default those given to `subscribe`. A wait that
+        times out, or is ended by an exception such as that of a signal handler, consumes nothing.
+        """
+        seconds = self._timeout if timeout is None else checked_timeout(timeout)
+        deadline = math.inf if seconds is None else monotonic() + seconds
+        while not self._is_closed:
+            # The background thread only waits. The item is removed here, where it has a receiver.
+            subscription: Subscription[Value] = self._run(partial(self._wait, deadline), is_wait=True)
+            with suppress(IndexError):
+                return None if self._is_closed else subscription.pending.popleft()
+            if monotonic() >= deadline:
+                raise no_message(self.topic, seconds)
+        return None
 
     def close(self) -> None:
         """Ends the subscription, and the iteration if a thread is waiting for a message."""
         self._is_closed = True
         self._run(self._close)
 
-    async def _begun(self, client: Client[Value]) -> Subscription[Value]:
-        """Returns the subscription, which begins anew after the process was forked or the client closed."""
+    def _current(self, client: Client[Value]) -> Subscription[Value]:
+        """Returns the subscription, which is replaced after the process was forked or the client closed."""
         if self._subscription is None or self._client is not client:
             subscription = client.subscribe(self.topic)
             if self._subscription is not None:
                 subscription.follow(self._subscription)
-            await subscription.begin()
             self._client, self._subscription = client, subscription
         return self._subscription
 
-    async def _next(self, client: Client[Value]) -> TopicMessage[Value] | TopicGap | None:
-        if self._is_closed:
-            return None
-        return await anext(await self._begun(client), None)
+    async def _begin(self, client: Client[Value]) -> None:
+        await self._current(client).begin()
+
+    async def _wait(self, deadline: float, client: Client[Value]) -> Subscription[Value]:
+        subscription = self._current(client)
+        if not self._is_closed:
+            await subscription.wait(min(deadline - monotonic(), _LONGEST_WAIT_SECONDS))
+        return subscription
 
     async def _close(self, client: Client[Value]) -> None:
         if self._subscription is not None and self._client is client:
