@@ -114,6 +114,9 @@ class UndecodableValue(FailedPrecondition):
 
     reason = "UNDECODABLE_VALUE"
 
+    undecodable: tuple[bytes, ...] = ()
+    """After a pop, the stored bytes of the elements that it removed but could not decode."""
+
 
 class RecursiveLoad(FailedPrecondition):
     """Raised by the client, at once: the loader would wait for itself."""

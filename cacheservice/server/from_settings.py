@@ -67,12 +67,12 @@ def _policy(
     settings: NamespaceSettings, replication: Replication, journal: Journaling, compression: Compressing
 ) -> NamespacePolicy:
     return NamespacePolicy(
-        default_ttl_ms=round(settings.default_ttl_seconds * 1_000),
-        max_ttl_ms=round(settings.max_ttl_seconds * 1_000),
+        default_ttl_ms=_milliseconds(settings.default_ttl_seconds),
+        max_ttl_ms=_milliseconds(settings.max_ttl_seconds),
         ttl_jitter=settings.ttl_jitter,
-        stale_ms=round(settings.stale_seconds * 1_000),
-        stale_if_error_ms=round(settings.stale_if_error_seconds * 1_000),
-        absent_ttl_ms=round(settings.absent_ttl_seconds * 1_000),
+        stale_ms=_milliseconds(settings.stale_seconds),
+        stale_if_error_ms=_milliseconds(settings.stale_if_error_seconds),
+        absent_ttl_ms=_milliseconds(settings.absent_ttl_seconds),
         early_refresh=settings.early_refresh,
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),
@@ -81,3 +81,8 @@ def _policy(
         journal=JournalMode[(settings.journal or journal).upper()],
         is_compressed=(settings.compression or compression) == "dictionary",
     )
+
+
+def _milliseconds(seconds: float) -> int:
+    """Rounds a duration, but not to 0, which means that there is none."""
+    return max(1, round(seconds * 1_000)) if seconds else 0

@@ -66,7 +66,7 @@ class Entry:
     stale_ms: int
     """How long after `expires` the entry is still served as stale."""
     load_ms: int
-    """How long the writer took to load the value."""
+    """How long the writer took to load the value. For collections, see node/collections/expiry.py."""
     tags: tuple[str, ...]
     stale_if_error_ms: int
     """How long after `expires` the entry is kept for callers that fail to load the value (stale-if-error)."""

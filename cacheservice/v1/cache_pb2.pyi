@@ -869,7 +869,7 @@ class IncrementRequest(_message.Message):
     initial: _builtins.int
     """What the counter is taken to be before the addition when it is absent."""
     ttl_seconds: _builtins.float
-    """Seconds to live of a counter that this call creates; an existing one keeps its own. Bounds and
+    """Seconds to live of a counter that this call creates, or that has no time to live; others keep theirs. Bounds and
     meaning of 0 as in SetRequest.
     """
     def __init__(

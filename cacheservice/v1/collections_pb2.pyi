@@ -10,7 +10,8 @@ The conventions of cache.proto hold here, too. In addition:
     reason COLLECTION_TOO_LARGE, and changes nothing.
   - Members and the names of fields are UTF-8 text of 1 to 1,024 bytes. Elements of lists and the values of
     fields are 0 bytes to max_collection_bytes.
-  - An empty collection does not exist: what removes the last member removes the entry.
+  - An empty collection does not exist: what removes the last member removes the entry, and so does the expiry of
+    the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
     metadata `found` says what: value, sorted_set, hash, list or set. So does Get on a collection, which
     also tells its `version` and `age_ms`.
@@ -21,7 +22,9 @@ The conventions of cache.proto hold here, too. In addition:
   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
     response tells of the members, fields or elements that were there.
   - A request lists at most 10,000 members, fields or elements, and so does an answer, but for one with all fields
-    of a hash.
+    of a hash, or to a request with `unlimited`. An answer that its limit has cut says so in `has_more`.
+  - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
+    no collection.
 """
 
 from collections import abc as _abc
@@ -143,11 +146,13 @@ class CollectionTerms(_message.Message):
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     IF_PRESENT_FIELD_NUMBER: _builtins.int
     ttl_seconds: _builtins.float
-    """Seconds to live; bounds and meaning of 0 as in SetRequest. Holds for a collection that this write creates, and
-    with `renews` also for one that exists; others keep theirs.
+    """Seconds to live; bounds and meaning of 0 as in SetRequest. Holds for a collection that this write creates or
+    that has no time to live, and with `renews` for any; others keep theirs.
     """
     renews: _builtins.bool
-    """True: the time to live begins anew with this write."""
+    """True: the time to live begins anew with this write. INVALID_ARGUMENT if neither ttl_seconds nor the namespace
+    gives one, because the collection would never expire.
+    """
     if_version: _builtins.int
     """Write only if the collection has this version; 0: only if there is none. Absent: always."""
     request_id: _builtins.bytes
@@ -299,7 +304,7 @@ class SortedSetAddRequest(_message.Message):
     """Not 0: the same for the lowest. At most one of the two."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScoredMember]:
-        """1 to 10,000 members; the last score counts if one is there several times."""
+        """At most 10,000 members; the last score counts if one is there several times."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
@@ -376,7 +381,9 @@ class SortedSetIncrementRequest(_message.Message):
     member: _builtins.str
     """The member; it is added with the score 0 if it is absent."""
     delta: _builtins.float
-    """What to add; may be negative. A sum that is no number is INVALID_ARGUMENT."""
+    """What to add; may be negative. A sum that is no number is FAILED_PRECONDITION. So is, with reason
+    COUNTER_OVERFLOW, one that overflows, or a sum of whole numbers below 2^64 that a double cannot hold exactly.
+    """
     keep_highest: _builtins.int
     """As in SortedSetAddRequest."""
     keep_lowest: _builtins.int
@@ -444,7 +451,7 @@ class Names(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 of them."""
+        """At most 10,000 of them."""
 
     def __init__(
         self,
@@ -624,6 +631,7 @@ class SortedSetRangeRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     VALUES_UNDER_FIELD_NUMBER: _builtins.int
     WITHOUT_SCORES_FIELD_NUMBER: _builtins.int
+    UNLIMITED_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
@@ -637,6 +645,8 @@ class SortedSetRangeRequest(_message.Message):
     """Present: send the members' own values, too, whose keys are this text followed by the member."""
     without_scores: _builtins.bool
     """True: leave the scores out of the answer."""
+    unlimited: _builtins.bool
+    """True: the whole range, however long. `limit` must be 0, and values_under absent."""
     for_copy: _builtins.bool
     """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
     @_builtins.property
@@ -658,11 +668,12 @@ class SortedSetRangeRequest(_message.Message):
         limit: _builtins.int = ...,
         values_under: _builtins.str | None = ...,
         without_scores: _builtins.bool = ...,
+        unlimited: _builtins.bool = ...,
         for_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "ranks", b"ranks", "scores", b"scores", "values_under", b"values_under", "which", b"which"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "for_copy", b"for_copy", "highest_first", b"highest_first", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "for_copy", b"for_copy", "highest_first", b"highest_first", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "unlimited", b"unlimited", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__values_under: _TypeAlias = _typing.Literal["values_under"]  # noqa: Y015
     _WhichOneofArgType__values_under: _TypeAlias = _typing.Literal["_values_under", b"_values_under"]  # noqa: Y015
@@ -714,11 +725,14 @@ class SortedSetRangeResponse(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
     MATCHING_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     COPY_TERMS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """True: the limit has cut the response, and more members of the range follow."""
     matching: _builtins.int
     """How many members are in the range, without offset and limit."""
     size: _builtins.int
@@ -759,6 +773,7 @@ class SortedSetRangeResponse(_message.Message):
         values: _abc.Iterable[_builtins.bytes] | None = ...,
         missing: _abc.Iterable[_builtins.int] | None = ...,
         errors: _abc.Iterable[Global___MemberError] | None = ...,
+        has_more: _builtins.bool = ...,
         matching: _builtins.int = ...,
         size: _builtins.int = ...,
         version: _builtins.int = ...,
@@ -767,7 +782,7 @@ class SortedSetRangeResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "errors", b"errors", "matching", b"matching", "members", b"members", "missing", b"missing", "ring_epoch", b"ring_epoch", "scores", b"scores", "size", b"size", "values", b"values", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "errors", b"errors", "has_more", b"has_more", "matching", b"matching", "members", b"members", "missing", b"missing", "ring_epoch", b"ring_epoch", "scores", b"scores", "size", b"size", "values", b"values", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -788,7 +803,7 @@ class SortedSetScoresRequest(_message.Message):
     """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 members."""
+        """At most 10,000 members."""
 
     def __init__(
         self,
@@ -923,7 +938,7 @@ class HashSetRequest(_message.Message):
     """True: fields that exist stay as they are."""
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashField]:
-        """1 to 10,000 fields. Each replaces the one of its name, with its time to live."""
+        """At most 10,000 fields. Each replaces the one of its name, with its time to live."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
@@ -1064,7 +1079,7 @@ class HashRemoveRequest(_message.Message):
     """The key, 1 to 1,024 bytes."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 names."""
+        """At most 10,000 names."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
@@ -1208,7 +1223,7 @@ class ListPushRequest(_message.Message):
     """Not 0: afterwards only so many elements stay; the oldest go, at the other end."""
     @_builtins.property
     def elements(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """1 to 10,000 elements, in the order in which they are added one by one."""
+        """At most 10,000 elements, in the order in which they are added one by one."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
@@ -1303,7 +1318,11 @@ class ListPopResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     ELEMENTS_FIELD_NUMBER: _builtins.int
+    TTL_SECONDS_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
+    ttl_seconds: _builtins.float
+    """Seconds that the list had left to live; 0 for no limit. With `tags`, it lets a caller push elements back."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -1314,16 +1333,22 @@ class ListPopResponse(_message.Message):
     def elements(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The elements, the one that stood outermost first. None after ALREADY_DONE."""
 
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tags that the list had."""
+
     def __init__(
         self,
         *,
         state: Global___CollectionState | None = ...,
         elements: _abc.Iterable[_builtins.bytes] | None = ...,
+        ttl_seconds: _builtins.float = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1338,6 +1363,7 @@ class ListRangeRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     FIRST_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
+    UNLIMITED_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
@@ -1345,6 +1371,8 @@ class ListRangeRequest(_message.Message):
     """Position of the first one: from 0, or from the end if negative, where -1 is the last element."""
     count: _builtins.int
     """How many at most; 0 means 10,000, which is also the most."""
+    unlimited: _builtins.bool
+    """True: all elements from `first` on, however many. `count` must be 0."""
     for_copy: _builtins.bool
     """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
     def __init__(
@@ -1353,11 +1381,12 @@ class ListRangeRequest(_message.Message):
         key: _builtins.str = ...,
         first: _builtins.int = ...,
         count: _builtins.int = ...,
+        unlimited: _builtins.bool = ...,
         for_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first", "for_copy", b"for_copy", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first", "for_copy", b"for_copy", "key", b"key", "unlimited", b"unlimited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1370,10 +1399,13 @@ class ListRangeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ELEMENTS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     COPY_TERMS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """True: the limit has cut the response, and more elements follow."""
     size: _builtins.int
     """How many elements the list has; 0 when it does not exist."""
     version: _builtins.int
@@ -1392,6 +1424,7 @@ class ListRangeResponse(_message.Message):
         self,
         *,
         elements: _abc.Iterable[_builtins.bytes] | None = ...,
+        has_more: _builtins.bool = ...,
         size: _builtins.int = ...,
         version: _builtins.int = ...,
         copy_terms: Global___CopyTerms | None = ...,
@@ -1399,7 +1432,7 @@ class ListRangeResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "elements", b"elements", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "elements", b"elements", "has_more", b"has_more", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1418,7 +1451,7 @@ class SetAddRequest(_message.Message):
     """The key, 1 to 1,024 bytes."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 members."""
+        """At most 10,000 members."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
@@ -1484,7 +1517,7 @@ class SetRemoveRequest(_message.Message):
     """The key, 1 to 1,024 bytes."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 members."""
+        """At most 10,000 members."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
@@ -1552,7 +1585,7 @@ class SetContainsRequest(_message.Message):
     """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 members."""
+        """At most 10,000 members."""
 
     def __init__(
         self,
@@ -1656,10 +1689,13 @@ class SetMembersResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MEMBERS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     COPY_TERMS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """True: the limit has cut the response, and more members follow."""
     size: _builtins.int
     """How many members the set has; 0 when it does not exist."""
     version: _builtins.int
@@ -1678,6 +1714,7 @@ class SetMembersResponse(_message.Message):
         self,
         *,
         members: _abc.Iterable[_builtins.str] | None = ...,
+        has_more: _builtins.bool = ...,
         size: _builtins.int = ...,
         version: _builtins.int = ...,
         copy_terms: Global___CopyTerms | None = ...,
@@ -1685,7 +1722,7 @@ class SetMembersResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "members", b"members", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "has_more", b"has_more", "members", b"members", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1731,9 +1768,12 @@ class SetCombineResponse(_message.Message):
 
     MEMBERS_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """How many there are without the limit."""
+    has_more: _builtins.bool
+    """True: the limit has cut the response, and more members follow."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -1745,11 +1785,12 @@ class SetCombineResponse(_message.Message):
         *,
         members: _abc.Iterable[_builtins.str] | None = ...,
         size: _builtins.int = ...,
+        has_more: _builtins.bool = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "ring_epoch", b"ring_epoch", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "members", b"members", "ring_epoch", b"ring_epoch", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

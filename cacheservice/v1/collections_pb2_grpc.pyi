@@ -10,7 +10,8 @@ The conventions of cache.proto hold here, too. In addition:
     reason COLLECTION_TOO_LARGE, and changes nothing.
   - Members and the names of fields are UTF-8 text of 1 to 1,024 bytes. Elements of lists and the values of
     fields are 0 bytes to max_collection_bytes.
-  - An empty collection does not exist: what removes the last member removes the entry.
+  - An empty collection does not exist: what removes the last member removes the entry, and so does the expiry of
+    the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
     metadata `found` says what: value, sorted_set, hash, list or set. So does Get on a collection, which
     also tells its `version` and `age_ms`.
@@ -21,7 +22,9 @@ The conventions of cache.proto hold here, too. In addition:
   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
     response tells of the members, fields or elements that were there.
   - A request lists at most 10,000 members, fields or elements, and so does an answer, but for one with all fields
-    of a hash.
+    of a hash, or to a request with `unlimited`. An answer that its limit has cut says so in `has_more`.
+  - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
+    no collection.
 """
 
 from cacheservice.v1 import collections_pb2 as _collections_pb2

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from fractions import Fraction
 from typing import Any
 
 import pytest
@@ -57,7 +58,10 @@ WRONG_TYPES: list[tuple[str, Callable[[Any], Any]]] = [
     ("first must be int, not float", lambda c: c.list("k").range(1.0)),
     ("first must be int, not NoneType", lambda c: c.list("k").get_or_load(giving(c, [1]), None)),
     ("first must be int, not NoneType", lambda c: c.sorted_set("k").get_or_load(giving(c, {"a": 1}), None)),
-    ("count must be int, not NoneType", lambda c: c.list("k").range(0, None)),
+    ("count must be int, not NoneType", lambda c: c.sorted_set("k").entries("post:", 0, None)),
+    ("a score must be a number, not bool", lambda c: c.sorted_set("k").add({"a": True})),
+    ("ttl must be a number of seconds or a timedelta, not bool", lambda c: c.list("k").push(1, ttl=False)),
+    ("ttl must be a number of seconds or a timedelta, not str", lambda c: c.list("k").push(1, ttl="")),
     ("count must be int, not bool", lambda c: c.list("k").pop(True)),
 ]
 WRONG_VALUES: list[tuple[str, Callable[[Any], Any]]] = [
@@ -67,6 +71,16 @@ WRONG_VALUES: list[tuple[str, Callable[[Any], Any]]] = [
         lambda c: c.sorted_set("k").get_or_load(giving(c, {"a": math.nan})),
     ),
     ("delta must be a number that fits a float", lambda c: c.sorted_set("k").incr("a", 10**400)),
+    ("a score must be .* without rounding", lambda c: c.sorted_set("k").add({"a": 2**53 + 1})),
+    ("a score must be .* without rounding", lambda c: c.sorted_set("k").add({"a": Fraction(1, 3)})),
+    ("a score must be .* without rounding", lambda c: c.sorted_set("k").add({"a": Decimal("1e-400")})),
+    ("a score must be a number that fits", lambda c: c.sorted_set("k").add({"a": Decimal("1e400")})),
+    ("delta must be .* without rounding", lambda c: c.sorted_set("k").incr("a", Decimal(10**23))),
+    ("ttl must be a timedelta above 0", lambda c: c.set("k", 1, ttl=timedelta(0))),
+    ("ttl must be a timedelta above 0", lambda c: c.hash("k").set({"a": 1}, ttl=timedelta(0))),
+    ("field_ttl must be a timedelta above 0", lambda c: c.hash("k").set({"a": 1}, field_ttl=timedelta(0))),
+    ("ttl must be a number from 0", lambda c: c.set("k", 1, ttl=Decimal("1e-400"))),
+    ("ttl must be above 0, or None", lambda c: c.touch("k", 0)),
     ("low must be a number, got NaN", lambda c: c.sorted_set("k").count(math.nan)),
     ("count must be 1 to 10000, got -1", lambda c: c.sorted_set("k").range(0, -1)),
     ("first must be -?[0-9]+ to", lambda c: c.list("k").range(2**63)),

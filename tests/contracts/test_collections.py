@@ -8,6 +8,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from contextvars import Context
+from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
@@ -29,6 +30,7 @@ from cacheservice.client.sync.collections import (
 )
 from cacheservice.errors import (
     CollectionTooLarge,
+    CounterOverflow,
     DeadlineExceeded,
     InvalidArgument,
     LoadFailed,
@@ -435,3 +437,56 @@ def test_both_clients_have_the_same_methods(asynchronous: type[Any], blocking: t
         }
 
     assert methods(asynchronous) == methods(blocking)
+
+
+async def test_a_range_without_a_count_is_complete(make: Callable[..., Any], clients: Clients) -> None:
+    numbers, jobs, board = list(range(10_500)), make("list", "jobs"), make("sorted_set", "board", int)
+    for part in (numbers[:6_000], numbers[6_000:]):
+        await jobs.push(*part)
+        await board.add({number: number for number in part})
+    pairs = [(number, number) for number in numbers]
+    assert await jobs.range(-10_400) == numbers[100:]
+    assert await jobs.get_or_load(clients.loader(lambda _: [])) == numbers
+    assert await board.range(1) == pairs[1:]
+    assert await board.range_by_score(2, offset=1, highest_first=True) == pairs[-2:1:-1]
+    assert await board.get_or_load(clients.loader(lambda _: {})) == pairs
+
+
+async def test_scores_are_exact(make: Callable[..., Any]) -> None:
+    board, large = make("sorted_set", "board"), 2**53
+    await board.add({"price": Decimal("19.99"), "large": large, "next": large + 2, "huge": 1e308})
+    assert await board.count(Decimal("19.99"), Decimal("19.99")) == 1
+    assert await board.range_by_score(large + 1, large + 3) == [("next", large + 2)]
+    assert (await board.remove_scores(large + 1, large + 1)).removed == 0
+    for member, delta in (("large", 1), ("huge", 1e308)):
+        with pytest.raises(CounterOverflow, match="cannot hold the sum"):
+            await board.incr(member, delta)
+    assert await board.scores("large", "huge") == {"large": large, "huge": 1e308}
+
+
+async def test_writing_nothing_is_no_error(make: Callable[..., Any]) -> None:
+    board, session = make("sorted_set", "board"), make("hash", "session")
+    jobs, group = make("list", "jobs"), make("unsorted_set", "group")
+    for size in (0, 1):
+        writes = [board.add({}), board.remove(), session.set({}), session.remove()]
+        for write in (*writes, jobs.push(), group.add(), group.remove()):
+            result = await write
+            assert (result.done, result.size) == (True, size)
+        for write in (board.add({"a": 1}), session.set({"a": 1}), jobs.push(1), group.add("a")):
+            await write
+    assert await board.scores() == {}
+    assert (await make("set_many", {}), await make("delete_many", [])) == (None, 0)
+
+
+async def test_undecodable_elements_are_reported(make: Callable[..., Any], clients: Clients) -> None:
+    raw = await clients.open(codec=None)
+    await raw("list", "jobs").push(b"1", b"{", b"3", b"4")
+    await raw("hash", "session").set({"user": b"1", "role": b"{"})
+    jobs = make("list", "jobs")
+    for read in (jobs.range, make("hash", "session").all):
+        with pytest.raises(UndecodableValue):
+            await read()
+    with pytest.raises(UndecodableValue) as caught:
+        await jobs.pop(3, at_front=True)
+    assert caught.value.undecodable == (b"{",)
+    assert await raw("list", "jobs").range() == [b"1", b"3", b"4"]

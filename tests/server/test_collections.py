@@ -274,7 +274,9 @@ async def test_a_collection_has_a_bound(collections: Any, key: str) -> None:
 
 
 REFUSED: dict[str, tuple[str, Any]] = {
-    "members": ("SortedSetAdd", pb.SortedSetAddRequest(key="k")),
+    "members": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=1) * 10_001)),
+    "count": ("ListRange", pb.ListRangeRequest(key="k", count=1, unlimited=True)),
+    "unlimited": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", unlimited=True, values_under="")),
     "members ": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=nan))),
     "members  ": ("SetAdd", pb.SetAddRequest(key="k", members=[""])),
     "members   ": ("SetContains", pb.SetContainsRequest(key="k", members=["x" * 1_025])),
@@ -314,3 +316,19 @@ async def test_a_collection_that_is_written_whole_has_the_same_bound(cluster: Cl
     assert edit is not None
     request = cache_pb2.SetRequest(key=key, value=edit.value(), collection=True)
     assert isinstance(await error_of(cluster.cache.Set(request)), CollectionTooLarge)
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3])
+async def test_a_response_tells_whether_its_limit_has_cut_it(collections: Any, limit: int) -> None:
+    await collections.SortedSetAdd(pb.SortedSetAddRequest(key="board", members=scored(a=1, b=2, c=3)))
+    await collections.ListPush(pb.ListPushRequest(key="jobs", elements=[b"a", b"b", b"c"]))
+    await collections.SetAdd(pb.SetAddRequest(key="group", members=["a", "b"]))
+    for call in (
+        collections.SortedSetRange(pb.SortedSetRangeRequest(key="board", offset=1, limit=limit)),
+        collections.ListRange(pb.ListRangeRequest(key="jobs", first=1, count=limit)),
+        collections.SetMembers(pb.SetMembersRequest(key="group", limit=limit)),
+        collections.SetCombine(
+            pb.SetCombineRequest(keys=["group"], combination=pb.SET_COMBINATION_ANY, limit=limit)
+        ),
+    ):
+        assert (await call).has_more == (limit == 1)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from cacheservice.client.loading.load import CachingOptions
@@ -21,6 +23,18 @@ _KINDS: Final = {
 """Names of operations by those of their requests."""
 
 
+@dataclass(slots=True)
+class Pop:
+    """A pop of a list, which can be undone until its elements have reached the caller."""
+
+    request: pb.ListPopRequest
+    response: asyncio.Task[Any] | None = None
+    """None until the request is sent."""
+    is_undone: bool = False
+    excluded: frozenset[int] = frozenset()
+    """Positions of the elements that are not pushed back if the pop is undone."""
+
+
 class CollectionCalls(Protocol[Value]):
     """A client, or what does the same for threads: there none of these coroutines ever waits."""
 
@@ -30,6 +44,12 @@ class CollectionCalls(Protocol[Value]):
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
         """Sends a request of CollectionService. Returns the response."""
+
+    async def _pop(self, pop: Pop) -> Any:
+        """Like `_operate`, for a pop."""
+
+    async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+        """Pushes the elements back; in the background, unless `wait` is true."""
 
     async def _find_collection(self, key: str, request: Any) -> Any:
         """Like `_operate`, for a read before a load. Returns None while no node answers."""

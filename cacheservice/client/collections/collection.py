@@ -20,7 +20,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
-from cacheservice.errors import InvalidArgument
+from cacheservice.errors import InvalidArgument, Unimplemented, shown
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
@@ -33,10 +33,11 @@ class WriteOptions(TypedDict, total=False):
     """What every write of a collection takes besides its content."""
 
     ttl: Duration
-    """Seconds until a collection that this write creates expires; 0: the namespace's default. Others keep
-    theirs."""
+    """Seconds until the collection expires, if this write creates it or it has no time to live; 0: the
+    namespace's default. Others keep theirs."""
     renew: bool
-    """With True, the time to live begins anew with this write, also if the collection exists."""
+    """With True, the time to live begins anew with this write, also if the collection exists. It needs `ttl`,
+    unless the namespace has a default."""
     tags: Iterable[str]
     """Tags of a collection that this write creates. Others keep theirs."""
     if_version: int
@@ -72,7 +73,7 @@ class Collection(Generic[Value]):
 
     async def _write(self, request: Any, options: WriteOptions, *, is_idempotent: bool = True) -> Any:
         """A write that would not be idempotent gets a name, so that it can be repeated on another node."""
-        _set_terms(request.terms, is_idempotent, **options)
+        set_terms(request.terms, is_idempotent, **options)
         return await self._client._operate(self.key, request, is_write=True)
 
     async def _read_or_load(
@@ -106,6 +107,15 @@ def checked_count(count: int, most: int = MAX_BATCH) -> int:
     return count
 
 
+def check_complete(key: str, received: int, expected: int) -> None:
+    """Raises Unimplemented if an unlimited read was cut. Nodes of earlier versions ignore `unlimited`."""
+    if received < expected:
+        raise Unimplemented(
+            f"the node returned {received} of {expected} elements of {shown(key)}:"
+            " upgrade the nodes, or read in pages with `count`"
+        )
+
+
 def _load_terms(
     ttl: Duration = 0, tags: Iterable[str] = (), wait: Duration = None
 ) -> tuple[CachingOptions, float | None]:
@@ -117,7 +127,7 @@ def _load_terms(
     return terms, checked_wait(wait)
 
 
-def _set_terms(
+def set_terms(
     terms: pb.CollectionTerms,
     is_idempotent: bool,
     ttl: Duration = 0,
@@ -127,8 +137,8 @@ def _set_terms(
     if_present: bool = False,
     request_id: bytes | str | None = None,
 ) -> None:
-    if ttl:
-        terms.ttl_seconds = checked_milliseconds("ttl", ttl) / 1_000
+    if ttl_ms := checked_milliseconds("ttl", ttl):
+        terms.ttl_seconds = ttl_ms / 1_000
     if renew:
         terms.renews = True
     if tags:

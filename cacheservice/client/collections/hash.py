@@ -64,8 +64,11 @@ class Hash(Collection[Value]):
         return self._fields(await self._get(wanted)) if wanted else {}
 
     async def all(self) -> dict[str, Value]:
-        """Returns all fields, in the order of their names."""
-        return self._fields(await self._get(()))
+        """Returns all fields, in the order of their names.
+
+        Raises UndecodableValue if the codec cannot decode one. For `get` and `get_many`, it is a miss.
+        """
+        return self._all_fields(await self._get(()))
 
     async def get_or_load(
         self,
@@ -77,7 +80,7 @@ class Hash(Collection[Value]):
         One caller loads the hash, while all others, in any process, wait for it. There may be 10,000 fields.
         """
         found = await self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._setting, options)
-        return self._fields(found)
+        return self._all_fields(found)
 
     async def incr(
         self, name: str, delta: int = 1, *, initial: int = 0, **options: Unpack[WriteOptions]
@@ -112,6 +115,10 @@ class Hash(Collection[Value]):
 
     async def _get(self, names: Iterable[str]) -> Any:
         return await self._read(pb.HashGetRequest(key=self.key, names=names))
+
+    def _all_fields(self, found: Any) -> dict[str, Value]:
+        decode = self._client._values.decode
+        return {field.name: decode(self.key, field.value) for field in found.fields}
 
     def _fields(self, found: Any) -> dict[str, Value]:
         return self._client._values.read_many({field.name: field.value for field in found.fields})

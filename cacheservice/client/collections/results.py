@@ -20,7 +20,7 @@ class CollectionWrite:
     """The result of a write. It is true if the write took place."""
 
     done: bool
-    """False only if the collection has another version than `if_version`."""
+    """False only if `if_version` or `if_present` was not met."""
     version: int
     """The collection's version now; 0 if it does not exist, because it is empty."""
     size: int

@@ -7,13 +7,24 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Generic, Literal, Unpack, get_args
 
 from cacheservice.client.collections.calls import CollectionCalls
-from cacheservice.client.collections.collection import Collection, LoadOptions, WriteOptions, checked_count
+from cacheservice.client.collections.collection import (
+    Collection,
+    LoadOptions,
+    WriteOptions,
+    check_complete,
+    checked_count,
+)
 from cacheservice.client.collections.members import Member, Members
 from cacheservice.client.collections.results import Incremented, MembersWrite, members_write, state_of
-from cacheservice.client.values.arguments import check_mapping, checked_float, checked_text, checked_uint32
+from cacheservice.client.values.arguments import (
+    check_mapping,
+    checked_bound,
+    checked_score,
+    checked_text,
+    checked_uint32,
+)
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import valid_keys
-from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import collections_pb2 as pb
 
 OnlyIf = Literal["absent", "present", "greater", "less"]
@@ -38,6 +49,9 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         newest = await feed.range(count=20, highest_first=True)
 
     Ranks count from 0, from the lowest score, or with `highest_first` from the highest.
+
+    Scores are doubles. A number that a double would round, such as most ints above 2**53, raises
+    InvalidArgument.
 
     Writes take the options of WriteOptions.
     """
@@ -83,7 +97,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         request = pb.SortedSetIncrementRequest(
             key=self.key,
             member=self._members.text(member),
-            delta=checked_float("delta", delta),
+            delta=checked_score("delta", delta),
             keep_highest=checked_uint32("keep_highest", keep_highest),
             keep_lowest=checked_uint32("keep_lowest", keep_lowest),
         )
@@ -114,10 +128,12 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         return members_write(await self._write(request, options))
 
     async def range(
-        self, first: int = 0, count: int = MAX_BATCH, *, highest_first: bool = False
+        self, first: int = 0, count: int | None = None, *, highest_first: bool = False
     ) -> list[tuple[Member, float]]:
-        """Returns up to `count` members, with their scores, from the rank `first` on."""
-        return self._pairs(await self._read(self._ranks(first, count, highest_first)))
+        """Returns the members with their scores from the rank `first` on: all, or up to `count` (1 to
+        10,000)."""
+        request = self._ranks(first, count, highest_first)
+        return self._pairs(request, await self._read(request))
 
     async def range_by_score(
         self,
@@ -125,22 +141,23 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         high: float = math.inf,
         *,
         offset: int = 0,
-        count: int = MAX_BATCH,
+        count: int | None = None,
         highest_first: bool = False,
     ) -> list[tuple[Member, float]]:
         """Returns the members with scores from `low` to `high`, both included.
 
-        It leaves out the first `offset`, and returns up to `count`. `math.nextafter(low, math.inf)` is the
-        least score above `low`.
+        It leaves out the first `offset`, and returns all others or up to `count`.
+        `math.nextafter(low, math.inf)` is the least score above `low`.
         """
         request = pb.SortedSetRangeRequest(
             key=self.key,
             scores=_between(low, high),
             highest_first=bool(highest_first),
             offset=checked_uint32("offset", offset),
-            limit=checked_count(count),
+            limit=0 if count is None else checked_count(count),
+            unlimited=count is None,
         )
-        return self._pairs(await self._read(request))
+        return self._pairs(request, await self._read(request))
 
     async def entries(
         self, prefix: str, first: int = 0, count: int = 20, *, highest_first: bool = True
@@ -150,7 +167,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         The value is None if there is none. The node that is asked collects them, so this is a single call.
         But if the near cache keeps this key, the members come from there, and the values from `get_many`.
         """
-        request = self._ranks(first, count, highest_first)
+        request = self._ranks(first, checked_count(count), highest_first)
         if self.key.startswith(self._client._kept_prefixes):
             return await self._kept_entries(request, checked_text("prefix", prefix))
         request.values_under = checked_text("prefix", prefix)
@@ -171,7 +188,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         self,
         loader: Callable[[str], Awaitable[Mapping[Member, float] | None]],
         first: int = 0,
-        count: int = MAX_BATCH,
+        count: int | None = None,
         *,
         highest_first: bool = False,
         **options: Unpack[LoadOptions],
@@ -182,13 +199,12 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
         One caller loads the set, while all others, in any process, wait for it. There may be 10,000 members.
         """
-        found = await self._read_or_load(
-            self._ranks(first, count, highest_first), loader, self._adding, options
-        )
+        request = self._ranks(first, count, highest_first)
+        found = await self._read_or_load(request, loader, self._adding, options)
         if not isinstance(found, pb.SortedSetAddRequest):
-            return self._pairs(found)
+            return self._pairs(request, found)
         ranked = sorted((each.score, each.member.encode(), each.member) for each in found.members)
-        chosen = (ranked[::-1] if highest_first else ranked)[first : first + count]
+        chosen = (ranked[::-1] if highest_first else ranked)[first:][:count]
         members = self._members.read([text for _, _, text in chosen])
         return [(member, score) for member, (score, _, _) in zip(members, chosen, strict=True)]
 
@@ -226,28 +242,32 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         request = pb.SortedSetAddRequest(key=self.key)
         add, text = request.members.add, self._members.text
         for member, score in scores.items():
-            add(member=text(member), score=checked_float("a score", score))
+            add(member=text(member), score=checked_score("a score", score))
         return request
 
     async def _scores(self, members: Iterable[Member]) -> Any:
         request = pb.SortedSetScoresRequest(key=self.key, members=self._members.texts(members))
         return await self._read(request)
 
-    def _ranks(self, first: int, count: int, highest_first: bool) -> pb.SortedSetRangeRequest:
-        request = pb.SortedSetRangeRequest(
-            key=self.key, highest_first=bool(highest_first), limit=checked_count(count)
-        )
+    def _ranks(self, first: int, count: int | None, highest_first: bool) -> pb.SortedSetRangeRequest:
+        request = pb.SortedSetRangeRequest(key=self.key, highest_first=bool(highest_first))
+        if count is None:
+            request.unlimited = True
+        else:
+            request.limit = checked_count(count)
         if first or type(first) is not int:
             request.ranks.first = checked_uint32("first", first)
         return request
 
-    def _pairs(self, found: Any) -> list[tuple[Member, float]]:
+    def _pairs(self, request: pb.SortedSetRangeRequest, found: Any) -> list[tuple[Member, float]]:
+        if request.unlimited:
+            check_complete(self.key, len(found.members), found.matching - request.offset)
         return list(zip(self._members.read(found.members), found.scores, strict=True))
 
 
 def _between(low: float | None, high: float | None) -> pb.ScoreRange:
     """None is no bound."""
     return pb.ScoreRange(
-        min=None if low is None else checked_float("low", low),
-        max=None if high is None else checked_float("high", high),
+        min=None if low is None else checked_bound("low", low, math.inf),
+        max=None if high is None else checked_bound("high", high, -math.inf),
     )

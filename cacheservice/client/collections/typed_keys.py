@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any
 
 from cacheservice.client.batching.operations import LookupBatch, OperationBatch
-from cacheservice.client.collections.calls import operation_of
+from cacheservice.client.collections.calls import Pop, operation_of
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.loading import CollectionsAsValues
 from cacheservice.client.collections.members import Member
+from cacheservice.client.collections.pops import Pops
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.collections.unsorted_set import UnsortedSet
 from cacheservice.client.collections.value_list import ValueList
@@ -39,6 +40,7 @@ class TypedKeys(ManyKeys[Value]):
         self.collection_read_through = ReadThrough(
             self.collection_loads, Values(None, None), self._remove_unreadable
         )
+        self._pops = Pops(lambda request: self._operate(request.key, request, is_write=True))
         super()._begin()
 
     def _collection_loading(self) -> ReadThrough:
@@ -47,6 +49,7 @@ class TypedKeys(ManyKeys[Value]):
         return self.collection_read_through
 
     async def _close_loads(self) -> None:
+        await self._pops.close()
         await self.collection_read_through.close()
         await super()._close_loads()
 
@@ -68,6 +71,9 @@ class TypedKeys(ManyKeys[Value]):
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
         """Sends a request of CollectionService in a batch with others. Returns the response."""
+        if not is_write and key in self._pops.undoing:
+            self._router()  # Binds the client to the running event loop.
+            await self._pops.settle(key, self._timeout)
         if self._near is not None and not is_write and self._near.keeps(key):
             self._router()  # Binds the client to the running event loop, which has its own copies.
             return await read_collection(self._near.copies, key, request, self._read_collection)
@@ -76,6 +82,17 @@ class TypedKeys(ManyKeys[Value]):
             return await self._execute(LookupBatch, key, operation, request.ByteSize())
         with self._writing((key,)):
             return await self._execute(OperationBatch, key, operation, request.ByteSize())
+
+    async def _pop(self, pop: Pop) -> Any:
+        self._router()  # Binds the client to the running event loop.
+        await self._pops.settle(pop.request.key, self._timeout)
+        return await self._pops.run(pop)
+
+    async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+        self._loading()  # Binds the client to the running event loop.
+        self._pops.undo(pop)
+        if wait:
+            await self._pops.settle(pop.request.key)
 
     async def _read_collection(self, key: str, request: Any) -> Any:
         return await self._execute(LookupBatch, key, operation_of(request), request.ByteSize())

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final, Unpack
+from dataclasses import replace
+from typing import Any, Unpack
 
-from cacheservice.client.collections.collection import Collection, LoadOptions, WriteOptions, checked_count
+from cacheservice.client.collections.calls import Pop
+from cacheservice.client.collections.collection import (
+    Collection,
+    LoadOptions,
+    WriteOptions,
+    check_complete,
+    checked_count,
+    set_terms,
+)
 from cacheservice.client.collections.results import CollectionWrite, Popped, state_of
 from cacheservice.client.values.arguments import checked_int32, checked_not_one, checked_uint32
 from cacheservice.client.values.codecs import Value
-from cacheservice.errors import OutcomeUnknown, shown
-from cacheservice.limits import MAX_BATCH
+from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, shown
 from cacheservice.v1 import collections_pb2 as pb
-
-_MISSING: Final = object()
 
 
 class ValueList(Collection[Value]):
@@ -23,7 +29,7 @@ class ValueList(Collection[Value]):
         await recent.push(b"page-7", at_front=True, keep_newest=100)
         print(await recent.range(count=10))
 
-    Writes take the options of WriteOptions. Elements that the codec cannot decode are left out.
+    Writes take the options of WriteOptions.
     """
 
     __slots__ = ()
@@ -49,35 +55,47 @@ class ValueList(Collection[Value]):
     ) -> Popped[Value]:
         """Removes up to `count` elements from the end, or `at_front`, and returns them.
 
-        Raises OutcomeUnknown if they were removed, but the answer that had them was lost with its node.
+        If the call is cancelled or interrupted, the elements are pushed back to where they were.
+
+        Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
+        and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
+        elements were removed, but the answer that had them was lost with its node.
         """
         request = pb.ListPopRequest(key=self.key, count=checked_count(count), at_front=bool(at_front))
-        response = await self._write(request, options, is_idempotent=False)
-        if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
-            raise OutcomeUnknown(f"elements of {shown(self.key)} were removed, but the answer was lost")
-        return Popped(*state_of(response), self._elements(response.elements))
+        set_terms(request.terms, False, **options)
+        pop = Pop(request)
+        try:
+            response = await self._client._pop(pop)
+            if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
+                raise OutcomeUnknown(f"elements of {shown(self.key)} were removed, but the answer was lost")
+            return Popped(*state_of(response), await self._decode_popped(pop, response.elements))
+        except (CacheServiceError, GeneratorExit):
+            raise  # The pop itself has failed, or the event loop is gone.
+        except BaseException:
+            await self._client._undo_pop(pop)
+            raise
 
-    async def range(self, first: int = 0, count: int = MAX_BATCH) -> list[Value]:
-        """Returns up to `count` elements from the position `first` on; -1 is that of the last one."""
-        return self._elements((await self._read(self._positions(first, count))).elements)
+    async def range(self, first: int = 0, count: int | None = None) -> list[Value]:
+        """Returns the elements from the position `first` on: all, or up to `count` (1 to 10,000).
+
+        -1 is the position of the last element. Raises UndecodableValue if the codec cannot decode one.
+        """
+        request = self._positions(first, count)
+        return self._elements(request, await self._read(request))
 
     async def get_or_load(
         self,
         loader: Callable[[str], Awaitable[Sequence[Value] | None]],
         first: int = 0,
-        count: int = MAX_BATCH,
+        count: int | None = None,
         **options: Unpack[LoadOptions],
     ) -> list[Value]:
         """Like `range`. But if there is no such list, calls `loader` with the key, for all its elements.
 
         One caller loads the list, while all others, in any process, wait for it. There may be 10,000.
         """
-        found = await self._read_or_load(self._positions(first, count), loader, self._pushing, options)
-        elements = found.elements
-        if isinstance(found, pb.ListPushRequest):
-            start = first if first >= 0 else max(0, len(elements) + first)
-            elements = elements[start : start + count]
-        return self._elements(elements)
+        request = self._positions(first, count)
+        return self._elements(request, await self._read_or_load(request, loader, self._pushing, options))
 
     async def size(self) -> int:
         return int((await self._read(self._positions(0, 1))).size)
@@ -88,12 +106,43 @@ class ValueList(Collection[Value]):
         encode = self._client._values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
-    def _positions(self, first: int, count: int) -> pb.ListRangeRequest:
+    def _positions(self, first: int, count: int | None) -> pb.ListRangeRequest:
         return pb.ListRangeRequest(
-            key=self.key, first=checked_int32("first", first), count=checked_count(count)
+            key=self.key,
+            first=checked_int32("first", first),
+            count=0 if count is None else checked_count(count),
+            unlimited=count is None,
         )
 
-    def _elements(self, encoded: Iterable[bytes]) -> list[Value]:
-        read = self._client._values.read
-        elements: list[Any] = [read(self.key, data, _MISSING) for data in encoded]
-        return [element for element in elements if element is not _MISSING]
+    def _elements(self, request: pb.ListRangeRequest, found: Any) -> list[Value]:
+        """`found` is the response to the request, or the write of a whole list that was loaded."""
+        elements = found.elements
+        if isinstance(found, pb.ListPushRequest):
+            elements = elements[request.first :][: request.count or None]
+        elif request.unlimited:
+            check_complete(self.key, len(elements), len(range(found.size)[request.first :]))
+        decode = self._client._values.decode
+        return [decode(self.key, data) for data in elements]
+
+    async def _decode_popped(self, pop: Pop, encoded: Sequence[bytes]) -> list[Value]:
+        elements: list[Value] = []
+        errors: dict[int, UndecodableValue] = {}
+        for position, data in enumerate(encoded):
+            try:
+                elements.append(self._client._values.decode(self.key, data))
+            except UndecodableValue as error:
+                errors[position] = error
+        if not errors:
+            return elements
+        first = next(iter(errors.values()))
+        failure = UndecodableValue(
+            f"{first.message}; {len(errors)} such element(s) left the list, and are in `undecodable` of"
+            " this error",
+            key=self.key,
+        )
+        failure.undecodable = tuple(encoded[position] for position in errors)
+        # `pop` keeps the undecodable elements, in case the caller is interrupted before it gets the error.
+        others = replace(pop, excluded=frozenset(errors))
+        pop.excluded = frozenset(range(len(encoded))) - others.excluded
+        await self._client._undo_pop(others, wait=True)
+        raise failure from first.__cause__

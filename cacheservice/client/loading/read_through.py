@@ -56,7 +56,7 @@ def loaded_on(
     return replace(terms, cache_if=cache_if)
 
 
-@lru_cache(TERMS_REMEMBERED)
+@lru_cache(TERMS_REMEMBERED, typed=True)
 def _durations(
     ttl: Duration, stale: Duration, stale_if_error: Duration, absent_ttl: Duration, tags: tuple[str, ...]
 ) -> CachingOptions:

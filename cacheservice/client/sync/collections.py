@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar, Unpack
 
 from cacheservice.client.client import Client
+from cacheservice.client.collections.calls import Pop
 from cacheservice.client.collections.collection import LoadOptions, WriteOptions
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.members import Member
@@ -26,7 +27,6 @@ from cacheservice.client.sync import read_through
 from cacheservice.client.values.arguments import Duration, called_here
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
-from cacheservice.limits import MAX_BATCH
 
 Result = TypeVar("Result")
 
@@ -72,6 +72,12 @@ class BlockingCalls(Generic[Value]):
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
         return self._client._run(lambda cache: cache._operate(key, request, is_write=is_write))
+
+    async def _pop(self, pop: Pop) -> Any:
+        return self._client._run(lambda cache: cache._pop(pop))
+
+    async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+        self._client._run(lambda cache: cache._undo_pop(pop, wait=wait))
 
     async def _find_collection(self, key: str, request: Any) -> Any:
         return self._client._run(lambda cache: cache._find_collection(key, request))
@@ -165,9 +171,9 @@ class SyncSortedSet(Generic[Member, Value]):
         return _now(self._set.remove_scores(low, high, **options))
 
     def range(
-        self, first: int = 0, count: int = MAX_BATCH, *, highest_first: bool = False
+        self, first: int = 0, count: int | None = None, *, highest_first: bool = False
     ) -> list[tuple[Member, float]]:
-        """Returns up to `count` members, with their scores, from the rank `first` on."""
+        """Returns the members with their scores from the rank `first` on: all, or up to `count`."""
         return _now(self._set.range(first, count, highest_first=highest_first))
 
     def range_by_score(
@@ -176,7 +182,7 @@ class SyncSortedSet(Generic[Member, Value]):
         high: float = math.inf,
         *,
         offset: int = 0,
-        count: int = MAX_BATCH,
+        count: int | None = None,
         highest_first: bool = False,
     ) -> list[tuple[Member, float]]:
         """Returns the members with scores from `low` to `high`, both included."""
@@ -198,7 +204,7 @@ class SyncSortedSet(Generic[Member, Value]):
         self,
         loader: Callable[[str], Mapping[Member, float] | None],
         first: int = 0,
-        count: int = MAX_BATCH,
+        count: int | None = None,
         *,
         highest_first: bool = False,
         **options: Unpack[LoadOptions],
@@ -299,15 +305,15 @@ class SyncValueList(Generic[Value]):
         """Removes up to `count` elements from the end, or `at_front`, and returns them."""
         return _now(self._list.pop(count, at_front=at_front, **options))
 
-    def range(self, first: int = 0, count: int = MAX_BATCH) -> list[Value]:
-        """Returns up to `count` elements from the position `first` on; -1 is that of the last one."""
+    def range(self, first: int = 0, count: int | None = None) -> list[Value]:
+        """Returns the elements from the position `first` on (-1: the last): all, or up to `count`."""
         return _now(self._list.range(first, count))
 
     def get_or_load(
         self,
         loader: Callable[[str], Sequence[Value] | None],
         first: int = 0,
-        count: int = MAX_BATCH,
+        count: int | None = None,
         **options: Unpack[LoadOptions],
     ) -> list[Value]:
         """Like `range`. But if there is no such list, calls `loader` with the key, for all its elements."""

@@ -7,6 +7,7 @@ import operator
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from decimal import Decimal
+from fractions import Fraction
 from functools import partial
 from inspect import isawaitable
 from typing import Any, TypeAlias
@@ -36,7 +37,7 @@ def checked_seconds(name: str, duration: Duration) -> float:
         return 0
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    if not isinstance(duration, int | float | Decimal):
+    if isinstance(duration, bool) or not isinstance(duration, int | float | Decimal):
         kind = type(duration).__name__
         raise TypeError(f"{name} must be a number of seconds or a timedelta, not {kind}")
     try:
@@ -119,24 +120,67 @@ def check_mapping(name: str, given: object, of: str) -> None:
         raise TypeError(f"{name} must be a mapping of {of}, not {type(given).__name__}")
 
 
-def checked_float(name: str, number: float) -> float:
-    """Returns a number of any type, such as Decimal, as a float. It may be infinite, but not NaN."""
+def checked_score(name: str, number: float) -> float:
+    """Returns a number of any type as a float. Raises InvalidArgument if that would round it."""
+    nearest = _nearest_float(name, number)
+    if type(number) is not float and _rounding_error(number, nearest):
+        bound = "a number that a double holds without rounding, such as an int of up to 2**53"
+        raise InvalidArgument.of(name, bound, f"{number}; pass float(...) of it to accept {nearest!r}")
+    return nearest
+
+
+def checked_bound(name: str, number: float, inwards: float) -> float:
+    """Returns the end of a range of scores as a float. One that a float cannot hold is rounded towards
+    `inwards`, an infinity, so that the range contains the same scores."""
+    nearest = _nearest_float(name, number)
+    error = 0 if type(number) is float else _rounding_error(number, nearest)
+    return math.nextafter(nearest, inwards) if error and (error > 0) != (inwards > 0) else nearest
+
+
+def _nearest_float(name: str, number: float) -> float:
+    """The result may be infinite if the number is, but not NaN."""
+    nearest = number
     if type(number) is not float:
-        if not hasattr(number, "__float__"):
+        if isinstance(number, bool) or not hasattr(number, "__float__"):
             raise TypeError(f"{name} must be a number, not {type(number).__name__}")
         try:
-            number = float(number)
+            nearest = float(number)
         except OverflowError:
-            raise InvalidArgument.of(name, "a number that fits a float", "a larger one") from None
-    if math.isnan(number):
+            nearest = math.inf
+        except ValueError:  # A signalling NaN.
+            nearest = math.nan
+        if math.isinf(nearest) and nearest != number:
+            raise InvalidArgument.of(name, "a number that fits a float", "a larger one")
+    if math.isnan(nearest):
         raise InvalidArgument.of(name, "a number", "NaN")
-    return number
+    return nearest
+
+
+def _rounding_error(number: Any, nearest: float) -> int:
+    """Returns 1 if the float is above the number, -1 if it is below, and 0 if it stands for the number.
+
+    A fraction such as Decimal("19.99") counts as held if the float prints as the same number.
+    """
+    if hasattr(number, "__index__"):
+        whole = operator.index(number)  # NumPy would compare its integers as floats.
+        return (nearest > whole) - (nearest < whole)
+    if not isinstance(number, Decimal | Fraction) or (
+        not nearest.is_integer() and math.isfinite(nearest) and Fraction(repr(nearest)) == number
+    ):
+        return 0
+    exact = Fraction(nearest) if math.isfinite(nearest) else number
+    return int(exact > number) - int(exact < number)
 
 
 def checked_milliseconds(name: str, duration: Duration) -> int:
-    """Returns the duration in milliseconds, rounded, but at least 1 unless it is 0."""
+    """Returns the duration in milliseconds, rounded, but at least 1 unless it is 0.
+
+    A time to live of timedelta(0) is refused: it says that no time is left, while 0 may mean no expiry.
+    """
     seconds = duration if type(duration) is int else checked_seconds(name, duration)
-    if seconds == 0:
+    if not duration:
+        if name in ("ttl", "field_ttl") and isinstance(duration, timedelta):
+            raise InvalidArgument.of(name, "a timedelta above 0, or None for the default", "an empty one")
         return 0
     if not 0 < seconds <= MAX_TTL_SECONDS:
         got = f"{checked_seconds(name, duration):.15g}"

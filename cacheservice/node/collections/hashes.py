@@ -22,6 +22,8 @@ from cacheservice.node.counters import added
 
 NEVER: Final = 2**64 - 1
 TIME_BYTES: Final = 8
+_MAX_TTL_MS: Final = 2**47
+"""Bounds the times of imported fields, which may be anything below NEVER."""
 _NEVER_PACKED: Final = b"\xff" * TIME_BYTES
 
 ExpiringValue: TypeAlias = tuple[bytes, int]
@@ -71,6 +73,11 @@ class PackedHash:
             return 0
         times = [time for time in self._expires if self._now < time < NEVER]
         return min(times) - self._now if times else 0
+
+    def longest_ttl_ms(self) -> int:
+        """Returns the time until the last field expires, at least 1; 0 if some field never does."""
+        last = NEVER if self._expires is None else max(self._expires)
+        return 0 if last == NEVER else min(max(1, last - self._now), _MAX_TTL_MS)
 
     def get(self, fields: Collection[bytes]) -> dict[bytes, ExpiringValue]:
         """Returns those of the fields that are there. O(log n) for each."""

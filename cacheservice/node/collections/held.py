@@ -61,9 +61,21 @@ class Held:
     If nothing begins there, or a hash whose fields have all expired, the key has no collection.
     """
 
-    __slots__ = ("_ids", "entry_version", "now", "packed", "random", "start", "value_start", "version")
+    __slots__ = (
+        "_ids",
+        "entry_version",
+        "now",
+        "packed",
+        "random",
+        "start",
+        "ttl_ms",
+        "value_start",
+        "version",
+    )
 
-    def __init__(self, packed: bytes, value_start: int, version: int, now: int, random: Random) -> None:
+    def __init__(
+        self, packed: bytes, value_start: int, version: int, now: int, random: Random, ttl_ms: int = 0
+    ) -> None:
         """The entry's value begins at `value_start`. `now` is in ms since 1970."""
         self.packed = packed
         self.value_start = value_start
@@ -72,6 +84,8 @@ class Held:
         self.version = version if _has_rows(packed, self.start, now) else 0
         """0 if the key has no collection."""
         self.now = now
+        self.ttl_ms = ttl_ms
+        """Time until the entry expires; 0 for never."""
         self.random = random
         """For operations that choose at random."""
         self._ids = min(value_start + _COUNT.size, self.start)

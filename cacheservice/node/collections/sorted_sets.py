@@ -13,17 +13,19 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping
 from enum import IntEnum
-from math import inf, isnan
+from math import inf, isinf, isnan
 from typing import Final, NamedTuple, TypeAlias, cast
 from zlib import crc32
 
-from cacheservice.errors import FailedPrecondition
+from cacheservice.errors import CounterOverflow, FailedPrecondition
 from cacheservice.node.collections.edit import Edit, Part
 from cacheservice.node.collections.form import FORM, HEADER, SORTED_SET, opened
 from cacheservice.node.collections.splicing import Cut, alters, growth, keeping, merged, spliced
 from cacheservice.node.collections.strings import MANY, PackedStrings
 
 SCORE_BYTES: Final = 8
+_MAX_WHOLE: Final = 2.0**64
+"""Whole scores below this are counts, ids or times, whose sums must be exact."""
 
 Scored: TypeAlias = tuple[list[bytes], list[float]]
 """Members, and the score of each."""
@@ -138,12 +140,10 @@ class PackedSortedSet:
         """Adds to the scores of members, or to 0 if they are absent. Returns the edit and the sums.
 
         `keep` and the cost are as for `add`, but each member is found twice. Raises FailedPrecondition if an
-        infinite score would meet its opposite.
+        infinite score would meet its opposite, and CounterOverflow if a double cannot hold a sum.
         """
         found = zip(deltas.items(), self.scores_of(deltas), strict=True)
-        scores = {member: (score or 0.0) + delta for (member, delta), score in found}
-        if any(map(isnan, scores.values())):
-            raise FailedPrecondition("the sum of an infinite score and its opposite is not a number")
+        scores = {member: _sum(score or 0.0, delta) for (member, delta), score in found}
         return self.add(scores, keep=keep)[0], list(scores.values())
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
@@ -225,6 +225,21 @@ class PackedSortedSet:
             members.reverse()
             scores.reverse()
         return members, scores
+
+
+def _sum(score: float, delta: float) -> float:
+    """Adds two scores. Fractions are rounded as in all floating-point arithmetic; whole numbers are not."""
+    total = score + delta
+    if isnan(total):
+        raise FailedPrecondition("the sum of an infinite score and its opposite is not a number")
+    overflows = isinf(total) and not (isinf(score) or isinf(delta))
+    if overflows or (_is_whole(score) and _is_whole(delta) and int(score) + int(delta) != int(total)):
+        raise CounterOverflow(f"a score is a double, which cannot hold the sum of {score!r} and {delta!r}")
+    return total
+
+
+def _is_whole(number: float) -> bool:
+    return abs(number) < _MAX_WHOLE and number.is_integer()
 
 
 def _is_written(rule: AddRule, old: float | None, new: float) -> bool:

@@ -7,8 +7,9 @@ from random import Random
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import WrongKind
+from cacheservice.errors import InvalidArgument, WrongKind
 from cacheservice.node.collections.edit import Edit, Part, Patch
+from cacheservice.node.collections.expiry import expire_with_fields, own_expiry
 from cacheservice.node.collections.form import HASH, check_count, check_size, count_in, kind_at, wrong_kind
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.held import ID_SECONDS, NO_IDS, Held, start_of
@@ -27,6 +28,7 @@ from cacheservice.store import (
     Packed,
     is_absent,
     is_collection,
+    load_ms_of,
     pack,
     parted,
     tags_of,
@@ -67,12 +69,16 @@ class Collections:
         response, size = operation.read(held)
         answer = CollectionRead(response, size, any(one.version for one in held))
         if operation.for_copy and answer.found:
-            answer.copy_ttl_ms = _unchanged_ms(held[0], now)
+            answer.copy_ttl_ms = _unchanged_ms(held[0])
         return answer
 
     def write(self, operation: WriteCollection) -> tuple[CollectionWritten, Change | None]:
-        """Raises WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed nothing."""
+        """Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed
+        nothing."""
         now = self._clock.now_ms()
+        if operation.renews and not operation.ttl_ms and not self._expires(operation.key, 0, now):
+            bound = "above 0 to renew a time to live, unless the namespace has a default"
+            raise InvalidArgument.of("terms.ttl_seconds", bound, "0")
         packed = self._entries.store.peek(operation.key, now)
         held = self._held(packed, now)
         skipped = self._why_not(operation, held)
@@ -88,7 +94,7 @@ class Collections:
         if operation.lease_token:
             held = self._held(None, now)
         edit, response = operation.write(held)
-        if edit is None and held.version and (operation.renews or operation.request_id):
+        if edit is None and held.version and (operation.request_id or _sets_ttl(operation, held, now)):
             edit = Edit(held.packed, [(held.start, len(held.packed))])
         if edit is None:
             change = None if held.version else self._missed(operation, held, now)
@@ -162,10 +168,15 @@ class Collections:
         key = operation.key
         edit = Edit(held.packed, parts)
         version = version_in(operation.lease_token) or self._entries.reading()
-        head = pack(self._entry(operation, held, version, now))
+        entry = self._entry(operation, held, version, now)
+        head = pack(entry)
         packed = Packed(edit.value(head))
-        size = count_in(packed, start_of(packed, len(head)))
+        start = start_of(packed, len(head))
+        size = count_in(packed, start)
         check_count(size)
+        if expire_with_fields(entry, packed, start, now, held.now):
+            head = pack(entry)
+            packed = Packed(edit.value(head))
         if not size:
             # Ids alone: a miss for everybody, that is kept for as long as they count.
             head = pack(Entry(b"", version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True))
@@ -180,9 +191,8 @@ class Collections:
 
     def _entry(self, operation: WriteCollection, held: Held, version: int, now: int) -> Entry:
         """Returns the new entry without its value."""
-        if held.version and not operation.renews:
-            ttl_ms = ttl_of(held.packed, now)
-            expires = now + ttl_ms if ttl_ms else 0
+        if held.version and not _sets_ttl(operation, held, now):
+            expires = _own_expiry(held, now)
         else:
             expires = self._expires(operation.key, operation.ttl_ms, now)
         tags = tags_of(held.packed) if held.version else operation.tags
@@ -211,12 +221,23 @@ class Collections:
             return Held(b"", 0, 0, wall_ms, self._random)
         if not is_collection(packed):
             raise wrong_kind("value", "collection")
-        return Held(packed, value_start(packed), version_of(packed), wall_ms, self._random)
+        return Held(
+            packed, value_start(packed), version_of(packed), wall_ms, self._random, ttl_of(packed, now)
+        )
 
 
-def _unchanged_ms(held: Held, now: int) -> int:
+def _own_expiry(held: Held, now: int) -> int:
+    return own_expiry(now + held.ttl_ms if held.ttl_ms else 0, load_ms_of(held.packed))
+
+
+def _sets_ttl(operation: WriteCollection, held: Held, now: int) -> bool:
+    """Whether the write's time to live applies to an existing collection: if it renews, or there is none."""
+    return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(held, now))
+
+
+def _unchanged_ms(held: Held) -> int:
     """Returns the time until the collection expires, or one of its fields; 0 for never."""
-    ttl_ms = ttl_of(held.packed, now)
+    ttl_ms = held.ttl_ms
     if held.packed[held.start] != HASH:
         return ttl_ms
     field_ms = PackedHash(held.packed, held.start, now=held.now).shortest_ttl_ms()

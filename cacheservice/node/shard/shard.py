@@ -10,7 +10,8 @@ from typing import cast
 from cacheservice.clock import Clock
 from cacheservice.errors import ResourceExhausted
 from cacheservice.node.budgets import Budgets
-from cacheservice.node.collections.held import NO_IDS
+from cacheservice.node.collections.expiry import expire_with_fields
+from cacheservice.node.collections.held import NO_IDS, start_of
 from cacheservice.node.counters import added
 from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond
 from cacheservice.node.shard.collections import MAX_COLLECTION_BYTES, Collections
@@ -388,6 +389,7 @@ class Shard(VersionedEntries):
         if operation.collection:
             entry.collection, value = True, NO_IDS + bytes(value)
             entry.stale_ms = entry.stale_if_error_ms = 0
+            expire_with_fields(entry, value, len(NO_IDS), now, self._clock.wall_ms())
         return SetAnswer(True, entry.version), self._write(key, entry, value)
 
     def _why_not(self, operation: Set, held: int) -> NotStored | None:
@@ -438,6 +440,8 @@ class Shard(VersionedEntries):
         expires, _, _ = self._terms(operation.key, operation.ttl_ms, 0, now)
         version = self._versions.next()
         entry = replace(current, version=version, expires=expires)
+        if entry.collection:
+            expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, self._clock.wall_ms())
         return TouchAnswer(True, entry.version), self._write(operation.key, entry)
 
     def _increment(self, operation: Increment) -> tuple[IncrementAnswer, Change | None]:
@@ -455,7 +459,7 @@ class Shard(VersionedEntries):
             str(total).encode(),
             self._versions.next(),
             created=now,
-            expires=current.expires if current else expires,
+            expires=current.expires if current and (current.expires or not operation.ttl_ms) else expires,
             tags=tags,
         )
         return IncrementAnswer(total, entry.version), self._write(operation.key, entry)

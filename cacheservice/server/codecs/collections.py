@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from operator import methodcaller
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.limits import MAX_BATCH, MAX_MEMBER_BYTES
+from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_ELEMENTS, MAX_MEMBER_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.held import Held
@@ -25,6 +25,7 @@ from cacheservice.node.shard.operations import (
 from cacheservice.ring import hash_tag
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_
 from cacheservice.server.codecs.member_values import MemberValues
+from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
 
 MAX_COMBINED_SETS: Final = 100
@@ -97,7 +98,7 @@ def _complete(response: Any, answer: CollectionRead | CollectionWritten) -> None
 
 
 def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
-    batch_size("members", request.members)
+    _check_length("members", request.members)
     scores = {_name("members", one.member): _score("members", one.score) for one in request.members}
     if request.rule not in pb.ScoreRule.values():
         raise InvalidArgument.of("rule", "a ScoreRule, 0 to 4", str(request.rule))
@@ -155,7 +156,9 @@ class _Range:
         self._descending: bool = request.highest_first
         self._scored = not request.without_scores
         self._offset: int = request.offset
-        self._limit = _limit("limit", request.limit)
+        self._limit = _limit("limit", request.limit, request.unlimited)
+        if request.unlimited and request.HasField("values_under"):
+            raise InvalidArgument.of("unlimited", "false where values_under is present", "true")
         self._scores = _score_range(request.scores) if which == "scores" else None
         self._start, self._stop = _ranks(request.ranks) if which == "ranks" else (0, None)
 
@@ -172,6 +175,8 @@ class _Range:
             response.matching = found.count(self._scores)
             members, scores = found.by_score(self._scores, self._offset, self._limit, descending=descending)
         response.members.extend(members)
+        if self._offset + len(members) < response.matching:
+            response.has_more = True
         if self._scored:
             response.scores.extend(scores)
         response.size, response.version = found.size, held[0].version
@@ -195,7 +200,7 @@ def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
 
 
 def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
-    batch_size("fields", request.fields)
+    _check_length("fields", request.fields)
     fields = {
         _name("fields", field.name): (field.value, milliseconds("fields.ttl_seconds", field.ttl_seconds))
         for field in request.fields
@@ -255,7 +260,7 @@ def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
 
 
 def _list_push(request: pb.ListPushRequest) -> WriteCollection:
-    batch_size("elements", request.elements)
+    _check_length("elements", request.elements)
     elements, keep, at_front = list(request.elements), request.keep_newest, request.at_front
 
     def write(held: Held) -> tuple[Edit | None, Any]:
@@ -272,19 +277,23 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
     def write(held: Held) -> tuple[Edit | None, Any]:
         found = _list(held)
         edit, elements = (found.pop_front if at_front else found.pop_back)(count)
-        return edit, pb.ListPopResponse(elements=elements)
+        if not elements:
+            return edit, pb.ListPopResponse()
+        ttl = held.ttl_ms / 1_000
+        return edit, pb.ListPopResponse(elements=elements, ttl_seconds=ttl, tags=tags_of(held.packed))
 
     return _write(request, write, may_repeat=False)
 
 
 def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
-    first, count = request.first, _limit("count", request.count)
+    first, count = request.first, _limit("count", request.count, request.unlimited)
 
     def read(held: Held) -> tuple[Any, int]:
         found = _list(held)
         start = first if first >= 0 else max(0, found.size + first)
         elements = found.elements(start, start + count)
         response = pb.ListRangeResponse(elements=elements, size=found.size, version=held.version)
+        response.has_more = start + count < found.size
         return response, _size_of(elements)
 
     return _read(request, read)
@@ -330,9 +339,12 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
 
     def read(held: Held) -> tuple[Any, int]:
         found = _set(held)
-        members = found.sample(limit, held.random) if at_random else found.page(limit, after)
-        texts: Any = members
-        response = pb.SetMembersResponse(members=texts, size=found.size, version=held.version)
+        members = found.sample(limit, held.random) if at_random else found.page(limit + 1, after)
+        has_more = found.size > limit if at_random else len(members) > limit
+        texts: Any = members[:limit]
+        response = pb.SetMembersResponse(
+            members=texts, size=found.size, version=held.version, has_more=has_more
+        )
         return response, _size_of(members)
 
     return _read(request, read)
@@ -350,7 +362,9 @@ def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
 
     def read(held: Sequence[Held]) -> tuple[Any, int]:
         members = combine([_set(one) for one in held])
-        response = pb.SetCombineResponse(members=members[:limit], size=len(members))
+        response = pb.SetCombineResponse(
+            members=members[:limit], size=len(members), has_more=len(members) > limit
+        )
         return response, _size_of(members[:limit])
 
     return ReadCollection(keys[0], read, request, tuple(keys[1:]))
@@ -412,8 +426,13 @@ def _name(field: str, name: str) -> bytes:
     return encoded
 
 
+def _check_length(field: str, items: Sized) -> None:
+    if len(items) > MAX_BATCH:
+        raise InvalidArgument.of(field, f"at most {MAX_BATCH} elements", str(len(items)))
+
+
 def _names(field: str, names: Sequence[str]) -> list[bytes]:
-    batch_size(field, names)
+    _check_length(field, names)
     return [_name(field, name) for name in names]
 
 
@@ -444,7 +463,11 @@ def _keep(request: pb.SortedSetAddRequest | pb.SortedSetIncrementRequest) -> int
     return request.keep_highest or -request.keep_lowest
 
 
-def _limit(field: str, limit: int) -> int:
+def _limit(field: str, limit: int, unlimited: bool = False) -> int:
+    if unlimited:
+        if limit:
+            raise InvalidArgument.of(field, "0 where unlimited is true", str(limit))
+        return MAX_COLLECTION_ELEMENTS
     if limit > MAX_BATCH:
         raise InvalidArgument.of(field, f"at most {MAX_BATCH}", str(limit))
     return limit or MAX_BATCH

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeAlias
 
+from cacheservice.node.collections.expiry import own_expiry
 from cacheservice.node.collections.form import kind_at
 from cacheservice.node.collections.held import start_of
 from cacheservice.node.shard.leases import Failure
@@ -178,8 +179,9 @@ def page(page: Page, ring_epoch: int, *, with_values: bool) -> pb.ScanResponse:
 
 
 def _entry_info(key: str, entry: Entry, held_bytes: int, now: int, with_value: bool) -> pb.EntryInfo:
-    value, kind = entry.value, ""
+    value, kind, expires, load_ms = entry.value, "", entry.expires, entry.load_ms
     if entry.collection:
+        expires, load_ms = own_expiry(expires, load_ms), 0
         value = value[start_of(value, 0) :]
         kind = kind_at(value, 0)
     return pb.EntryInfo(
@@ -187,10 +189,10 @@ def _entry_info(key: str, entry: Entry, held_bytes: int, now: int, with_value: b
         value_bytes=len(value),
         held_bytes=held_bytes,
         version=entry.version,
-        ttl_seconds=max(0, entry.expires - now) / 1_000 if entry.expires else 0,
+        ttl_seconds=max(0, expires - now) / 1_000 if expires else 0,
         age_seconds=max(0, now - entry.created) / 1_000,
         stale_seconds=entry.stale_ms / 1_000,
-        load_seconds=entry.load_ms / 1_000,
+        load_seconds=load_ms / 1_000,
         tags=entry.tags,
         value=value if with_value else None,
         stale_if_error_seconds=entry.stale_if_error_ms / 1_000,

@@ -1,0 +1,77 @@
+"""Pops of lists whose elements are pushed back if they do not reach the caller."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from cacheservice.client.collections.calls import Pop
+from cacheservice.client.collections.collection import set_terms
+from cacheservice.client.loading.load import heard
+from cacheservice.errors import CacheServiceError, shown
+from cacheservice.v1 import collections_pb2 as pb
+
+_log = logging.getLogger(__name__)
+
+
+class Pops:
+    """The pops of one client on one event loop."""
+
+    def __init__(self, write: Callable[[Any], Coroutine[Any, Any, Any]]) -> None:
+        """`write` sends a request of CollectionService and returns the response."""
+        self._write = write
+        self.undoing: dict[str, asyncio.Task[None]] = {}
+        """By key, the last push-back in flight. It ends after all earlier ones of the key."""
+
+    async def run(self, pop: Pop) -> Any:
+        """Returns the response. If this is cancelled, the request goes on, so `undo` gets the elements."""
+        if pop.is_undone:
+            return None  # Its thread was interrupted before the request could be sent.
+        pop.response = asyncio.create_task(self._write(pop.request))
+        pop.response.add_done_callback(heard)
+        await asyncio.wait([pop.response])
+        return pop.response.result()
+
+    def undo(self, pop: Pop) -> None:
+        """Pushes the elements back, in the background."""
+        pop.is_undone = True
+        if pop.response is None:
+            return
+        key = pop.request.key
+        task = asyncio.create_task(self._push_back(pop, pop.response, self.undoing.get(key)))
+        self.undoing[key] = task
+        task.add_done_callback(lambda _: self.undoing.get(key) is task and self.undoing.pop(key))
+
+    async def settle(self, key: str, seconds: float | None = None) -> None:
+        """Waits for the key's push-backs in flight, so that the next call sees their elements."""
+        if key in self.undoing:
+            await asyncio.wait([self.undoing[key]], timeout=seconds)
+
+    async def close(self) -> None:
+        """Waits for all push-backs. The client's timeout bounds each of their calls."""
+        for key in list(self.undoing):
+            await self.settle(key)
+
+    async def _push_back(
+        self, pop: Pop, popping: asyncio.Task[Any], earlier: asyncio.Task[None] | None
+    ) -> None:
+        key = pop.request.key
+        if not popping.done():
+            await asyncio.wait([popping])
+        try:
+            if not popping.cancelled() and (push := _reversal(pop, popping.result())).elements:
+                await self._write(push)
+        except CacheServiceError as error:
+            _log.error("elements of %s may be lost: a pop could not be undone: %s", shown(key), error)
+        if earlier is not None:
+            await asyncio.wait([earlier])
+
+
+def _reversal(pop: Pop, popped: pb.ListPopResponse) -> pb.ListPushRequest:
+    """Returns the push that restores the elements, and the time to live and tags of an emptied list."""
+    elements = [data for position, data in enumerate(popped.elements) if position not in pop.excluded]
+    push = pb.ListPushRequest(key=pop.request.key, elements=elements[::-1], at_front=pop.request.at_front)
+    set_terms(push.terms, False, ttl=popped.ttl_seconds, tags=popped.tags)
+    return push
