@@ -280,7 +280,7 @@ def test_a_copy_connects_by_itself(cache: SyncClient, shared_cluster: ClusterPro
 class Squares:
     cache = SyncClient("127.0.0.1:1", timeout=0.1)
 
-    @cache.cached("square:{number}")
+    @cache.cached("square:{number}", ignore=["self"])
     def of(self, number: int) -> bytes:
         return b"%d" % number**2
 
