@@ -180,11 +180,19 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
             request.if_version = checked_uint64("if_version", if_version)
         return await self._set(request, len(data))
 
-    async def delete(self, key: str) -> bool:
-        """Deletes the entry. Returns whether there was one."""
+    async def delete(self, key: str, *, if_version: int | None = None) -> bool:
+        """Deletes the entry. Returns whether one was deleted.
+
+        With `if_version` (from `set` or `lookup`, at least 1), an entry of another version stays. Such a call
+        is not retried: it raises OutcomeUnknown if a node may have executed it.
+        """
         key = checked_key(key)
         with self._writing((key,)):
-            return await self._router().stream(key).remove(key)
+            if if_version is None:
+                return await self._router().stream(key).remove(key)
+            request = pb.DeleteRequest(key=key, if_version=checked_uint64("if_version", if_version))
+            response = await self._execute(OnceBatch, key, pb.KeyOperation(delete=request))
+        return bool(response.outcome == pb.DELETE_OUTCOME_DELETED)
 
     async def get_or_load(
         self,
@@ -402,10 +410,17 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
             response = await self._execute(OperationBatch, key, pb.KeyOperation(touch=request))
         return bool(response.outcome == pb.TOUCH_OUTCOME_TOUCHED)
 
-    async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int:
+    @overload
+    async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
+    @overload
+    async def incr(self, key: str, delta: int = 1, *, if_present: bool) -> int | None: ...
+    async def incr(
+        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
+    ) -> int | None:
         """Adds `delta` to a counter and returns the result.
 
-        A missing counter starts at `initial`. `ttl` applies to a counter that has no time to live yet.
+        A missing counter starts at `initial`; with `if_present` it is not created, and the result is None.
+        `ttl` applies to a counter that has no time to live yet.
         """
         request = pb.IncrementRequest(
             key=checked_key(key),
@@ -413,9 +428,14 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
             initial=checked_int64("initial", initial),
             ttl_seconds=checked_milliseconds("ttl", ttl) / 1_000,
         )
+        if if_present:
+            if initial or request.ttl_seconds:
+                raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
+            # A node that is too old for `if_present` creates the counter. Let that one expire at once.
+            request.if_present, request.ttl_seconds = True, 0.001
         with self._writing((key,)):
             response = await self._execute(OnceBatch, key, pb.KeyOperation(increment=request))
-        return int(response.value)
+        return None if response.not_found else int(response.value)
 
     async def invalidate_tag(self, tag: str) -> Invalidated:
         """Removes all entries with the tag that were written before this call, on all nodes."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import pickle
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from inspect import isawaitable
 from typing import Any, Final, Protocol
 
@@ -19,7 +19,7 @@ from django.utils.module_loading import import_string
 from cacheservice import Client
 from cacheservice.client.values.arguments import checked_seconds
 from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, fitting, set_or_delete
-from cacheservice.errors import CounterOverflow, InvalidArgument
+from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, shown
 from cacheservice.limits import MAX_TTL_SECONDS
 
 _log = logging.getLogger(__name__)
@@ -28,6 +28,8 @@ _MISSING: Final = object()
 _NO_COUNTER: Final = b"="
 """Marker of a serialized value that would otherwise look like a counter. The serializer's bytes follow."""
 _COUNTER_BITS: Final = 64
+_MOVE_ATTEMPTS: Final = 100
+"""How often `incr_version` reads an entry that others keep changing."""
 
 
 class Serializer(Protocol):
@@ -172,6 +174,21 @@ class CacheServiceCache(BaseCache):
         """See `incr`."""
         return _counted(key, await self._shared.acall(_incr(self._stored(key, version), delta), None))
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Moves the value to another version, with its remaining time to live. Returns that version.
+
+        Raises ValueError if there is no such key, or no cache. Of concurrent calls for a key, one succeeds.
+        """
+        target = (self.version if version is None else version) + delta
+        work = _move(self._stored(key, version), self._stored(key, target))
+        return _counted(key, target if self._shared.call(work, False) else None)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """See `incr_version`."""
+        target = (self.version if version is None else version) + delta
+        work = _move(self._stored(key, version), self._stored(key, target))
+        return _counted(key, target if await self._shared.acall(work, False) else None)
+
     def clear(self) -> None:
         """Removes everything with this cache's KEY_PREFIX, in all versions, and nothing else."""
         self._shared.call(_clear(self._own), None)
@@ -187,20 +204,23 @@ class CacheServiceCache(BaseCache):
         timeout: float | None = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> Any | None:
-        """Returns the value. If there is none, one caller in all processes calls `default`."""
+        """Returns the value. If there is none, one caller in all processes calls `default`.
+
+        A value that is written while `default` runs stays, and is returned.
+        """
         stored, ttl = self._stored(key, version), self._ttl(timeout)
+        made: list[Any] = []
 
         def load(_: str) -> bytes:
-            return self._dumped(default() if callable(default) else default)
+            made.append(default() if callable(default) else default)
+            return self._dumped(made[-1])
 
-        if ttl:
-            value = self._read(self._shared.load(stored, load, ttl), _MISSING)
-        else:
-            value = self.get(key, _MISSING, version)
-        if value is _MISSING:
-            value = default() if callable(default) else default
-            self.set(key, value, timeout, version)
-        return value
+        data = self._shared.load(stored, load, ttl) if ttl else self._shared.get(stored)
+        if not made:
+            if (value := self._read(data, _MISSING)) is not _MISSING:
+                return value
+            self._shared.call(_add_over(stored, data, load(stored), ttl), False)
+        return self._read(self._shared.get(stored), made[-1])
 
     async def aget_or_set(
         self,
@@ -211,22 +231,22 @@ class CacheServiceCache(BaseCache):
     ) -> Any | None:
         """See `get_or_set`. `default` may be an async function."""
         stored, ttl = self._stored(key, version), self._ttl(timeout)
-
-        async def made() -> Any:
-            value = default() if callable(default) else default
-            return await value if isawaitable(value) else value
+        made: list[Any] = []
 
         async def load(_: str) -> bytes:
-            return self._dumped(await made())
+            value = default() if callable(default) else default
+            made.append(await value if isawaitable(value) else value)
+            return self._dumped(made[-1])
 
-        if ttl:
-            value = self._read(await self._shared.aload(stored, load, ttl), _MISSING)
-        else:
-            value = await self.aget(key, _MISSING, version)
-        if value is _MISSING:
-            value = await made()
-            await self.aset(key, value, timeout, version)
-        return value
+        def get(cache: Client) -> Coroutine[Any, Any, bytes | None]:
+            return cache.get(stored)
+
+        data = await (self._shared.aload(stored, load, ttl) if ttl else self._shared.acall(get, None))
+        if not made:
+            if (value := self._read(data, _MISSING)) is not _MISSING:
+                return value
+            await self._shared.acall(_add_over(stored, data, await load(stored), ttl), False)
+        return self._read(await self._shared.acall(get, None), made[-1])
 
     def validate_key(self, key: Any) -> None:
         """Warns as Django does. Its own check takes as long as reading the key in a batch."""
@@ -311,21 +331,53 @@ def _add(key: str, data: bytes, ttl: float) -> Work[bool]:
     return work
 
 
+def _add_over(key: str, unreadable: bytes | None, data: bytes, ttl: float) -> Work[bool]:
+    """Like `_add`, but replaces the entry if it still has the value `unreadable`."""
+    if unreadable is None or not ttl:
+        return _add(key, data, ttl)
+
+    async def work(cache: Client) -> bool:
+        found = await cache.lookup(key)
+        return found.value == unreadable and bool(await cache.set(key, data, ttl, if_version=found.version))
+
+    return work
+
+
+def _move(source: str, target: str) -> Work[bool]:
+    """Gives False if there is no such entry.
+
+    The conditional delete comes first, so a value that others have deleted or replaced is never copied.
+    """
+
+    async def work(cache: Client) -> bool:
+        for _ in range(_MOVE_ATTEMPTS):
+            found = await cache.lookup(source)
+            if found.value is None or found.stale:
+                return False
+            if source == target:
+                return True
+            if await cache.delete(source, if_version=found.version):
+                await _set(target, found.value, found.ttl or MAX_TTL_SECONDS)(cache)
+                return True
+        raise FailedPrecondition(
+            f"{shown(source)} changed during each of {_MOVE_ATTEMPTS} attempts to move it"
+        )
+
+    return work
+
+
 def _touch(key: str, ttl: float) -> Work[bool]:
     return lambda cache: cache.touch(key, ttl) if ttl else cache.delete(key)
 
 
 def _incr(key: str, delta: int) -> Work[int | None]:
-    """Gives None if there is no such entry. One that ends just then goes on for the time it had left."""
+    """Gives None if there is no such entry."""
 
     async def work(cache: Client) -> int | None:
-        found = await cache.lookup(key)
-        if found.value is None or found.stale:
-            return None
-        if not _is_integer(found.value):
-            raise TypeError("only an int of at most 64 bits can be incremented")
         try:
-            return await cache.incr(key, delta, initial=int(found.value), ttl=found.ttl)
+            return await cache.incr(key, delta, if_present=True)
+        except NotACounter as error:
+            raise TypeError("only an int of at most 64 bits can be incremented") from error
         except (CounterOverflow, InvalidArgument) as error:
             raise OverflowError(error.message) from error
 

@@ -6,6 +6,7 @@ import inspect
 import logging
 import pickle
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -113,7 +114,12 @@ class LeaseMutex(CacheMutex):
     def __init__(self, shared: SharedClient, key: str) -> None:
         self._shared = shared
         self._key = key
-        self._load: Load | None = None
+        self._holds: deque[Load | None] = deque()
+        """One element for each successful `acquire`; None for a caller that went on without the lease.
+
+        The threads of a process share this object, and any of them may release it. The current lease is
+        rightmost, so it is released last.
+        """
 
     def acquire(self, wait: bool = True) -> bool:
         """Returns whether the caller may go on. It also may if nodes refuse to say who has the lock."""
@@ -122,25 +128,33 @@ class LeaseMutex(CacheMutex):
         try:
             plan = client.call(lambda cache: cache.read_through.begin([self._key]))
             load = claimed(plan)
-            while load is None and wait:
+            while load is None and plan.awaited:
+                if not wait:
+                    return False
                 # Who had it has released it, or died. Of those that wait, one has it next.
                 again = client.call(lambda cache: cache.read_through.wait(plan, None), is_repeatable=True)
                 load = next(iter(again), None)
+            if load is None:
+                plan.result()  # Raises the reason why there is neither a lease nor a holder to wait for.
         except CacheServiceError as error:
             self._shared.failed(error, began)
-            return True
+            load = None
         if load is None:
-            return False
-        self._load = load
+            self._holds.appendleft(None)
+        else:
+            self._holds.append(load)
         return True
 
     def release(self) -> None:
-        load, self._load = self._load, None
+        try:
+            load = self._holds.popleft()
+        except IndexError:
+            return
         if load is not None:
             self._shared.client.call(lambda cache: cache.read_through.give_up([load], None))
 
     def locked(self) -> bool:
-        if self._load is None and self.acquire(wait=False):
+        if not self._holds and self.acquire(wait=False):
             self.release()
             return False
         return True

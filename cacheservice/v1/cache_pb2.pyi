@@ -862,6 +862,7 @@ class IncrementRequest(_message.Message):
     DELTA_FIELD_NUMBER: _builtins.int
     INITIAL_FIELD_NUMBER: _builtins.int
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
+    IF_PRESENT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     delta: _builtins.int
@@ -872,6 +873,10 @@ class IncrementRequest(_message.Message):
     """Seconds to live of a counter that this call creates, or that has no time to live; others keep theirs. Bounds and
     meaning of 0 as in SetRequest.
     """
+    if_present: _builtins.bool
+    """Add only to a counter that exists and has not expired. Otherwise nothing is written, and the
+    response has not_found. initial and ttl_seconds are then unused.
+    """
     def __init__(
         self,
         *,
@@ -879,10 +884,11 @@ class IncrementRequest(_message.Message):
         delta: _builtins.int = ...,
         initial: _builtins.int = ...,
         ttl_seconds: _builtins.float = ...,
+        if_present: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "initial", b"initial", "key", b"key", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "if_present", b"if_present", "initial", b"initial", "key", b"key", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -898,11 +904,14 @@ class IncrementResponse(_message.Message):
 
     VALUE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    NOT_FOUND_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     value: _builtins.int
     """The counter's value."""
     version: _builtins.int
     """The entry's new version."""
+    not_found: _builtins.bool
+    """True if the request had if_present and there is no counter; value and version are then 0."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     def __init__(
@@ -910,11 +919,12 @@ class IncrementResponse(_message.Message):
         *,
         value: _builtins.int = ...,
         version: _builtins.int = ...,
+        not_found: _builtins.bool = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["not_found", b"not_found", "ring_epoch", b"ring_epoch", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -146,8 +146,9 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Adds to a decimal counter, creating it when absent. Not idempotent: after UNAVAILABLE with reason
-        OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have happened.
+        """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
+        UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
+        happened.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -68,8 +68,9 @@ class CacheServiceStub:
     Touch: _grpc.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]
     """Gives one entry a new time to live, counted from now, without sending its value. Idempotent."""
     Increment: _grpc.UnaryUnaryMultiCallable[_cache_pb2.IncrementRequest, _cache_pb2.IncrementResponse]
-    """Adds to a decimal counter, creating it when absent. Not idempotent: after UNAVAILABLE with reason
-    OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have happened.
+    """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
+    UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
+    happened.
     """
     BatchGet: _grpc.UnaryUnaryMultiCallable[_cache_pb2.BatchGetRequest, _cache_pb2.BatchGetResponse]
     """Reads up to 10,000 keys. Not atomic across keys: each result is its key's own. Idempotent."""
@@ -127,8 +128,9 @@ class CacheServiceAsyncStub(CacheServiceStub):
     Touch: _aio.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]  # type: ignore[assignment]
     """Gives one entry a new time to live, counted from now, without sending its value. Idempotent."""
     Increment: _aio.UnaryUnaryMultiCallable[_cache_pb2.IncrementRequest, _cache_pb2.IncrementResponse]  # type: ignore[assignment]
-    """Adds to a decimal counter, creating it when absent. Not idempotent: after UNAVAILABLE with reason
-    OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have happened.
+    """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
+    UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
+    happened.
     """
     BatchGet: _aio.UnaryUnaryMultiCallable[_cache_pb2.BatchGetRequest, _cache_pb2.BatchGetResponse]  # type: ignore[assignment]
     """Reads up to 10,000 keys. Not atomic across keys: each result is its key's own. Idempotent."""
@@ -213,8 +215,9 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.IncrementRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.IncrementResponse, _abc.Awaitable[_cache_pb2.IncrementResponse]]:
-        """Adds to a decimal counter, creating it when absent. Not idempotent: after UNAVAILABLE with reason
-        OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have happened.
+        """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
+        UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
+        happened.
         """
 
     @_abc_1.abstractmethod

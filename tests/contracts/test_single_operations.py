@@ -61,6 +61,28 @@ async def call(request: pytest.FixtureRequest, kind: str, threads: ThreadPoolExe
         yield begin
 
 
+async def test_an_increment_if_present_creates_no_counter(call: Call) -> None:
+    for key in map(str, range(10)):
+        assert await call("incr", key, if_present=True) is None
+        assert (await call("lookup", key)).outcome is Outcome.MISS
+        await call("set", key, b"-1", 600)
+        assert await call("incr", key, if_present=True) == 0
+        assert (await call("lookup", key)).ttl > 500
+    with pytest.raises(ValueError, match="neither initial nor ttl"):
+        await call("incr", "0", if_present=True, ttl=1)
+
+
+async def test_a_delete_of_one_version_leaves_the_next(call: Call) -> None:
+    for key in map(str, range(10)):
+        first, second = await call("set", key, b"1"), await call("set", key, b"2")
+        assert not await call("delete", key, if_version=first.version)
+        assert await call("get", key) == b"2"
+        assert await call("delete", key, if_version=second.version)
+        assert not await call("delete", key, if_version=second.version)
+    with pytest.raises(InvalidArgument, match="if_version"):
+        await call("delete", "0", if_version=0)
+
+
 async def test_each_has_its_result(call: Call) -> None:
     for number in range(20):
         key = f"k{number}"

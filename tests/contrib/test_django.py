@@ -102,6 +102,54 @@ def test_increments_of_many_threads_all_count(node: str) -> None:
             cache.incr("none")
 
 
+@pytest.mark.parametrize("method", ["aincr", "adecr", "aincr_version"])
+async def test_a_deleted_counter_does_not_come_back(node: str, method: str) -> None:
+    cache = cache_at(node, method)
+    for _ in range(10):
+        await cache.aset("attempts", 1_000)
+        changed, deleted = await asyncio.gather(
+            getattr(cache, method)("attempts"), cache.adelete("attempts"), return_exceptions=True
+        )
+        assert await cache.aget("attempts") is None
+        if deleted:
+            assert await cache.aget("attempts", version=2) is None
+        else:
+            assert changed == 2
+            await cache.adelete("attempts", version=2)
+
+
+async def test_a_change_of_version_loses_no_increment_and_keeps_the_timeout(node: str) -> None:
+    cache = cache_at(node, "moved")
+    await cache.aset("visits", 0, 9_000)
+    _, total = await asyncio.gather(
+        cache.aincr_version("visits"), cache.aincr("visits"), return_exceptions=True
+    )
+    assert cache.incr_version("visits", 0, version=2) == 2
+    assert cache.get("visits", version=2) == (0 if isinstance(total, ValueError) else 1)
+    with SyncClient(node, timeout=10) as client:
+        assert client.lookup("django:moved:2:visits").ttl > 8_000
+
+
+@pytest.mark.parametrize("timeout", [60, 0])
+@pytest.mark.parametrize("is_unreadable", [False, True])
+def test_get_or_set_keeps_a_value_that_was_set_meanwhile(
+    node: str, timeout: int, is_unreadable: bool
+) -> None:
+    cache = cache_at(node, "meanwhile")
+
+    def default() -> str:
+        cache.set("token", "newer")
+        return "older"
+
+    for call in (cache.get_or_set, lambda *arguments: asyncio.run(cache.aget_or_set(*arguments))):
+        cache.delete("token")
+        if is_unreadable:
+            with SyncClient(node, timeout=10) as client:
+                client.set("django:meanwhile:1:token", b"no pickle")
+        assert call("token", default, timeout) == "newer"
+        assert cache.get("token") == "newer"
+
+
 def test_one_thread_makes_a_missing_value(node: str) -> None:
     cache = cache_at(node, "single")
     started, calls = threading.Barrier(10), []

@@ -38,6 +38,25 @@ def test_one_thread_of_two_regions_makes_a_value(node: str) -> None:
     assert calls == [1]
 
 
+def test_a_holder_that_lost_its_lock_does_not_release_the_next_one(node: str) -> None:
+    backend = region_at(node, namespace="lost").backend
+    mutex: Any = backend.get_mutex("a")
+    elsewhere: Any = region_at(node, namespace="lost", timeout=9).backend.get_mutex("a")
+    assert mutex.acquire()
+    backend.delete("lock:a")  # Ends the lease, as the restart of a node does.
+    assert mutex.acquire(wait=False)
+    mutex.release()
+    assert elsewhere.locked()
+    mutex.release()
+    assert not elsewhere.locked()
+
+
+def test_a_lock_that_nobody_can_get_is_not_waited_for(node: str) -> None:
+    region = region_at(node, namespace="taken")
+    region.set("lock:a", "a value under the key of the lock")
+    assert region.get_or_create("a", lambda: "made") == "made"
+
+
 def test_the_application_goes_on_without_a_cache() -> None:
     region = region_at(NOBODY, timeout=0.2)
     for _ in range(10):

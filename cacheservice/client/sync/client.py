@@ -205,9 +205,9 @@ class SyncClient(SyncTypedKeys[Value]):
         contents = dict(values)
         return self._run(lambda cache: cache.set_many(contents, ttl, **options))
 
-    def delete(self, key: str) -> bool:
-        """Deletes the entry. Returns whether there was one."""
-        return self._run(lambda cache: cache.delete(key))
+    def delete(self, key: str, *, if_version: int | None = None) -> bool:
+        """Deletes the entry, with `if_version` only that version of it. Returns whether one was deleted."""
+        return self._run(lambda cache: cache.delete(key, if_version=if_version))
 
     @overload
     def delete_many(self, keys: Iterable[str], *, return_errors: Literal[False] = False) -> int: ...
@@ -367,9 +367,17 @@ class SyncClient(SyncTypedKeys[Value]):
         """Lets the entry expire `ttl` seconds from now. Returns whether there was one."""
         return self._run(lambda cache: cache.touch(key, ttl))
 
-    def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int:
-        """Adds `delta` to a counter and returns the result. A missing counter starts at `initial`."""
-        return self._run(lambda cache: cache.incr(key, delta, initial=initial, ttl=ttl))
+    @overload
+    def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
+    @overload
+    def incr(self, key: str, delta: int = 1, *, if_present: bool) -> int | None: ...
+    def incr(
+        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
+    ) -> int | None:
+        """Adds `delta` to a counter and returns the result. See `Client.incr` for the options."""
+        options: dict[str, Any] = {"initial": initial, "ttl": ttl, "if_present": if_present}
+        total: int | None = self._run(lambda cache: cache.incr(key, delta, **options))
+        return total
 
     def invalidate_tag(self, tag: str) -> Invalidated:
         """Removes all entries with the tag, on all nodes."""

@@ -102,6 +102,7 @@ class Increment:
     delta: int = 1
     initial: int = 0
     ttl_ms: int = 0
+    if_present: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,6 +302,7 @@ class TouchAnswer:
 class IncrementAnswer:
     value: int
     version: int
+    """0 if `if_present` found no counter."""
 
 
 @dataclass(frozen=True, slots=True)

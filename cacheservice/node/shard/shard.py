@@ -451,6 +451,8 @@ class Shard(VersionedEntries):
             raise error
         held = unpack(self.compression.expand(packed)) if packed else None
         current = held if held is not None and held.is_fresh(now) and not held.absent else None
+        if current is None and operation.if_present:
+            return IncrementAnswer(0, 0), None
         value = None if current is None else current.value
         total = added(operation.key, value, operation.initial, operation.delta)
         expires, _, _ = self._terms(operation.key, operation.ttl_ms, 0, now)

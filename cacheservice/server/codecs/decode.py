@@ -146,7 +146,7 @@ def touch(request: pb.TouchRequest) -> Touch:
 
 def increment(request: pb.IncrementRequest) -> Increment:
     ttl_ms = milliseconds("ttl_seconds", request.ttl_seconds)
-    return Increment(key_(request.key), request.delta, request.initial, ttl_ms)
+    return Increment(key_(request.key), request.delta, request.initial, ttl_ms, request.if_present)
 
 
 def tag(tag: str) -> str:

@@ -142,7 +142,9 @@ def touch(result: TouchAnswer, ring_epoch: int = 0) -> pb.TouchResponse:
 
 
 def increment(result: IncrementAnswer, ring_epoch: int = 0) -> pb.IncrementResponse:
-    return pb.IncrementResponse(value=result.value, version=result.version, ring_epoch=ring_epoch)
+    return pb.IncrementResponse(
+        value=result.value, version=result.version, not_found=not result.version, ring_epoch=ring_epoch
+    )
 
 
 def fill_operation_result(result: peer_pb2.OperationResult | pb.KeyResult, answer: Result) -> None:

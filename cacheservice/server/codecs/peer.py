@@ -76,9 +76,11 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             message.delete.CopyFrom(cache_pb2.DeleteRequest(key=key, if_version=if_version or None))
         case Touch(key, ttl_ms):
             message.touch.CopyFrom(cache_pb2.TouchRequest(key=key, ttl_seconds=ttl_ms / 1_000))
-        case Increment(key, delta, initial, ttl_ms):
+        case Increment(key, delta, initial, ttl_ms, if_present):
             message.increment.CopyFrom(
-                cache_pb2.IncrementRequest(key=key, delta=delta, initial=initial, ttl_seconds=ttl_ms / 1_000)
+                cache_pb2.IncrementRequest(
+                    key=key, delta=delta, initial=initial, ttl_seconds=ttl_ms / 1_000, if_present=if_present
+                )
             )
         case Release(key, lease_token, error):
             message.release.CopyFrom(
