@@ -66,6 +66,10 @@ class CacheServiceError(Exception):
         error.__cause__ = self.__cause__
         return error
 
+    def copy(self) -> CacheServiceError:
+        """The same error for one of several callers, so that their tracebacks do not add up in one object."""
+        return self.beside(dict(self.found), dict(self.failed))
+
     def without_traceback(self) -> CacheServiceError:
         """Returns this error, to be kept as an answer.
 

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, Self, TypeVar
 
+from cacheservice.error_copies import copy_error
 from cacheservice.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.http2.connect import Connector
 from cacheservice.http2.headers import block
@@ -60,7 +61,8 @@ class Channel:
                 raise ConnectFailed.late(self._target, timeout)
             if connecting.cancelled():
                 raise ConnectFailed("the client was closed")
-            connecting.result()
+            if (failure := connecting.exception()) is not None:
+                raise copy_error(failure)
         return protocol
 
     def probe(self) -> None:

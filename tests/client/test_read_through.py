@@ -114,7 +114,7 @@ async def test_a_loaders_error_reaches_its_waiters_and_leaves_nothing_stuck(conn
     await all_wait(*here, elsewhere)
     origin.may_go_on.set()
     for error in await asyncio.gather(*here, return_exceptions=True):
-        assert error is origin.error
+        assert repr(error) == repr(origin.error)
     with pytest.raises(LoadFailed, match="'a' could not be loaded: OSError: the database is down"):
         await elsewhere
     assert len(origin.calls) == 1

@@ -107,9 +107,10 @@ async def test_a_deleted_counter_does_not_come_back(node: str, method: str) -> N
     cache = cache_at(node, method)
     for _ in range(10):
         await cache.aset("attempts", 1_000)
-        changed, deleted = await asyncio.gather(
+        results: Any = await asyncio.gather(
             getattr(cache, method)("attempts"), cache.adelete("attempts"), return_exceptions=True
         )
+        changed, deleted = results
         assert await cache.aget("attempts") is None
         if deleted:
             assert await cache.aget("attempts", version=2) is None

@@ -59,7 +59,7 @@ class SingleKeyCallers:
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
         del key
         if not self.futures[row].done():
-            self.futures[row].set_exception(error)
+            self.futures[row].set_exception(error.copy())
 
     def select(self, rows: Sequence[int]) -> Self:
         return type(self)([self.futures[row] for row in rows])
@@ -99,7 +99,7 @@ class SharedRows:
         del key
         for future in self.rows[row]:
             if not future.done():
-                future.set_exception(error)
+                future.set_exception(error.copy())
 
     def select(self, rows: Sequence[int]) -> Self:
         return type(self)([self.rows[row] for row in rows])
@@ -144,7 +144,7 @@ class MultiKeyCaller:
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
         del row
-        self._failed[key] = error
+        self._failed[key] = error.copy()
         self._settle(1)
 
     def select(self, rows: Sequence[int]) -> MultiKeyCaller:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cacheservice.client.loading.leases import described
-from cacheservice.client.loading.load import bare
+from cacheservice.error_copies import detached
 from cacheservice.errors import LoadFailed, shown
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -34,5 +34,5 @@ class LastErrors:
         )
         error = self._errors.get(key)
         if error is not None and described(error) == failure.error:
-            failed.__cause__ = bare(error)
+            failed.__cause__ = detached(error)
         return failed

@@ -98,21 +98,6 @@ class Acquired:
 _around: ContextVar[tuple[ref[Load], ...]] = ContextVar("cacheservice_loads_around", default=())
 
 
-def bare(error: BaseException) -> BaseException | None:
-    """Returns a copy of the error and its causes without tracebacks, which would keep variables alive.
-
-    Returns None if the class does not allow that.
-    """
-    kind = type(error)
-    try:
-        copied = kind.__new__(kind, *error.args)
-        vars(copied).update(vars(error))
-        copied.__cause__ = None if error.__cause__ is None else bare(error.__cause__)
-    except Exception:
-        return None
-    return copied
-
-
 def raisable(error: BaseException) -> BaseException:
     """Returns the error, or instead of StopIteration a RuntimeError, as Python does in coroutines.
 

@@ -21,6 +21,7 @@ from cacheservice.client.values.arguments import (
     checked_texts,
 )
 from cacheservice.client.values.values import Values
+from cacheservice.error_copies import copy_error
 from cacheservice.errors import CacheServiceError, InvalidArgument, Unavailable, shown
 
 _log = logging.getLogger(__name__)
@@ -83,11 +84,16 @@ class LoadPlan:
     errors: list[BaseException]
     unreadable: list[str] = field(default_factory=list)
     """Keys whose cached values this client's codec cannot decode."""
+    wait_errors: list[BaseException] = field(default_factory=list)
+    """Errors of the waits for other callers' loads."""
 
     def result(self) -> dict[str, Any]:
         """Returns the values. Raises the first error if there was any."""
         if self.errors:
             raise self.errors[0]
+        if self.wait_errors:
+            # An error that allows no copy is still shared. Its traceback has to be cleared at each raise.
+            raise copy_error(self.wait_errors[0])
         return self.found
 
 
@@ -252,7 +258,7 @@ class ReadThrough:
             try:
                 result = wait.result()
             except (Exception, asyncio.CancelledError) as error:
-                begun.errors.append(error)
+                begun.wait_errors.append(error)
                 continue
             if isinstance(result, Load):
                 again.append(result)

@@ -26,13 +26,13 @@ from cacheservice.client.loading.load import (
     CachingOptions,
     Ended,
     Load,
-    bare,
     finite,
     heard,
     loads_around,
     raisable,
     short_pause,
 )
+from cacheservice.error_copies import copy_error, detached
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -202,7 +202,7 @@ class SingleFlight:
     async def wait(self, key: str, seconds: float | None) -> bytes | Load | None:
         """Returns the value that others are loading, or the load itself if it is now up to this caller.
 
-        Raises their loader's exception if it ran in this process, otherwise LoadFailed; DeadlineExceeded if
+        Raises a copy of their loader's exception if it ran here, otherwise LoadFailed; DeadlineExceeded if
         they take longer than `seconds`; and RecursiveLoad if they are waiting for a load that this caller is
         part of. While nobody may load the key because too many others are loaded, the same holds, but without
         `seconds`, LoadFailed is raised after TURN_SECONDS.
@@ -226,7 +226,7 @@ class SingleFlight:
                 self._refuse_cycle(key, around)
                 done, load = load.done, None
                 await asyncio.wait((done,), timeout=finite(left))
-                if done.done() and not done.cancelled() and not (ended := done.result()).is_outdated:
+                if done.done() and not done.cancelled() and not (ended := _result(done)).is_outdated:
                     return ended.value
                 continue
             if around and now() - began >= NESTED_WAIT_SECONDS:
@@ -272,7 +272,7 @@ class SingleFlight:
         if wait.task.cancelled():
             raise Unavailable("the client was closed")
         try:
-            found = wait.task.result()
+            found = _result(wait.task)
         except _NO_CACHE as error:
             _log.debug("loading without the cache: %s", error)
             return None if key in self.under_way else self._begin(key)
@@ -323,9 +323,9 @@ class SingleFlight:
         elif error is None:
             load.done.cancel()
         else:
-            load.done.set_exception(raisable(error))
+            load.done.set_exception(copy_error(raisable(error)))
             load.done.exception()
-            self._errors.remember(load.key, bare(error))
+            self._errors.remember(load.key, detached(error))
         return fallback
 
     async def close(self) -> None:
@@ -465,6 +465,14 @@ class SingleFlight:
         found = LeasedRead.of(response)
         self._note_limit(found)
         return found
+
+
+def _result(shared: asyncio.Future[Result]) -> Result:
+    """Returns the result of a future that several callers wait for, or raises a copy of its exception."""
+    error = shared.exception()
+    if error is not None:
+        raise copy_error(error)
+    return shared.result()
 
 
 def _forget(key: str, token: bytes, done: asyncio.Future[Ended]) -> None:
