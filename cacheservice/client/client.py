@@ -14,7 +14,7 @@ from cacheservice.client.connection import MAX_ON_STREAM, OUTCOMES, ReadPreferen
 from cacheservice.client.loading.decorator import Arguments, Cached, cached
 from cacheservice.client.loading.read_through import loaded_on
 from cacheservice.client.loading.warming import Warming
-from cacheservice.client.loading.write_behind import WAIT_SECONDS, WriteBehind
+from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, WriteBehind
 from cacheservice.client.many import AT_A_TIME, parts
 from cacheservice.client.scan import Scan
 from cacheservice.client.topics import TopicMethods
@@ -393,7 +393,8 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
             async with cache.write_behind(save_all) as behind:
                 await behind.set("counter:1", b"17")
         """
-        return WriteBehind(lambda key, value: self.set(key, value, ttl), writer, max_pending, max_batch, wait)
+        cache = CacheAccess(lambda key, value: self.set(key, value, ttl), self._changed, self.delete_many)
+        return self._unsaved.add(WriteBehind(cache, writer, max_pending, max_batch, wait))
 
     async def touch(self, key: str, ttl: Duration) -> bool:
         """Lets the entry expire `ttl` seconds from now. Returns whether there was one.

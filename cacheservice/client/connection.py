@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import starmap
 from time import monotonic
 from types import TracebackType
 from typing import Any, Generic, Literal, Self, TypeVar
@@ -22,6 +23,8 @@ from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.loading.read_through import ReadThrough
 from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.client.loading.unsaved import UnsavedValues
+from cacheservice.client.loading.write_behind import WriteBehind
 from cacheservice.client.near_cache.copies import NearCache, kept_prefixes
 from cacheservice.client.near_cache.reads import NearReads
 from cacheservice.client.values.arguments import (
@@ -34,7 +37,7 @@ from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.results import Outcome, SetResult
 from cacheservice.client.values.values import Values
 from cacheservice.compressed import has_zstandard
-from cacheservice.errors import Unavailable, Unimplemented
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable, Unimplemented
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -115,6 +118,7 @@ class ClusterConnection(Generic[Value]):
         self._values = Values(codec, compress_above)
         self._has_telemetry = telemetry
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._unsaved: UnsavedValues[WriteBehind] = UnsavedValues()
         self._begin()
 
     def _begin(self) -> None:
@@ -141,7 +145,7 @@ class ClusterConnection(Generic[Value]):
         self._lacks_some = False
         """Whether the last `get_many` lacked some node's keys. Only the first such call logs a warning."""
         self.loads = SingleFlight(self._read_leased, self._read_many_leased, self._call_owner, self._execute)
-        self.read_through = ReadThrough(self.loads, self._values, self._remove_unreadable)
+        self.read_through = ReadThrough(self.loads, self._values, self._remove_unreadable, self._unsaved)
         if self._has_telemetry:
             sdk.observe(self, _observe)
 
@@ -158,7 +162,10 @@ class ClusterConnection(Generic[Value]):
         await self.close()
 
     async def close(self) -> None:
-        """Closes all connections. Calls in progress fail, and so do later ones in this event loop."""
+        """Closes its write-behind queues, then all connections.
+
+        Calls in progress fail, and so do later ones in this event loop.
+        """
         if self._loop is not None and self._loop.is_closed():
             return  # The connections were closed with their loop.
         self._enter(asyncio.get_running_loop())
@@ -315,6 +322,25 @@ class ClusterConnection(Generic[Value]):
         with self._writing((key,)):
             await self._execute(OperationBatch, key, pb.KeyOperation(delete=delete))
 
+    async def _changed(self, versions: dict[str, int]) -> list[str]:
+        """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""
+
+        async def is_current(key: str, version: int) -> bool:
+            read = pb.KeyOperation(get=pb.GetRequest(key=key, known_version=version))
+            try:
+                found = await self._execute(LookupBatch, key, read)
+            except (Unavailable, DeadlineExceeded):
+                raise
+            except CacheServiceError:
+                return False  # For instance, the key holds a collection, or this caller may only write.
+            return bool(found.outcome == pb.GET_OUTCOME_HIT and found.version == version)
+
+        current = await asyncio.gather(*starmap(is_current, versions.items()), return_exceptions=True)
+        for error in current:
+            if isinstance(error, BaseException):
+                raise error
+        return [key for key, is_same in zip(versions, current, strict=True) if not is_same]
+
     def _owner(self, key: str) -> str | None:
         """Returns the address of the key's first owner, or None while the ring is unknown."""
         placement = self._watch.placement
@@ -351,7 +377,7 @@ class ClusterConnection(Generic[Value]):
 
 def _copy(kind: type[ClusterConnection[Any]], options: dict[str, Any]) -> ClusterConnection[Any]:
     client = kind.__new__(kind)
-    vars(client).update(options, _loop=None)
+    vars(client).update(options, _loop=None, _unsaved=UnsavedValues())
     client._begin()
     return client
 

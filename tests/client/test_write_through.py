@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -231,3 +232,161 @@ async def test_flush_does_not_wait_for_later_values(cache: Client) -> None:
         await flushing
         assert behind.pending.keys() == {"later"}
         may_write.release()
+
+
+class Database(Origin):
+    """An origin whose batch writer waits until it may save."""
+
+    def __init__(self, **values: bytes) -> None:
+        super().__init__(**values)
+        self.may_save = asyncio.Event()
+
+    async def save(self, values: Mapping[str, bytes]) -> None:
+        await self.may_save.wait()
+        self.values.update(values)
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError(), DeadlineExceeded("late"), Unavailable("reset")])
+async def test_a_write_without_a_response_is_in_both_places_or_in_neither(
+    cache: Client, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    database, real_set = Database(), cache.set
+    database.may_save.set()
+
+    async def lose_response(key: str, value: bytes, ttl: float) -> None:
+        await real_set(key, value, ttl)
+        raise error
+
+    monkeypatch.setattr(cache, "set", lose_response)
+    async with cache.write_behind(database.save) as behind:
+        with pytest.raises(type(error)):
+            await behind.set("a", b"new")
+    assert database.values == ({} if isinstance(error, Unavailable) else {"a": b"new"})
+    assert await cache.get("a") in (None, database.values.get("a"))
+
+
+async def test_a_load_gets_the_unsaved_value_of_an_entry_that_is_gone(cache: Client) -> None:
+    database = Database(a=b"old", b=b"other")
+    async with cache.write_behind(database.save) as behind:
+        await behind.set("a", b"new")
+        await cache.delete("a")
+        one = await cache.get_or_load("a", database.load)
+        await cache.delete("a")
+        many = await cache.get_or_load_many(["a", "b"], database.load_many)
+        database.may_save.set()
+    assert (one, many, database.calls) == (b"new", {"a": b"new", "b": b"other"}, [["b"]])
+
+
+async def test_old_rows_that_others_have_loaded_do_not_outlive_the_write(connect: Connect) -> None:
+    cache, other = await connect(), await connect()
+    database = Database(loaded=b"old", loading=b"old")
+    async with cache.write_behind(database.save) as behind:
+        for key in ("loaded", "loading", "kept"):
+            await behind.set(key, b"new")
+        await other.delete_many(["loaded", "loading"])
+        await other.get_or_load("loaded", database.load)
+        database.may_go_on.clear()
+        loading = asyncio.create_task(other.get_or_load("loading", database.load))
+        await database.has_been_called(2)
+        database.may_save.set()
+    database.may_go_on.set()
+    await loading
+    assert await other.get_many(["loaded", "loading", "kept"]) == {"kept": b"new"}
+
+
+async def test_a_discarded_value_is_not_written_afterwards(cache: Client) -> None:
+    database = Database()
+    async with cache.write_behind(database.save, max_batch=1) as behind:
+        await behind.set("in flight", b"1")
+        await behind.set("waiting", b"1")
+        flushing = asyncio.create_task(behind.flush())
+        await behind.discard("waiting")
+        discarding = asyncio.create_task(behind.discard("in flight"))
+        await all_wait(flushing, discarding)
+        database.may_save.set()
+        await asyncio.gather(flushing, discarding)
+    assert database.values == {"in flight": b"1"}
+    assert await cache.get_many(["in flight", "waiting"]) == {}
+
+
+async def test_write_through_and_close_wait_for_pending_values(cache: Client) -> None:
+    database = Database()
+
+    async def save_one(key: str, value: bytes) -> None:
+        database.values[key] = value
+
+    behind = cache.write_behind(database.save)
+    await behind.set("a", b"first")
+    writing = asyncio.create_task(cache.write_through("a", b"second", save_one))
+    await all_wait(writing)
+    database.may_save.set()
+    await writing
+    database.may_save.clear()
+    await behind.set("b", b"last")
+    closing = asyncio.create_task(cache.close())
+    await all_wait(closing)
+    database.may_save.set()
+    await closing
+    assert database.values == {"a": b"second", "b": b"last"}
+
+
+async def test_a_writer_whose_own_task_was_cancelled_is_called_again(cache: Client) -> None:
+    errors = [asyncio.CancelledError()]
+
+    async def save(_: Mapping[str, bytes]) -> None:
+        if errors:
+            raise errors.pop()
+
+    async with cache.write_behind(save, wait=10) as behind:
+        await behind.set("a", b"1")
+    assert not behind.pending
+
+
+async def test_threads_load_unsaved_values_and_leave_no_old_row(address: str, way: Way) -> None:
+    database, may_save = {"a": b"old", "b": b"old"}, threading.Event()
+
+    def save(values: Mapping[str, bytes]) -> None:
+        may_save.wait()
+        database.update(values)
+
+    def work() -> None:
+        with SyncClient(address, timeout=20, **way.options) as cache, cache.write_behind(save) as behind:
+            for key in "abc":
+                behind.set(key, b"new")
+            cache.delete("a")
+            loaded = cache.get_or_load("a", database.get)
+            cache.set("b", b"old")
+            may_save.set()
+            behind.discard("c")
+            cache.close()
+            assert (loaded, database["b"], cache.get_many([*"bc"])) == (b"new", b"new", {})
+
+    await asyncio.to_thread(work)
+
+
+@pytest.mark.parametrize("is_cancelled_after", [False, True])
+async def test_a_write_through_that_is_cut_short_leaves_no_old_row(
+    connect: Connect, is_cancelled_after: bool
+) -> None:
+    cache, other = await connect(), await connect()
+    origin = Origin(a=b"old")
+
+    async def commit(key: str, value: bytes) -> None:
+        await other.delete(key)
+        await other.get_or_load(key, origin.load)
+        origin.values[key] = value
+        writing.cancel()
+        if not is_cancelled_after:
+            await asyncio.sleep(0)
+
+    writing = asyncio.create_task(cache.write_through("a", b"new", commit))
+    with pytest.raises(asyncio.CancelledError):
+        await writing
+    await cache.close()
+    assert await other.get("a") is None
+
+
+async def test_a_value_that_cannot_be_encoded_does_not_reach_the_origin(cache: Client) -> None:
+    text: Any = "no bytes"
+    with pytest.raises(TypeError, match="must be bytes"):
+        await cache.write_through("a", text, lambda *_: pytest.fail("the writer was called"))

@@ -139,6 +139,12 @@ def short_pause(found: LeasedRead) -> float:
     return max(1, found.failure.retry_after_ms) / 1_000
 
 
+def is_cancelled() -> bool:
+    """Whether the CancelledError being handled was meant for the current task, not for one it waited for."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
+
+
 def heard(task: asyncio.Task[Any]) -> None:
     """Marks the task's error as retrieved: if its callers have gone, nobody else asks for it."""
     if not task.cancelled():

@@ -11,10 +11,13 @@ from inspect import iscoroutinefunction
 from typing import Any, Final
 
 from cacheservice.client.batching.reads import LeasedRead
-from cacheservice.client.loading.load import Acquired, CachingOptions, Load, heard, within
+from cacheservice.client.loading.load import Acquired, CachingOptions, Load, heard, is_cancelled, within
 from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.client.loading.unsaved import UnsavedValues, merged
+from cacheservice.client.loading.write_behind import WriteBehind
 from cacheservice.client.values.arguments import (
     Duration,
+    WrongFunction,
     called,
     checked_milliseconds,
     checked_not_one,
@@ -22,7 +25,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.values import Values
 from cacheservice.error_copies import copy_error
-from cacheservice.errors import CacheServiceError, InvalidArgument, Unavailable, shown
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, shown
 
 _log = logging.getLogger(__name__)
 
@@ -104,14 +107,20 @@ class ReadThrough:
     """
 
     def __init__(
-        self, loads: SingleFlight, values: Values[Any], remove_unreadable: Callable[[str], Awaitable[object]]
+        self,
+        loads: SingleFlight,
+        values: Values[Any],
+        remove_unreadable: Callable[[str], Awaitable[object]],
+        unsaved: UnsavedValues[WriteBehind] | None = None,
     ) -> None:
         self._loads = loads
         self._remove_unreadable = remove_unreadable
         self._values = values
         self._refreshing: set[asyncio.Task[Any]] = set()
         self._loading: set[asyncio.Task[Any]] = set()
+        self._ending_writes: set[asyncio.Task[Any]] = set()
         self._is_closed = False
+        self._unsaved = unsaved or UnsavedValues()
 
     async def get(
         self, keys: list[str], loader: ManyLoader, terms: CachingOptions, wait: float | None
@@ -169,14 +178,18 @@ class ReadThrough:
         It takes the key's lease before. If anybody else writes or invalidates the key in the meantime, the
         lease becomes void.
         """
-        load = await self.begin_write(key, remove)
+        for queue in self._unsaved.queues_with(key):
+            await queue.flush()  # Its older value must not reach the origin after this one.
+        load = await self.begin_write(key, value, remove)
+        # The origin may have changed from here on, so the last step goes on if the caller is cancelled.
         try:
             await called(writer, key, value)
+        except GeneratorExit:
+            raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            if load is not None:
-                await self.give_up([load], None)
+            await asyncio.shield(self._keep(self._ending_writes, self.abort_write(load, key, remove)))
             raise
-        await self.end_write(load, key, value, terms, remove)
+        await asyncio.shield(self._keep(self._ending_writes, self.end_write(load, key, value, terms, remove)))
 
     async def begin(self, keys: list[str]) -> LoadPlan:
         return await self._begun(await self._loads.acquire(keys))
@@ -310,8 +323,15 @@ class ReadThrough:
         _log.warning("serving stale values, because loading %s failed: %r", _named(loads), error)
         return kept.found
 
-    async def begin_write(self, key: str, remove: Callable[[str], Awaitable[object]]) -> Load | None:
-        """Removes the key and takes its lease. Returns None if somebody else holds the lease."""
+    async def begin_write(
+        self, key: str, value: Any, remove: Callable[[str], Awaitable[object]]
+    ) -> Load | None:
+        """Removes the key and takes its lease. Returns None if somebody else holds the lease.
+
+        Refuses a value that the codec cannot handle, before the origin gets it.
+        """
+        if value is not None:
+            self._as_read(key, self._values.encode(key, value))
         await remove(key)
         return next(iter((await self._loads.acquire([key])).loads), None)
 
@@ -323,14 +343,35 @@ class ReadThrough:
         terms: CachingOptions,
         remove: Callable[[str], Awaitable[object]],
     ) -> None:
-        """Caches the value, or removes the key if others have written or invalidated it in the meantime."""
-        if load is not None:
-            await self.settle([load], {key: value}, terms)
-        if load is None or not load.token or load.done.result().is_outdated:
+        """Caches the value. Removes the key unless the nodes confirm that the lease was still valid."""
+        try:
+            if load is not None:
+                await self.settle([load], {key: value}, terms)
+        finally:
+            if load is None or not load.is_cached:
+                await remove(key)
+
+    async def abort_write(
+        self, load: Load | None, key: str, remove: Callable[[str], Awaitable[object]]
+    ) -> None:
+        """Removes the key after its writer has raised: the origin may have committed the value anyway."""
+        try:
             await remove(key)
+        except CacheServiceError as error:
+            _log.warning("could not remove %s after its writer failed: %s", shown(key), error)
+        finally:
+            if load is not None:
+                await self.give_up([load], None)
 
     async def close(self) -> None:
-        """Cancels the loads in progress."""
+        """Lets writes finish, and cancels the loads in progress."""
+        for queue in self._unsaved.queues():
+            try:
+                await queue.close()
+            except (DeadlineExceeded, WrongFunction, RuntimeError) as error:  # The last: of another loop.
+                _log.error("closing a client with values that are not saved: %s", error)
+        if self._ending_writes:
+            await asyncio.wait(self._ending_writes)
         self._is_closed = True
         tasks = [*self._refreshing, *self._loading]
         for task in tasks:
@@ -357,7 +398,7 @@ class ReadThrough:
             # The load continues if this caller is cancelled, because others may be waiting for it.
             begun.found |= await asyncio.shield(loading)
         except asyncio.CancelledError:
-            if _is_cancelled():
+            if is_cancelled():
                 for load in loads:
                     load.is_orphaned = True
                 raise
@@ -370,9 +411,10 @@ class ReadThrough:
     async def _loaded(
         self, loads: Sequence[Load], loader: ManyLoader, terms: CachingOptions
     ) -> dict[str, Any]:
+        unsaved, keys = self._unsaved.split([load.key for load in loads])
         try:
             with within(loads):
-                values = await called(loader, [load.key for load in loads])
+                values = merged(await called(loader, keys) if keys else {}, unsaved)
         except Exception as error:
             fallback = await self.give_up(loads, error)
             if fallback is None:
@@ -403,9 +445,3 @@ class ReadThrough:
 def _named(loads: Sequence[Load]) -> str:
     others = f" and {len(loads) - 1} other keys" if len(loads) > 1 else ""
     return f"{shown(loads[0].key)}{others}"
-
-
-def _is_cancelled() -> bool:
-    """Whether the CancelledError being handled was meant for the current task, not for one it waited for."""
-    task = asyncio.current_task()
-    return task is None or task.cancelling() > 0

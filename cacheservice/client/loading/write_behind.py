@@ -4,20 +4,44 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
-from itertools import islice
+from itertools import chain, islice
 from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
+from cacheservice.client.loading.load import is_cancelled
 from cacheservice.client.values.arguments import Duration, WrongFunction, called, checked_int64, checked_wait
-from cacheservice.errors import DeadlineExceeded
+from cacheservice.client.values.keys import checked_key
+from cacheservice.client.values.results import SetResult
+from cacheservice.error_copies import copy_error
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, OutcomeUnknown, Unavailable
 
 _log = logging.getLogger(__name__)
 
 FIRST_PAUSE_SECONDS = 0.1
 LONGEST_PAUSE_SECONDS = 5.0
 WAIT_SECONDS = 30.0
+
+_UNKNOWN_VERSION = 0
+"""The version of a cache write without a response. No entry has it."""
+
+
+class CacheAccess(NamedTuple):
+    """The calls that a WriteBehind makes to the cache."""
+
+    set: Callable[[str, Any], Awaitable[SetResult]]
+    changed: Callable[[dict[str, int]], Awaitable[list[str]]]
+    """Takes versions by key. Returns the keys that have no fresh entry of that version."""
+    delete: Callable[[list[str]], Awaitable[object]]
+
+
+class _Queued(NamedTuple):
+    value: Any
+    version: int
+    """The version of the value's entry in the cache."""
+    position: int
+    """Position in the queue. A value that replaces a waiting one takes its position."""
 
 
 class WriteBehind:
@@ -31,14 +55,15 @@ class WriteBehind:
     no limit). Then they raise DeadlineExceeded, with the writer's last error as its cause. What is pending
     stays so, and the writer is still called for it.
 
-    Waiting values are lost if the process dies; `close` writes them first. If an entry is evicted before its
-    value has been written, a reader would load the old value from the origin: `pending` has the values that
-    are not written yet.
+    Waiting values are lost if the process dies; `close` writes them first. If an entry is evicted or deleted
+    before its value has been written, loads of the same client get the pending value instead of calling their
+    loader. Other clients may load the old row. So after each write to the origin the entry is verified, and
+    deleted unless it is still the one that `set` wrote.
     """
 
     def __init__(
         self,
-        cache: Callable[[str, Any], Awaitable[object]],
+        cache: CacheAccess,
         writer: Callable[[Mapping[str, Any]], Awaitable[object]],
         max_pending: int,
         max_batch: int,
@@ -51,14 +76,17 @@ class WriteBehind:
         self._writer = writer
         self._max_pending = max_pending
         self._max_batch = max_batch
-        self._waiting: dict[str, Any] = {}
-        self._written: dict[str, Any] = {}
+        self._waiting: dict[str, _Queued] = {}
+        self._written: dict[str, _Queued] = {}
         """Values that the writer has been given but has not confirmed."""
-        self._confirmed = 0
-        """Number of values that it has confirmed."""
+        self._last_position = 0
+        self._unverified: dict[str, int] = {}
+        """Keys whose entries may differ from the origin, with the version that is known to agree with it."""
+        self._verifying = asyncio.Lock()
+        self._verifier: asyncio.Task[None] | None = None
         self._changed = asyncio.Condition()
         """Its lock makes the cache and the writer get the values in the same order."""
-        self._failure: Exception | None = None
+        self._failure: BaseException | None = None
         """Why the last call of the writer has failed, if it has."""
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -75,41 +103,100 @@ class WriteBehind:
     @property
     def pending(self) -> Mapping[str, Any]:
         """Values that are not written to the origin yet, by key."""
-        return {**self._written, **self._waiting}
+        return {key: each.value for key, each in {**self._written, **self._waiting}.items()}
+
+    def unsaved(self, keys: Iterable[str]) -> dict[str, Any]:
+        """Returns the part of `pending` that has these keys."""
+        return {key: each.value for key in keys if (each := self._waiting.get(key) or self._written.get(key))}
 
     async def set(self, key: str, value: Any) -> None:
         """Caches the value and queues it to be written.
 
-        If caching fails, raises that error and does not write the value. Raises RuntimeError if closed.
+        If the call is cancelled or times out while the cache write is in flight, the value is queued all the
+        same, because readers may get it. After any other error it is not. `pending` tells which has happened.
+        Raises RuntimeError if closed.
         """
         async with self._time_limit() as limit, self._changed:
             await self._changed.wait_for(lambda: self._is_closed or self._has_room(key))
             self._raise_mistake()
             if self._is_closed:
                 raise RuntimeError("this WriteBehind is closed")
-            # The client has its own timeout, and a value that is cached has to be written.
+            limit.reschedule(None)  # The client has its own timeout.
+            try:
+                stored = await self._cache.set(key, value)
+            except (asyncio.CancelledError, DeadlineExceeded, OutcomeUnknown):
+                self._enqueue(key, value, _UNKNOWN_VERSION)
+                raise
+            except Unavailable:
+                # A node may have stored the value before its connection broke.
+                self._verify_later({key: _UNKNOWN_VERSION})
+                raise
+            self._enqueue(key, value, stored.version)
+
+    async def discard(self, key: str) -> None:
+        """Drops the key's pending value, and deletes its entry from the cache.
+
+        Call this before you delete the row in the origin: once it returns, the writer is done with the key.
+        If the writer already has the value, this waits for it, as `flush` does.
+        """
+        key = checked_key(key)
+        async with self._time_limit() as limit, self._changed:
+            await self._changed.wait_for(lambda: self._mistake or key not in self._written)
+            self._raise_mistake()
             limit.reschedule(None)
-            await self._cache(key, value)
-            self._waiting[key] = value
-            if self._task is None or self._task.done():
-                self._task = asyncio.create_task(self._write_all())
+            was_waiting = self._waiting.pop(key, None) is not None
+            self._changed.notify_all()
+            try:
+                await self._cache.delete([key])
+            except BaseException:
+                if was_waiting:
+                    self._verify_later({key: _UNKNOWN_VERSION})
+                raise
 
     async def flush(self) -> None:
-        """Waits until all values set so far have been written."""
+        """Waits until all values set so far have been written, and verified if the cache can be reached."""
         async with self._time_limit(), self._changed:
             await self._until_written()
+        await self._verify()
 
     async def close(self) -> None:
-        """Rejects later values, and waits until all others have been written. It may be called again."""
+        """Rejects later values, and waits until all others have been written. It may be called again.
+
+        Logs a warning if the cache cannot be reached to verify their entries.
+        """
         async with self._time_limit(), self._changed:
             self._is_closed = True
             self._changed.notify_all()
             await self._until_written()
+        await self._verify()
+        if self._verifier is not None and self._verifier.cancel():
+            await asyncio.wait((self._verifier,))
+        self._abandon_unverified()
+
+    def _abandon_unverified(self) -> None:
+        if self._unverified:
+            _log.warning(
+                "write_behind was closed without the cache: %d entries may differ from the origin",
+                len(self._unverified),
+            )
+            self._unverified.clear()
+
+    def _enqueue(self, key: str, value: Any, version: int) -> None:
+        replaced = self._waiting.get(key)
+        self._last_position += 1
+        self._waiting[key] = _Queued(value, version, replaced.position if replaced else self._last_position)
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._write_all())
 
     async def _until_written(self) -> None:
         """Waits for the values that are pending now: they are written in order. Needs the lock."""
-        count = self._confirmed + len(self._written) + len(self._waiting)
-        await self._changed.wait_for(lambda: self._mistake or self._confirmed >= count)
+        last = self._last_position
+
+        def is_written() -> bool:
+            oldest = next(chain(self._written.values(), self._waiting.values()), None)
+            return oldest is None or oldest.position > last
+
+        await self._changed.wait_for(lambda: self._mistake or is_written())
         self._raise_mistake()
 
     @asynccontextmanager
@@ -127,11 +214,15 @@ class WriteBehind:
 
     def _raise_mistake(self) -> None:
         if self._mistake is not None:
-            raise self._mistake
+            raise copy_error(self._mistake)
 
     def _has_room(self, key: str) -> bool:
         pending = len(self._waiting) + sum(each not in self._waiting for each in self._written)
-        return pending < self._max_pending or key in self._waiting or key in self._written
+        return (
+            max(pending, len(self._unverified)) < self._max_pending
+            or key in self._waiting
+            or key in self._written
+        )
 
     async def _write_all(self) -> None:
         pause = FIRST_PAUSE_SECONDS
@@ -140,18 +231,60 @@ class WriteBehind:
                 for key in list(islice(self._waiting, self._max_batch)):
                     self._written[key] = self._waiting.pop(key)
             try:
-                await called(self._writer, dict(self._written))
+                await called(self._writer, {key: each.value for key, each in self._written.items()})
             except WrongFunction as mistake:
                 _log.error("could not write %d values: %s", len(self._written), mistake)
                 self._mistake, self._is_closed = mistake, True
-            except Exception as failure:
+            except (Exception, asyncio.CancelledError) as failure:
+                if isinstance(failure, asyncio.CancelledError) and is_cancelled():
+                    raise
                 _log.warning("could not write %d values; retrying", len(self._written), exc_info=True)
                 self._failure = failure
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
             else:
-                self._confirmed += len(self._written)
+                self._verify_later({key: each.version for key, each in self._written.items()})
                 self._written.clear()
                 self._failure, pause = None, FIRST_PAUSE_SECONDS
             async with self._changed:
                 self._changed.notify_all()
+
+    def _verify_later(self, versions: dict[str, int]) -> None:
+        """Verifies in a task of its own, so that a cache that is down does not delay the writer."""
+        self._unverified |= versions
+        if self._verifier is None or self._verifier.done():
+            self._verifier = asyncio.create_task(self._verify_all())
+
+    async def _verify_all(self) -> None:
+        pause = FIRST_PAUSE_SECONDS
+        while self._unverified:
+            if not await self._verify():
+                if self._is_closed and (self._mistake or not self.pending):
+                    self._abandon_unverified()
+                    return
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+
+    async def _verify(self) -> bool:
+        """Deletes the unverified entries that have changed. Returns False if the cache has failed.
+
+        Missing entries are deleted too, which voids the leases of loads that may have read the old row.
+        """
+        async with self._verifying:
+            versions, self._unverified = self._unverified, {}
+            try:
+                changed = await self._cache.changed(versions) if versions else []
+                async with self._changed:
+                    # A key with a newer pending value is verified after that has been written.
+                    newer = self.unsaved(changed)
+                    if outdated := [key for key in changed if key not in newer]:
+                        await self._cache.delete(outdated)
+                    versions = {}
+                    self._changed.notify_all()
+            except (CacheServiceError, RuntimeError) as error:
+                # RuntimeError: a SyncClient cannot connect while Python shuts down.
+                _log.debug("could not verify %d entries: %s", len(versions), error)
+                return False
+            finally:
+                self._unverified = versions | self._unverified
+        return True

@@ -109,6 +109,7 @@ class Background:
     def __init__(self, client: Client[Any], before: Background | None = None) -> None:
         """Starts the thread. It takes over the loads that this process's threads began with `before`."""
         refuse_eventlet()
+        forking.warn_if_uwsgi_will_fork()
         self._client = client
         self._process = os.getpid()
         flights = client.loads, client.collection_loads

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -16,8 +17,9 @@ from cacheservice.client.connection import ReadPreference, Routing
 from cacheservice.client.loading.decorator import Arguments, Cached, cached
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.read_through import ReadThrough, loaded_on
+from cacheservice.client.loading.unsaved import UnsavedValues, merged
 from cacheservice.client.loading.warming import Warming
-from cacheservice.client.loading.write_behind import WAIT_SECONDS
+from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess
 from cacheservice.client.many import AT_A_TIME, parts
 from cacheservice.client.near_cache.copies import NearCache, kept_prefixes
 from cacheservice.client.scan import SyncScan
@@ -27,16 +29,24 @@ from cacheservice.client.sync.background import AwaitedCall, Background, Interru
 from cacheservice.client.sync.collections import SyncTypedKeys
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
-from cacheservice.client.values.arguments import Duration, called_here, checked_texts, checked_wait
+from cacheservice.client.values.arguments import (
+    Duration,
+    WrongFunction,
+    called_here,
+    checked_texts,
+    checked_wait,
+)
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.keys import checked_key, checked_keys, distinct
 from cacheservice.client.values.results import Invalidated, Lookup, SetResult, Warmed
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, DeadlineExceeded
 from cacheservice.otel import Telemetry, sdk
 
 Default = TypeVar("Default")
 Result = TypeVar("Result")
+
+_log = logging.getLogger(__name__)
 
 
 class SyncClient(SyncTypedKeys[Value]):
@@ -89,6 +99,7 @@ class SyncClient(SyncTypedKeys[Value]):
         self._values = Values(codec, compress_above)
         self.target = self._new_client().nodes.targets[0]
         self._kept_prefixes = kept_prefixes(near_cache)
+        self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
         self._background: Background | None = None
         self._finalizer: finalize[..., SyncClient[Value]] | None = None
         """Ends the background thread if nobody refers to this client any more."""
@@ -109,7 +120,16 @@ class SyncClient(SyncTypedKeys[Value]):
         self.close()
 
     def close(self) -> None:
-        """Waits for calls in progress, then closes all connections. A later call opens them again."""
+        """Flushes its write-behind queues, waits for calls in progress, and closes all connections.
+
+        A later call opens them again.
+        """
+        for queue in self._unsaved.queues():
+            try:
+                if queue.is_running:
+                    queue.flush()
+            except (DeadlineExceeded, WrongFunction) as error:
+                _log.error("closing a client with values that are not saved: %s", error)
         with forking.gate:
             background, self._background = self._background, None
             if background is not None:
@@ -258,7 +278,7 @@ class SyncClient(SyncTypedKeys[Value]):
     ) -> dict[str, Value]:
         """Like `get_or_load` for several keys. Calls `loader` once, with all keys that it has to load."""
         terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
-        load = partial(called_here, loader)
+        load = partial(self._load_saved, partial(called_here, loader))
         found: dict[str, Any] = {}
         for part in parts(checked_keys(keys), AT_A_TIME):
             found |= sync_read_through.get(self._step, part, load, terms, checked_wait(wait))
@@ -340,12 +360,13 @@ class SyncClient(SyncTypedKeys[Value]):
         """Calls `writer` in this thread to store the value in the origin, then caches it (write-through)."""
         terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
         key = checked_key(key)
-        load = self._run(lambda cache: cache.read_through.begin_write(key, cache.delete))
+        for queue in self._unsaved.queues_with(key):
+            queue.flush()  # Its older value must not reach the origin after this one.
+        load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
         try:
             called_here(writer, key, value)
         except BaseException:
-            if load is not None:
-                self._step(lambda steps: steps.give_up([load], None))
+            self._run(lambda cache: cache.read_through.abort_write(load, key, cache.delete))
             raise
         self._run(lambda cache: cache.read_through.end_write(load, key, value, terms, cache.delete))
 
@@ -359,9 +380,12 @@ class SyncClient(SyncTypedKeys[Value]):
         wait: Duration = WAIT_SECONDS,
     ) -> SyncWriteBehind:
         """Caches values immediately, and calls `writer` later to store them in the origin in batches."""
-        return SyncWriteBehind(
-            lambda key, value: self.set(key, value, ttl), writer, max_pending, max_batch, wait
+        access = CacheAccess(
+            lambda key, value: self.acall(lambda cache: cache.set(key, value, ttl)),
+            lambda versions: self.acall(lambda cache: cache._changed(versions)),
+            lambda keys: self.acall(lambda cache: cache.delete_many(keys)),
         )
+        return self._unsaved.add(SyncWriteBehind(access, writer, max_pending, max_batch, wait))
 
     def touch(self, key: str, ttl: Duration) -> bool:
         """Lets the entry expire `ttl` seconds from now. Returns whether there was one."""
@@ -427,7 +451,15 @@ class SyncClient(SyncTypedKeys[Value]):
                 continue
 
     def _loaded(self, key: str, call: Callable[[], Any], terms: CachingOptions, wait: float | None) -> Any:
-        return sync_read_through.get(self._step, [key], lambda _: {key: call()}, terms, wait)[key]
+        load = partial(self._load_saved, lambda _: {key: call()})
+        return sync_read_through.get(self._step, [key], load, terms, wait)[key]
+
+    def _load_saved(
+        self, loader: Callable[[list[str]], Mapping[str, Any]], keys: list[str]
+    ) -> Mapping[str, Any]:
+        """Calls the loader, except for keys whose newest values are still in a write-behind queue."""
+        unsaved, others = self._unsaved.split(keys)
+        return merged(loader(others) if others else {}, unsaved)
 
     def _step(
         self, step: Callable[[ReadThrough], Coroutine[Any, Any, Result]], *, is_wait: bool = False

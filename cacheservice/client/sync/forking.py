@@ -10,7 +10,10 @@ import atexit
 import os
 import sys
 import threading
-from typing import Protocol
+import warnings
+from typing import Any, Protocol
+
+_FORK_HOOKS = "py-call-uwsgi-fork-hooks"
 
 
 class Connected(Protocol):
@@ -49,6 +52,22 @@ def refuse_if_finalizing() -> None:
         raise RuntimeError(
             "Python is shutting down and has ended the threads of the SyncClient:"
             " make this call before the program ends, not in `__del__`"
+        )
+
+
+def warn_if_uwsgi_will_fork() -> None:
+    """Warns before a thread is started in a process that uWSGI will fork without the hooks of os.fork."""
+    uwsgi: Any = sys.modules.get("uwsgi")  # Only uWSGI has this module, and loads it before the application.
+    if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() or uwsgi.mule_id():
+        return
+    if uwsgi.masterpid() != os.getpid() and (uwsgi.masterpid() or uwsgi.numproc == 1):
+        return  # A spooler, or a single process without a master.
+    if uwsgi.opt.get(_FORK_HOOKS, b"false") in (b"false", b"off", b"no", b"0"):
+        warnings.warn(
+            "the cache is used before uWSGI forks its workers, which can then hang at their start: set the"
+            f" uWSGI option `{_FORK_HOOKS} = true` or `lazy-apps = true`, or do not use the cache at import",
+            RuntimeWarning,
+            stacklevel=1,  # Python then shows it once per process.
         )
 
 

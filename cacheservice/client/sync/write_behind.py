@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
+import os
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
@@ -14,10 +16,14 @@ from types import TracebackType
 from typing import Any
 
 from cacheservice.client.loading.load import raisable
-from cacheservice.client.loading.write_behind import WriteBehind
-from cacheservice.client.sync.forking import refuse_if_finalizing
+from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
+from cacheservice.client.sync.forking import refuse_if_finalizing, warn_if_uwsgi_will_fork
 from cacheservice.client.values.arguments import Duration, WrongFunction, called_here
 from cacheservice.greenlets import is_patched
+
+
+class _Stopped(RuntimeError):
+    """The event loop of a SyncWriteBehind takes no more calls."""
 
 
 class _CallingThread(threading.Thread):
@@ -51,12 +57,13 @@ class _CallingThread(threading.Thread):
 class SyncWriteBehind:
     """Blocking variant of WriteBehind. The writer runs in a thread of its own.
 
-    After os.fork it only works in the parent; create another one in the child.
+    It is closed when the program ends, at the latest. After a fork it only works in the parent; create
+    another one in the child.
     """
 
     def __init__(
         self,
-        cache: Callable[[str, Any], object],
+        cache: CacheAccess,
         writer: Callable[[Mapping[str, Any]], object],
         max_pending: int,
         max_batch: int,
@@ -67,12 +74,18 @@ class SyncWriteBehind:
                 "write_behind needs threads, which gevent has replaced here; use write_through"
             )
         refuse_if_finalizing()
-        self._workers = caching, writing = _CallingThread(cache), _CallingThread(writer)
-        self._behind = WriteBehind(caching.call, writing.call, max_pending, max_batch, wait)
+        self._worker = _CallingThread(writer)
+        self._behind = WriteBehind(cache, self._worker.call, max_pending, max_batch, wait)
+        self._process = os.getpid()
+        self._submitting = threading.RLock()
+        """Keeps calls from being handed to an event loop that has been told to stop."""
+        self._is_stopped = False
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._work, name="cacheservice write-behind", daemon=True)
-        for thread in (*self._workers, self._thread):
-            thread.start()
+        warn_if_uwsgi_will_fork()
+        self._worker.start()
+        self._thread.start()
+        atexit.register(self.close)
 
     def __enter__(self) -> SyncWriteBehind:
         return self
@@ -86,6 +99,17 @@ class SyncWriteBehind:
     def pending(self) -> Mapping[str, Any]:
         return self._behind.pending
 
+    @property
+    def is_running(self) -> bool:
+        """False once it is closed, and in a forked child."""
+        return not self._is_stopped and self._process == os.getpid() and not sys.is_finalizing()
+
+    def unsaved(self, keys: Iterable[str]) -> dict[str, Any]:
+        return self._behind.unsaved(keys) if self.is_running else {}
+
+    def discard(self, key: str) -> None:
+        self._run(self._behind.discard(key))
+
     def set(self, key: str, value: Any) -> None:
         self._run(self._behind.set(key, value))
 
@@ -93,30 +117,41 @@ class SyncWriteBehind:
         self._run(self._behind.flush())
 
     def close(self) -> None:
-        if not self._thread.is_alive():
+        if self._is_stopped or self._process != os.getpid():
             return
         try:
             self._run(self._behind.close())
+        except _Stopped:
+            return  # Another thread has closed it.
         except WrongFunction:
             self._stop()
             raise
         self._stop()
 
     def _stop(self) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        atexit.unregister(self.close)
+        with self._submitting:
+            if not self._is_stopped:
+                self._is_stopped = True
+                self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
-        if sys.is_finalizing() or not self._thread.is_alive():
-            work.close()
-            refuse_if_finalizing()
-            raise RuntimeError("this WriteBehind is closed")
-        asyncio.run_coroutine_threadsafe(work, self._loop).result()
+        # The first check needs no lock, which a fork may have left locked.
+        if self.is_running:
+            with self._submitting:
+                done = None if self._is_stopped else asyncio.run_coroutine_threadsafe(work, self._loop)
+            if done is not None:
+                return done.result()
+        work.close()
+        refuse_if_finalizing()
+        raise _Stopped("this WriteBehind is closed")
 
     def _work(self) -> None:
         try:
             self._loop.run_forever()
+            if calls := asyncio.all_tasks(self._loop):  # Other threads began them during `close`.
+                self._loop.run_until_complete(asyncio.wait(calls))
         finally:
-            for worker in self._workers:
-                worker.stop()
+            self._worker.stop()
             self._loop.close()
