@@ -57,6 +57,10 @@ ENTRY_SLACK = 64 * KiB
 """Bytes that the key, the tags and the framing may add to a value in one message."""
 PEER_SLACK = 4 * MiB
 """Bytes that a message between nodes may have above max_message_bytes, for up to 10,000 entries."""
+INSTEAD_OF_HOST = (
+    "use --listen HOST:PORT (CACHESERVICE_LISTEN, listen) for the address to serve on, or --failure-domain "
+    "(CACHESERVICE_FAILURE_DOMAIN, failure_domain) for the name of the machine that nodes share"
+)
 
 _PORTS_APART = (
     ("listen", "health_listen"),
@@ -208,11 +212,12 @@ class Settings(LoadSettings, BaseSettings):
     http_keys: Literal["hidden", "shown"] = "hidden"
     """Whether the page on http_listen lists hot and big keys. Whoever reaches the port can then read them."""
     zone: Annotated[str, Field(max_length=LONGEST_NAME)] = ""
-    """The node's failure domain, such as an availability zone. Replicas are placed in different zones if
+    """The node's availability zone, or its rack or room. Replicas are placed in different zones if
     possible."""
-    host: Annotated[str, Field(max_length=LONGEST_NAME)] = ""
-    """Name of the machine, or whatever else nodes share that fails as a whole. Nodes with the same host never
-    hold the same entry. By default none; with several workers, their common node_id."""
+    failure_domain: Annotated[str, Field(max_length=LONGEST_NAME)] = ""
+    """Name of the machine, or of any other group of nodes that fail together. Nodes in one failure domain
+    never hold the same entry. By default each node is its own; several workers share their parent's node_id.
+    """
     workers: Annotated[int, Field(ge=1, le=MAX_WORKERS)] = 1
     """Number of processes to serve with. Each is a member of the cluster. With more than one, they are called
     node_id with -w0, -w1 and so on, use consecutive ports from those of listen, advertise, health_listen and
@@ -323,6 +328,13 @@ class Settings(LoadSettings, BaseSettings):
     log_format: Literal["text", "json"] = "text"
     """Format of these messages. With json, each line is an object with time, level, node_id, logger and
     message."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _has_no_host(cls, given: object) -> object:
+        if isinstance(given, dict) and "host" in given:
+            raise ValueError(f"host is no setting: {INSTEAD_OF_HOST}")
+        return given
 
     @model_validator(mode="after")
     def _has_a_name(self) -> Settings:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -33,14 +34,14 @@ _DIFFERENT: Final = 1
 class RingMember:
     """A node in the ring. `weight` (1 to 100) multiplies its number of virtual nodes.
 
-    Nodes on the same `host` fail together, so they never hold the same key. A node without a host counts as a
-    host of its own. A member without `virtual_nodes` or `replication_factor` has those given to the ring.
+    Nodes in the same `failure_domain` fail together, so they never hold the same key. A node without one is a
+    failure domain of its own. A member without `virtual_nodes` or `replication_factor` has the ring's.
     """
 
     node_id: str
     zone: str = ""
     weight: int = 1
-    host: str = ""
+    failure_domain: str = ""
     virtual_nodes: int = 0
     replication_factor: int = 0
 
@@ -96,7 +97,7 @@ class Ring:
         self.virtual_nodes = max((count for count, _ in stated), default=virtual_nodes)
         """For each unit of weight; where the members differ, the highest."""
         self.replication_factor = max((factor for _, factor in stated), default=replication_factor)
-        """How many nodes hold each key, if there are as many hosts."""
+        """How many nodes hold each key, if there are as many failure domains."""
         self.epoch = _epoch(self.members, stated)
         points = sorted(
             (xxh3_64_intdigest(f"{member.node_id}#{j}".encode()), index)
@@ -105,15 +106,37 @@ class Ring:
         )
         self._tokens = [token for token, _ in points]
         self._indices = [index for _, index in points]
-        self._hosts: list[str | int] = [member.host or index for index, member in enumerate(self.members)]
-        self.host_count = len(set(self._hosts))
-        """Number of distinct hosts, which is also the maximum number of nodes that can hold a key."""
+        self._domains: list[str | int] = [
+            member.failure_domain or index for index, member in enumerate(self.members)
+        ]
+        self.failure_domain_count = len(set(self._domains))
+        """Number of distinct failure domains, which is the maximum number of nodes that can hold a key."""
         self._tables: dict[int, _Table] = {}
+
+    @property
+    def replicas_missing(self) -> int:
+        """Number of copies that each entry lacks, because there are too few failure domains."""
+        return max(0, self.replication_factor - self.failure_domain_count)
+
+    def describe_missing_replicas(self) -> str:
+        """Says why replicas are missing, and what to do about it; "" if none is missing."""
+        if not self.replicas_missing:
+            return ""
+        copies, wanted = self.failure_domain_count, self.replication_factor
+        shared = sorted(str(name) for name, count in Counter(self._domains).items() if count > 1)
+        if shared:
+            names = ", ".join(map(repr, shared))
+            cause = f"nodes in one failure domain ({names}) never hold the same entry"
+            remedy = "add nodes with another failure_domain"
+        else:
+            cause, remedy = f"the ring has {copies} {'node' if copies == 1 else 'nodes'}", "add nodes"
+        has = f"each entry has {copies} {'copy' if copies == 1 else 'copies'}"
+        return f"{has}, but replication_factor is {wanted}: {cause}; {remedy}, or lower replication_factor"
 
     def owners(self, key: str, count: int) -> tuple[str, ...]:
         """Returns the ids of the `count` nodes that hold `key`, its owner first.
 
-        These are the first nodes on distinct hosts, clockwise from the key; fewer if there are fewer hosts.
+        These are the first nodes in distinct failure domains, clockwise from the key, as far as they exist.
         After the owner, nodes in zones that are not used yet come before others.
         """
         table = self._tables.get(count) or self._table(count)
@@ -130,7 +153,7 @@ class Ring:
 
     def holds(self, node_id: str, keys: Collection[str], count: int) -> bool:
         """Whether the node is among the `count` nodes that hold each of the keys."""
-        if keys and len(self.members) == self.host_count <= count:
+        if keys and len(self.members) == self.failure_domain_count <= count:
             # Each member holds everything, as while one of three is away.
             return any(member.node_id == node_id for member in self.members)
         table = self._tables.get(count) or self._table(count)
@@ -177,26 +200,26 @@ class Ring:
         chosen: list[int] = []
         passed_over: list[int] = []
         zones: set[str] = set()
-        hosts: set[str | int] = set()
-        most = min(count, self.host_count)
+        domains: set[str | int] = set()
+        most = min(count, self.failure_domain_count)
         for index in chain(islice(self._indices, start, None), islice(self._indices, start)):
             if index in seen:
                 continue
             seen.add(index)
-            member, host = self.members[index], self._hosts[index]
+            member, domain = self.members[index], self._domains[index]
             if member.zone and member.zone in zones:
                 passed_over.append(index)
-            elif host not in hosts and member.node_id not in gone:
+            elif domain not in domains and member.node_id not in gone:
                 chosen.append(index)
                 zones.add(member.zone)
-                hosts.add(host)
+                domains.add(domain)
             if len(chosen) == most or len(seen) == len(self.members):
                 break
         for index in passed_over:
-            host = self._hosts[index]
-            if host not in hosts and self.members[index].node_id not in gone:
+            domain = self._domains[index]
+            if domain not in domains and self.members[index].node_id not in gone:
                 chosen.append(index)
-                hosts.add(host)
+                domains.add(domain)
         return tuple(self.members[index].node_id for index in chosen[:count])
 
     def shares(self) -> dict[str, float]:
@@ -241,7 +264,7 @@ def _epoch(members: tuple[RingMember, ...], stated: list[tuple[int, int]]) -> in
         return 0
     described = [
         f"{len(m.node_id)}:{m.node_id}{len(m.zone)}:{m.zone}{m.weight}"
-        + (f",{len(m.host)}:{m.host}" if m.host else "")
+        + (f",{len(m.failure_domain)}:{m.failure_domain}" if m.failure_domain else "")
         for m in members
     ]
     common = f"{stated[0][0]}" if len(set(stated)) == 1 else f"{stated}"

@@ -80,7 +80,7 @@ def ring(
             }
         )
         return
-    copies = min(topology.replication_factor, whole.host_count)
+    copies = min(topology.replication_factor, whole.failure_domain_count)
     print(f"ring {topology.ring_epoch}, each entry on {counted(copies, 'node')}")
     print_table(("node_id", "share"), [(node_id, f"{share:.1%}") for node_id, share in shares.items()])
     if owners:

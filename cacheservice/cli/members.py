@@ -20,11 +20,11 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
-from cacheservice.client.cluster.placement import is_in_ring
+from cacheservice.client.cluster.placement import is_in_ring, ring_of
 from cacheservice.http2.calls import CallFailed
 from cacheservice.v1.cluster_pb2 import Member, MemberState, Topology, WatchTopologyRequest
 
-_COLUMNS = ("node_id", "address", "state", "zone", "host", "weight", "version", "reason")
+_COLUMNS = ("node_id", "address", "state", "zone", "failure_domain", "weight", "version", "reason")
 _STATE_PREFIX = "MEMBER_STATE_"
 _RETRY_SECONDS = 1.0
 
@@ -59,17 +59,22 @@ def state_of(member: Member) -> str:
 
 def _show(topology: Topology, json: bool) -> None:
     found = list(map(_as_dict, topology.members))
+    ring = ring_of(topology)
     if json:
         print_json(
             {
                 "cluster_id": topology.cluster_id,
                 "ring_epoch": str(topology.ring_epoch),
                 "seen_by": topology.node_id,
+                "replication_factor": ring.replication_factor,
+                "replicas_missing": ring.replicas_missing,
                 "members": found,
             }
         )
     else:
         print_table(_COLUMNS, [[member[column] for column in _COLUMNS] for member in found])
+        if ring.replicas_missing:
+            print(f"warning: {ring.describe_missing_replicas()}", flush=True)
 
 
 def _as_dict(member: Member) -> dict[str, Any]:
@@ -78,7 +83,7 @@ def _as_dict(member: Member) -> dict[str, Any]:
         "address": member.address,
         "state": state_of(member),
         "zone": member.zone,
-        "host": member.host,
+        "failure_domain": member.host,
         "weight": member.weight,
         "version": member.version,
         "incarnation": member.incarnation,

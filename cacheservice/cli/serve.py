@@ -20,11 +20,11 @@ from cacheservice.cli.memory_limit import MemoryTooSmall, container_limit, machi
 from cacheservice.cli.output import fail
 from cacheservice.cli.variables import unknown_variables
 from cacheservice.cli.workers import run_workers
-from cacheservice.config import Settings, meaning_of
+from cacheservice.config import INSTEAD_OF_HOST, Settings, meaning_of
 from cacheservice.errors import NodeIdTaken
 from cacheservice.server.process.memory import settle_allocator
 from cacheservice.server.running import serve as serve_node
-from cacheservice.setting_names import flag_of
+from cacheservice.setting_names import flag_of, variable_of
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +50,8 @@ def serve(**flags: str | None) -> None:
 def _chosen(flags: Mapping[str, str | None]) -> tuple[Settings, list[str]]:
     """Returns the settings and warnings about them. Exits with code 2 if some cannot be used."""
     unknown = unknown_variables(os.environ)
+    if any(name.upper() == variable_of("host") and os.environ[name] for name in unknown):
+        fail(f"{variable_of('host')} is no setting: {INSTEAD_OF_HOST}", code=2)
     if misspelt := [f"{name} is no setting, {meant} is" for name, meant in unknown.items() if meant]:
         fail("; ".join(misspelt), code=2)
     try:
@@ -90,20 +92,22 @@ def _problem(detail: Any, depth: int) -> str:
 
 
 def _flags() -> inspect.Signature:
-    """Creates a text flag for each setting. `Settings` parses and checks the values."""
+    """Creates a text flag for each setting. `Settings` parses and checks the values, and refuses --host."""
+    options = {
+        name: typer.Option(flag_of(name), help=meaning_of(name))
+        for name in Settings.model_fields
+        if name != "namespaces"
+    }
+    options["host"] = typer.Option("--host", hidden=True)
     return inspect.Signature(
         [
             inspect.Parameter(
                 name,
                 inspect.Parameter.KEYWORD_ONLY,
                 default=None,
-                annotation=Annotated[
-                    str | None,
-                    typer.Option(flag_of(name), help=meaning_of(name)),
-                ],
+                annotation=Annotated[str | None, option],
             )
-            for name in Settings.model_fields
-            if name != "namespaces"
+            for name, option in options.items()
         ]
     )
 

@@ -67,7 +67,7 @@ def _settings_of(settings: Settings, number: int) -> Settings:
             "advertise": settings.advertise and _following(settings.advertise, number),
             "health_listen": settings.health_listen and _following(settings.health_listen, number),
             "http_listen": settings.http_listen and _following(settings.http_listen, number),
-            "host": settings.host or settings.node_id,
+            "failure_domain": settings.failure_domain or settings.node_id,
             "max_memory": ByteSize(settings.max_memory // settings.workers),
             "workers": 1,
             "config": None,

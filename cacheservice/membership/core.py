@@ -96,14 +96,14 @@ class Membership:
 
     @property
     def is_known_elsewhere(self) -> bool:
-        """Whether any other member is on a different host."""
+        """Whether any other member is in a different failure domain."""
         return any(not peer.is_beside(self.local) for peer in self._view.peers())
 
     @property
     def has_joined_others(self) -> bool:
-        """Whether any other member is in the ring or on a different host.
+        """Whether any other member is in the ring or in a different failure domain.
 
-        Members on this host that are only starting, like this node, do not count.
+        Members in this failure domain that are only starting, like this node, do not count.
         """
         return any(peer.is_in_ring or not peer.is_beside(self.local) for peer in self._view.peers())
 
@@ -282,9 +282,9 @@ class Membership:
     def _search(self) -> None:
         """Tries to reach seeds and dead members.
 
-        While no member on another host is known (or none at all, if every seed is a known member), it tries
-        all seeds, with growing intervals. After that it occasionally tries one seed that is not a known
-        member, and one dead member.
+        While no member in another failure domain is known (or none at all, if every seed is a known member),
+        it tries all seeds, with growing intervals. After that it occasionally tries one seed that is not a
+        known member, and one dead member.
         """
         seeds, dead = self._strange_seeds(), self._view.dead()
         is_joining = not (self.is_known_elsewhere if seeds else self.has_joined)

@@ -57,8 +57,8 @@ class Member:
     incarnation: int = 0
     absences: int = 0
     """Number of times that this process learned that others had declared it dead."""
-    host: str = ""
-    """Failure domain, such as a machine, that it shares with other members; empty if it shares none."""
+    failure_domain: str = ""
+    """Name shared by members that fail together, such as those on one machine; empty if it shares none."""
     virtual_nodes: int = 0
     """Virtual nodes per unit of weight; 0 if the member's version does not announce them."""
     replication_factor: int = 0
@@ -94,8 +94,8 @@ class Member:
         return self.state.name.lower()
 
     def is_beside(self, other: Member) -> bool:
-        """Whether `other` is on the same host."""
-        return self.host != "" and self.host == other.host
+        """Whether `other` is in the same failure domain."""
+        return self.failure_domain != "" and self.failure_domain == other.failure_domain
 
     def supersedes(self, other: Member) -> bool:
         """Whether this is later news about the same member than `other`.
@@ -112,7 +112,8 @@ class Member:
     def _rest(self) -> tuple[int, int, int, str, str, int, str, str, int, int, int, int, tuple[int, ...]]:
         rest = (self.state, self.phase, self.absences, self.address, self.zone, self.weight, self.version)
         found = (self.snapshot, self.outlived)
-        return (*rest, self.host, self.virtual_nodes, self.replication_factor, self.protocol, *found)
+        placement = (self.failure_domain, self.virtual_nodes, self.replication_factor)
+        return (*rest, *placement, self.protocol, *found)
 
     def with_state(self, state: State) -> Member:
         return replace(self, state=state)

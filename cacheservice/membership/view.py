@@ -139,8 +139,8 @@ def _digest(member: Member) -> int:
             member.zone,
             member.version,
             f"{member.state:d} {member.phase:d} {member.weight} {member.epoch} {member.incarnation}",
-            # Omitted if empty, as versions without hosts do.
-            *([member.host] if member.host else []),
+            # Omitted if empty, as versions without failure domains do.
+            *([member.failure_domain] if member.failure_domain else []),
         )
     )
     return xxh3_64_intdigest(described.encode())

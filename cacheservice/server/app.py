@@ -40,6 +40,7 @@ from cacheservice.server.from_settings import (
     store_of,
 )
 from cacheservice.server.listening import bound, own_host
+from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip, RingSettings
@@ -88,7 +89,7 @@ class NodeServer:
     """A node with everything that serves it. Call `start`, then `join`, and `stop` at any time after that."""
 
     def __init__(self, settings: Settings, siblings: Sequence[str] = ()) -> None:
-        """`siblings` are the addresses of the other workers that the parent process runs on this host."""
+        """`siblings` are the addresses of the other workers that the parent process runs."""
         self._settings = settings
         self._siblings = siblings
         self._clock = SystemClock()
@@ -154,7 +155,7 @@ class NodeServer:
             weight=settings.weight,
             version=version("cacheservice"),
             epoch=clock.wall_ms(),
-            host=settings.host,
+            failure_domain=settings.failure_domain,
             virtual_nodes=settings.vnodes,
             replication_factor=settings.replication_factor,
             protocol=PROTOCOL,
@@ -187,6 +188,7 @@ class NodeServer:
             self._members_changed,
             self._give_way,
         )
+        self._missing_replicas = MissingReplicasLog(settings, self._gossip.other_seeds)
         self._views = ViewBuilder(settings.vnodes, settings.replication_factor)
         store = store_of(settings)
         self._node = Node(
@@ -310,6 +312,7 @@ class NodeServer:
         try:
             await self.drain(self._settings.drain_seconds)
         finally:
+            self._missing_replicas.close()
             self._streams.close()
             self._watches.close()
             self._topics.close()
@@ -489,6 +492,7 @@ class NodeServer:
         if view.ring.epoch != epoch:
             names = ", ".join(member.node_id for member in view.ring.members)
             _log.info("ring %d: %s", view.ring.epoch, names or "nobody")
+        self._missing_replicas.update(view.ring, self._core.members)
         self._bounds.replication_factor = view.ring.replication_factor
         self._transport.route_by(view.ring.epoch)
         self._node.set_view(view)

@@ -150,10 +150,10 @@ class Member(_message.Message):
     state: Global___MemberState.ValueType
     """What the viewing node believes of it."""
     zone: _builtins.str
-    """Its failure domain; empty when it has none."""
+    """Its availability zone; empty when it has none."""
     host: _builtins.str
-    """What it shares with members that would fail with it, as the workers of one machine do: no two members of
-    one host hold the same key. Empty when it is the only one on its host.
+    """Its failure domain (the setting failure_domain), not an address. Members that fail together share one, as
+    the workers of a machine do, and never hold the same key. Empty when it shares none.
     """
     weight: _builtins.int
     """Its share of the ring, 1 to 100, relative to the others."""
@@ -243,7 +243,7 @@ class Topology(_message.Message):
     during a rolling change, the highest.
     """
     replication_factor: _builtins.int
-    """How many nodes hold each entry now; as many as there are hosts when there are fewer of those."""
+    """How many nodes hold each entry now; at most one in each failure domain does."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """Every member that the node knows, dead and left ones included, by node id."""

@@ -86,3 +86,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} got versions from the future"
           description: The clock of some node or client is more than a minute wrong.
+
+      - alert: CacheserviceReplicasMissing
+        expr: max by (job) (cacheservice_replicas_missing{job="cacheservice"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Each entry has {{ $value }} copies fewer than replication_factor"
+          description: Nodes are down or share a failure domain. `cacheservice members` says which.

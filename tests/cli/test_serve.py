@@ -55,6 +55,17 @@ def test_variables_that_are_no_settings_are_found(variable: str, meant: str) -> 
     assert unknown_variables({variable: "7"}) == ({} if known else {variable: meant})
 
 
+@pytest.mark.parametrize("source", ["flag", "variable", "file"])
+def test_host_is_refused_with_both_settings_that_may_be_meant(tmp_path: Path, source: str) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text('host = "0.0.0.0"')
+    arguments = {"flag": ["--host", "0.0.0.0"], "variable": [], "file": ["--config", str(file)]}[source]
+    done = serve(*arguments, CACHESERVICE_HOST="0.0.0.0" if source == "variable" else "")
+    assert done.returncode == 2
+    assert "--listen" in done.stderr
+    assert "--failure-domain" in done.stderr
+
+
 def test_variables_that_kubernetes_adds_for_services_are_not_meant() -> None:
     """As a pod without `enableServiceLinks: false` finds them, for two Services."""
     added = {

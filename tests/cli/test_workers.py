@@ -32,12 +32,12 @@ def test_workers_follow_each_other() -> None:
     assert [worker.http_listen for worker in workers] == [f"0.0.0.0:{port}" for port in (7900, 7901, 7902)]
     assert [worker.advertise for worker in workers] == ["[::1]:17700", "[::1]:17701", "[::1]:17702"]
     assert {worker.max_memory for worker in workers} == {100 * MiB // 3}
-    assert {(worker.host, worker.zone, worker.workers) for worker in workers} == {("n1", "z", 1)}
+    assert {(worker.failure_domain, worker.zone, worker.workers) for worker in workers} == {("n1", "z", 1)}
 
 
-def test_they_may_share_a_host_with_others() -> None:
-    workers = settings_of_workers(Settings(node_id="n1", workers=2, host="rack-7"))
-    assert {worker.host for worker in workers} == {"rack-7"}
+def test_they_may_share_a_failure_domain_with_others() -> None:
+    workers = settings_of_workers(Settings(node_id="n1", workers=2, failure_domain="rack-7"))
+    assert {worker.failure_domain for worker in workers} == {"rack-7"}
     assert {worker.advertise for worker in workers} == {None}
 
 

@@ -19,7 +19,7 @@ CHOSEN_BY_CHART = frozenset(
             "seeds",
             "health_listen",
             "http_listen",
-            "host",
+            "failure_domain",
             "zone",
             "ordinal",
         ),

@@ -104,7 +104,7 @@ def test_pods_are_spread_over_machines_and_zones(objects: list[Object]) -> None:
 def test_a_pod_knows_who_and_where_it_is(objects: list[Object]) -> None:
     zone = {"metadata.labels['topology.kubernetes.io/zone']": "zone-1"}
     found = settings(objects, **zone)
-    assert (found.node_id, found.host, found.zone) == ("cacheservice-0", "node-1", "zone-1")
+    assert (found.node_id, found.failure_domain, found.zone) == ("cacheservice-0", "node-1", "zone-1")
     assert settings(objects).zone == ""
     assert settings(objects, **{"metadata.labels['apps.kubernetes.io/pod-index']": "2"}).ordinal == 2
     assert found.cluster_id == "shop.cacheservice-headless"

@@ -99,7 +99,9 @@ async def test_workers_are_members_and_end_with_their_parent(start_hosts: StartH
     members = {member.node_id: member for member in host.topology().members}
     assert [member.address for member in members.values()] == host.addresses
     assert {member.host for member in members.values()} == {"n1"}
-    shown = cli("members", "--target", host.address).stdout.splitlines()
+    *shown, warning = cli("members", "--target", host.address).stdout.splitlines()
+    assert warning.startswith("warning: each entry has 1 copy, but replication_factor is 2")
+    assert "WARNING n1-w0 cacheservice.server.missing_replicas" in host.log.read_text()
     assert [line.split()[:4] for line in shown] == [
         ["node_id", "address", "state", "zone"],
         *([worker, members[worker].address, "alive", "n1"] for worker in host.workers),
@@ -140,7 +142,7 @@ async def test_a_killed_worker_is_started_anew_and_nothing_is_lost(start_hosts: 
     assert len(first.pids(victim)) == 2
     assert len(first.pids(first.workers[0])) == 1
     host_of = {member.node_id: member.host for member in first.topology().members}
-    ring = Ring(RingMember(node_id, host=host) for node_id, host in host_of.items())
+    ring = Ring(RingMember(node_id, failure_domain=host) for node_id, host in host_of.items())
     assert ring.epoch == first.topology().ring_epoch
     for key in load.keys:
         assert {host_of[owner] for owner in ring.owners(key, COPIES)} == {"a", "b"}

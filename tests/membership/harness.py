@@ -27,7 +27,9 @@ START = 1_000_000
 class Harness:
     """A core named "me" that hears what the test tells it."""
 
-    def __init__(self, *peers: str, seed: int = 1, phase: Phase = Phase.SERVING, host: str = "") -> None:
+    def __init__(
+        self, *peers: str, seed: int = 1, phase: Phase = Phase.SERVING, failure_domain: str = ""
+    ) -> None:
         self.now = START
         self.silent: set[str] = set()
         """Who does not answer probes."""
@@ -36,7 +38,10 @@ class Harness:
         self.agrees = True
         """Whether those who are heard have the same view."""
         self.core = Membership(
-            Member("me", "me:1", phase=phase, epoch=5, host=host), CONFIG, Random(seed), self.now
+            Member("me", "me:1", phase=phase, epoch=5, failure_domain=failure_domain),
+            CONFIG,
+            Random(seed),
+            self.now,
         )
         for peer in peers:
             self.hear(peer)

@@ -37,7 +37,7 @@ MEMBERS = st.builds(
     state=st.sampled_from(State),
     phase=st.sampled_from(Phase),
     zone=st.sampled_from(["", "z"]),
-    host=st.sampled_from(["", "h"]),
+    failure_domain=st.sampled_from(["", "h"]),
     epoch=st.integers(0, 2),
     incarnation=st.integers(0, 2),
 )
@@ -81,11 +81,11 @@ def test_seeds_are_asked_until_one_answers() -> None:
 
 
 def test_seeds_are_asked_until_one_answers_that_is_not_on_this_host() -> None:
-    harness = Harness(host="h")
+    harness = Harness(failure_domain="h")
     harness.core.handle(SeedsResolved(("s1:1", "beside:1")), harness.now)
-    harness.hear("beside", phase=Phase.JOINING, host="h")
+    harness.hear("beside", phase=Phase.JOINING, failure_domain="h")
     assert (harness.core.has_joined, harness.core.has_joined_others) == (True, False)
-    harness.hear("beside", host="h", incarnation=1)
+    harness.hear("beside", failure_domain="h", incarnation=1)
     assert harness.core.has_joined_others, "it owns keys, and so has waited for others long enough"
     asked_again = sent(harness.tick_until(5 * CONFIG.join_interval_ms), Sync)
     assert {send.address for send in asked_again} == {"s1:1"}
@@ -96,9 +96,9 @@ def test_seeds_are_asked_until_one_answers_that_is_not_on_this_host() -> None:
 
 @pytest.mark.parametrize("host", ["", "h"])
 def test_seeds_that_do_not_answer_are_asked_ever_more_rarely(host: str) -> None:
-    harness = Harness(host=host)
+    harness = Harness(failure_domain=host)
     if host:
-        harness.hear("beside", host=host)
+        harness.hear("beside", failure_domain=host)
     harness.core.handle(SeedsResolved(("s1:1",)), harness.now)
     first = [send for send in sent(harness.tick_until(60_000), Sync) if send.address == "s1:1"]
     assert 5 <= len(first) <= 20

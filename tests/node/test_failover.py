@@ -225,7 +225,9 @@ async def test_who_owned_a_key_before_stands_in_for_nobody() -> None:
 
 
 async def test_on_two_hosts_a_neighbour_of_the_replica_stands_in_and_never_one_of_the_owner() -> None:
-    ring = Ring(RingMember(f"{host}-w{worker}", host=host) for host in ("a", "b") for worker in range(2))
+    ring = Ring(
+        RingMember(f"{host}-w{worker}", failure_domain=host) for host in ("a", "b") for worker in range(2)
+    )
     cluster = Cluster(*(member.node_id for member in ring.members), ring=ring)
     owner, replica = ring.owners("k", 2)
     host, _, worker = replica.partition("-w")

@@ -128,7 +128,7 @@ async def test_what_was_removed_is_not_fetched_back(cluster: Cluster) -> None:
 
 
 async def test_on_one_host_there_is_one_copy() -> None:
-    ring = Ring(RingMember(name, host="h") for name in NAMES)
+    ring = Ring(RingMember(name, failure_domain="h") for name in NAMES)
     cluster = Cluster(ring=ring)
     written = await cluster.one("n1", Set("k", b"v"))
     assert isinstance(written, SetAnswer)

@@ -241,5 +241,7 @@ def test_a_node_waits_for_a_companion_and_for_one_owner_of_each_key(
 
 @pytest.mark.parametrize(("back", "awaited"), [("aA", "BCbc"), ("aAb", "BCc"), ("aAbB", "")])
 def test_the_nodes_of_a_host_count_as_one_owner(back: str, awaited: str) -> None:
-    members = [Member(node_id, "h:1", host=node_id.lower(), replication_factor=2) for node_id in back]
+    members = [
+        Member(node_id, "h:1", failure_domain=node_id.lower(), replication_factor=2) for node_id in back
+    ]
     assert missing_from("a", Companions(dict.fromkeys("aAbBcC", 1)), members) == list(awaited)

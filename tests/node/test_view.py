@@ -45,7 +45,7 @@ def test_what_a_member_is_in_each_state_and_phase(builder: ViewBuilder, state: S
 
 
 def test_zones_weights_and_hosts_are_those_of_the_members(builder: ViewBuilder) -> None:
-    heavy = replace(member("n1"), zone="z", weight=3, host="h")
+    heavy = replace(member("n1"), zone="z", weight=3, failure_domain="h")
     assert builder.view_of([heavy]).ring.members == (RingMember("n1", "z", 3, "h", 16, 2),)
 
 

@@ -26,7 +26,7 @@ MEMBERS = st.builds(
     epoch=COUNTERS,
     incarnation=COUNTERS,
     absences=COUNTERS,
-    host=NAMES,
+    failure_domain=NAMES,
     virtual_nodes=st.integers(0, 4096),
     replication_factor=st.integers(0, 5),
     snapshot=COUNTERS,
@@ -50,6 +50,6 @@ def test_messages(known: list[Member], told: list[Member], digest: int) -> None:
 
 
 def test_a_host_that_is_too_long_is_refused() -> None:
-    member = gossip_codec.member_to_proto(Member("n1", "h:1", host="h" * 301))
+    member = gossip_codec.member_to_proto(Member("n1", "h:1", failure_domain="h" * 301))
     with pytest.raises(InvalidArgument, match="member"):
         gossip_codec.member_from_proto(member)

@@ -82,7 +82,7 @@ class SimNode:
             phase=Phase.JOINING,
             zone=zone,
             epoch=clock.wall_ms(),
-            host=host,
+            failure_domain=host,
             virtual_nodes=world.virtual_nodes,
             replication_factor=world.replication_factor,
             snapshot=world.disks.found_ms(node_id),

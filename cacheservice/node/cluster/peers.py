@@ -119,7 +119,7 @@ class ViewBuilder:
             member.node_id,
             member.zone,
             member.weight,
-            member.host,
+            member.failure_domain,
             member.virtual_nodes or self._virtual_nodes,
             member.replication_factor or self._replication_factor,
         )

@@ -168,7 +168,9 @@ class Ownership:
     def has_replicas(self) -> bool:
         """Whether any key has other holders than this node."""
         view = self._peers.view
-        return (view.ring.replication_factor > 1 and view.ring.host_count > 1) or view.before is not None
+        return (
+            view.ring.replication_factor > 1 and view.ring.failure_domain_count > 1
+        ) or view.before is not None
 
     def ring_epoch(self) -> int:
         return self._peers.view.ring.epoch

@@ -130,8 +130,8 @@ class CompanionWatch:
             for member in members
             if member.state is State.LEFT or (member.is_reachable and member.phase is Phase.LEAVING)
         }
-        hosts = {member.node_id: member.host for member in members}
-        crashed = {hosts.get(process[0]) or process[0] for process in gone if process not in orderly}
+        domains = {member.node_id: member.failure_domain for member in members}
+        crashed = {domains.get(process[0]) or process[0] for process in gone if process not in orderly}
         has_all = len(crashed) < self._node.ring.replication_factor
         for process in sorted(gone):
             seen = self._seen.pop(process)

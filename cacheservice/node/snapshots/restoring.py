@@ -110,7 +110,7 @@ def missing_from(node_id: str, before: Companions, members: Iterable[Member]) ->
     unless the node's journal has a gap: any of them may be the only one that has a change.
     """
     present = {member.node_id: member for member in members if member.is_reachable}
-    # Nodes on one host come and go together, and share no keys.
+    # Nodes in one failure domain come and go together, and share no keys.
     beside = {node_id, *(other for other, member in present.items() if member.is_beside(present[node_id]))}
     companions = before.epochs.keys() - beside
     missing = sorted(companions - present.keys())

@@ -129,7 +129,7 @@ class Gossip:
     async def joined(self, timeout: float, *, others: bool) -> bool:
         """Waits until another member is known, for at most `timeout` seconds after a seed's name is resolved.
 
-        With `others`, members that are only just starting on this host do not count.
+        With `others`, members that are only just starting in this failure domain do not count.
         """
         joining = asyncio.create_task(self._knows_another(others=others))
         resolving = asyncio.create_task(self._seeds.resolved.wait())

@@ -336,6 +336,12 @@ class NodeMetrics:
             by("cacheservice.member.state", states),
         )
         series.gauge(
+            "cacheservice.replicas.missing",
+            "{replica}",
+            "Copies that each entry lacks, because the ring has too few failure domains.",
+            node.ring.replicas_missing,
+        )
+        series.gauge(
             "cacheservice.node.ready",
             "",
             "1 if the node serves and has received the entries that it owns, otherwise 0.",

@@ -95,7 +95,7 @@ spec:
             # The copies of an entry are never on one machine, and in different
             # zones where there are several. Pods have the label of their zone
             # since Kubernetes 1.35; before that it is empty.
-            - name: CACHESERVICE_HOST
+            - name: CACHESERVICE_FAILURE_DOMAIN
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName

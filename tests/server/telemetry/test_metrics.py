@@ -63,6 +63,7 @@ async def test_all_that_is_done_is_told_once_and_without_keys(stack: AsyncExitSt
     assert [samples.of(LARGEST, namespace="user") for samples in told] == [1, 1]
     assert total("cacheservice_store_entries") == 2 * 50
     assert total("cacheservice_cluster_members", member_state="alive") == 2 * 2
+    assert total("cacheservice_replicas_missing") == 0
     assert total("cacheservice_node_ready") == 2
     assert total("cacheservice_batch_duration_seconds_count", batch_waited_for="owners") > 0
     assert "secret" not in "".join(texts)

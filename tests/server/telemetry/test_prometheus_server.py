@@ -243,6 +243,7 @@ def test_each_alert_fires_for_its_trouble(tmp_path: Path) -> None:
         ("cacheservice_event_loop_delay_seconds_bucket", 'le="0.25"', "0+540x30"),
         ("cacheservice_event_loop_delay_seconds_bucket", 'le="+Inf"', "0+600x30"),
         ("cacheservice_replication_failures_total", "", "0+120x30"),
+        ("cacheservice_replicas_missing", "", "1x30"),
         ("cacheservice_load_failed_total", "", "0+120x30"),
         ("cacheservice_journal_failing", "", "1x30"),
         ("cacheservice_clock_jumps_total", "", "0x28 1 1"),
