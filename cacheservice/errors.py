@@ -14,7 +14,7 @@
     │   ├── ClusterSettingsMismatch  the caller's settings would lead to another ring
     │   ├── ProtocolMismatch    the versions of two nodes are too far apart
     │   ├── NodeIdMismatch      the request was meant for another node
-    │   └── NodeIdTaken         a process that was started later uses the same node id
+    │   └── NodeIdTaken         another running process has the same node id
     ├── ResourceExhausted
     │   ├── Overloaded          too many requests in flight; retry after retry_after_ms
     │   ├── NotOnDisk           the node's disk cannot take a write that has to be on it

@@ -75,13 +75,14 @@ def run_node(
     siblings: Sequence[str] = (),
     *,
     on_start: Callable[[], None] = lambda: None,
+    parent_started_us: int = 0,
 ) -> None:
     """Runs the node until it is told to stop.
 
     Raises OSError if the address cannot be bound, and NodeIdTaken if another process has the same node_id.
     """
     settle_logging(settings)
-    uvloop.run(serve_node(settings, siblings, on_start))
+    uvloop.run(serve_node(settings, siblings, on_start, parent_started_us))
 
 
 def _problem(detail: Any, depth: int) -> str:

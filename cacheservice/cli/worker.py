@@ -36,7 +36,12 @@ def main() -> None:
     settle_allocator()
     Thread(target=_end_with_parent, daemon=True).start()
     try:
-        run_node(orders.settings, orders.siblings, on_start=_tell_parent)
+        run_node(
+            orders.settings,
+            orders.siblings,
+            on_start=_tell_parent,
+            parent_started_us=orders.parent_started_us,
+        )
     except (OSError, NodeIdTaken) as error:
         _fail(name, str(error), HOPELESS if isinstance(error, NodeIdTaken) else 1)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 
 from pydantic import BaseModel, ByteSize
 
@@ -23,6 +24,8 @@ class WorkerConfig(BaseModel):
     settings: Settings
     siblings: tuple[str, ...]
     """Addresses of all workers of this parent."""
+    parent_started_us: int
+    """Microseconds since 1970."""
 
 
 def settings_of_workers(settings: Settings) -> list[Settings]:
@@ -38,6 +41,7 @@ def programs(settings: Settings) -> list[Program]:
     """
     workers = settings_of_workers(settings)
     siblings = tuple(worker.advertise or worker.listen for worker in workers)
+    started_us = time.time_ns() // 1_000
     return [
         Program(
             worker.node_id,
@@ -45,7 +49,9 @@ def programs(settings: Settings) -> list[Program]:
             (sys.executable, "-m", "cacheservice.cli.worker", worker.node_id, worker.listen),
             {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)},
             # Unset settings must stay unset, because some may only be given together with others.
-            WorkerConfig(settings=worker, siblings=siblings).model_dump_json(exclude_unset=True).encode()
+            WorkerConfig(settings=worker, siblings=siblings, parent_started_us=started_us)
+            .model_dump_json(exclude_unset=True)
+            .encode()
             + b"\n",
         )
         for worker in workers

@@ -11,6 +11,7 @@ DSN 2002, with the extensions of Dadgar, Phillips and Currey, "Lifeguard", 2017,
 - No member is declared dead by hearsay: a node that hears of a death starts, or confirms, a suspicion of its
   own.
 - Time during which the process did not run is not held against any member.
+- A process takes a node id over only from a process that no longer answers.
 - Dead members, and seeds that are not known members, are retried for ever at a low rate.
 
 `handle(event, now)` returns the messages to send and the changes; `next_timer` says when the next Timer event
@@ -24,6 +25,7 @@ from random import Random
 
 from cacheservice.errors import ClusterIdMismatch, NodeIdMismatch
 from cacheservice.membership.announcement import Announcement
+from cacheservice.membership.challenge import Challenge
 from cacheservice.membership.config import MembershipConfig
 from cacheservice.membership.detector import Detector
 from cacheservice.membership.health import LocalHealth
@@ -41,6 +43,7 @@ from cacheservice.membership.messages import (
     Ping,
     PingRequest,
     Received,
+    Rumour,
     SeedsResolved,
     SendFailed,
     Serve,
@@ -63,6 +66,7 @@ class Membership:
         next_sequence = count(1).__next__
         self._detector = Detector(knowledge, outbox, health, config, rng, next_sequence, now)
         self._announcement = Announcement(knowledge.view, outbox, config, rng, next_sequence)
+        self._challenge = Challenge(knowledge, outbox, config, rng, next_sequence)
         self._seeds: tuple[str, ...] = ()
         self._now = now
         self._lost_ms = 0
@@ -108,6 +112,11 @@ class Membership:
         return any(peer.is_in_ring or not peer.is_beside(self.local) for peer in self._view.peers())
 
     @property
+    def rival(self) -> Member | None:
+        """Another process with this node's id that may still run. This node must not start to serve then."""
+        return self._knowledge.rival
+
+    @property
     def is_heard(self) -> bool:
         """Whether enough members have acknowledged this node's latest announcement about itself."""
         return self._announcement.is_heard
@@ -140,6 +149,7 @@ class Membership:
                 self._tick()
             case SendFailed(node_id):
                 self._detector.not_delivered(node_id, self._now)
+                self._challenge.not_delivered(node_id, self._now)
             case SeedsResolved(addresses):
                 self._seeds = addresses
                 self._join()
@@ -184,7 +194,8 @@ class Membership:
     def _has_round(self) -> bool:
         """Whether there is work for the next gossip round, which takes place every gossip_interval_ms."""
         knowledge = self._knowledge
-        return bool(len(knowledge.rumours) or knowledge.has_suspects or not self._announcement.is_heard)
+        is_waiting = knowledge.has_suspects or knowledge.rival is not None or not self._announcement.is_heard
+        return is_waiting or len(knowledge.rumours) > 0
 
     def _receive(self, event: Received) -> None:
         if event.cluster_id != self._config.cluster_id:
@@ -197,12 +208,22 @@ class Membership:
         self._knowledge.learn(sender, sender.node_id, self._now)
         for rumour in message.rumours:
             self._knowledge.learn(rumour.member, sender.node_id, self._now, rumour.accusers)
+        local, known = self.local, self._view.get(sender.node_id)
+        if known is local and sender.address != local.address and sender.rank > local.rank:
+            self._knowledge.give_way(sender.address)
+            return
+        if known is not None and known.rank > sender.rank and message.body is not None:
+            # The sender is ignored until it takes the id over, so it must hear of its rival at once.
+            self._outbox.send_to(sender.address, sender.node_id, None, (Rumour(known),))
         match message.body:
             case Ping(sequence):
-                self._outbox.send(sender, Ack(sequence))
+                # With a rival, the ping may be this node's own, sent to another name of its address.
+                if self.rival is None:
+                    self._outbox.send(sender, Ack(sequence))
             case Ack(sequence):
                 self._detector.acknowledged(sequence, self._now)
                 self._announcement.acknowledged(sequence)
+                self._challenge.acknowledged(sequence)
             case Nack(sequence):
                 self._detector.not_acknowledged(sequence, sender.node_id, self._now)
             case PingRequest() as request:
@@ -225,6 +246,7 @@ class Membership:
             self._next_round = self._now + self._config.gossip_interval_ms
             self._knowledge.judge(self._now)
             self._announcement.tick()
+            self._challenge.tick(self._now)
             self._gossip()
         if self._now >= self._next_search:
             self._search()

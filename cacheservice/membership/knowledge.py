@@ -35,7 +35,9 @@ class Knowledge:
         self.changed_at = now
         """Time of the last change to the view."""
         self.is_superseded = False
-        """Whether a process that started later has taken over this node's id."""
+        """Whether this process has given its node id up to another one."""
+        self.rival: Member | None = None
+        """A process with this node's id and a higher rank, until it is known whether it still runs."""
 
     @property
     def local(self) -> Member:
@@ -104,6 +106,19 @@ class Knowledge:
         self._set_local(after, now)
         self._changes.append(MemberChanged(after, before, OWN_ACCOUNT))
 
+    def give_way(self, address: str) -> None:
+        """Gives this node's id up to the running process at `address`."""
+        if not self.is_superseded:
+            self.is_superseded = True
+            self._changes.append(NameTaken(address))
+
+    def take_over(self, predecessor: Member, now: int) -> None:
+        """Outranks a process with this node's id that is gone, and whose clock may have been ahead."""
+        local = self.local
+        epoch = max(local.epoch, predecessor.epoch + 1)
+        later = replace(local, candidate_since=0, epoch=epoch, incarnation=local.incarnation + 1)
+        self._set_local(self._back(later, f"took over from the process at {predecessor.address}"), now)
+
     def _confirm(self, suspect: Member, accusers: frozenset[str]) -> None:
         if self._suspicions[suspect.node_id].confirm(accusers):
             self._pass_on(suspect)
@@ -134,7 +149,7 @@ class Knowledge:
             self._pass_on(news)
         if known is None and not news.is_reachable:
             return
-        if known is None or replace(known, incarnation=news.incarnation) != news:
+        if known is None or _differs(known, news):
             if suspicion is not None and not news.is_reachable and teller == self.local.node_id:
                 reason = _verdict(suspicion, now)
             else:
@@ -170,36 +185,51 @@ class Knowledge:
         self.rumours.add(self.rumour_of(member), urgent=member.state is State.LEFT)
 
     def _refute(self, news: Member, teller: str, now: int) -> None:
-        """Refutes news about this node that did not come from it, with a higher incarnation or epoch.
-
-        If two processes have the same node id, the one that started last keeps it. So a process that is
-        joining outbids its predecessor, whose clock may have been ahead. Any other process gives up its id to
-        a later one at a different address, whatever the other members believe.
-        """
+        """Refutes news about this node that did not come from it, with a higher incarnation."""
         local = self.local
         if self.is_superseded or not news.supersedes(local):
             return
-        if news.epoch > local.epoch:
-            if news.address != local.address and local.phase is not Phase.JOINING:
-                self.is_superseded = True
-                self._changes.append(NameTaken(news.address))
-                return
-            later = replace(local, epoch=news.epoch + 1, incarnation=0)
-        else:
-            later = replace(local, incarnation=news.incarnation + 1)
-        if news.state in (State.DEAD, State.LEFT) and local.is_in_ring:
-            later = replace(later, phase=Phase.WARMING, absences=local.absences + 1)
-            self._changes.append(MemberChanged(later, local, f"taken for {news.label} by {teller}"))
+        if (news.epoch, news.address) != (local.epoch, local.address):
+            self._meet(news, now)
+            return
+        # Older versions pass members on without candidate_since.
+        incarnation = max(news.incarnation, local.incarnation) + 1
+        later = replace(local, incarnation=incarnation, candidate_since=news.candidate_since)
+        if not news.is_reachable:
+            later = self._back(later, f"taken for {news.label} by {teller}")
         if news.state is not State.ALIVE:
             self._health.worse()
             self._accused_at = now
             self._changes.append(Refuted(news.label, teller))
         self._set_local(later, now)
 
+    def _meet(self, other: Member, now: int) -> None:
+        """Handles news of another process that has this node's id and a higher rank."""
+        has_resigned = other.state is State.LEFT or other.phase is Phase.LEAVING
+        if other.address == self.local.address or (has_resigned and self.local.phase is not Phase.LEAVING):
+            self.take_over(other, now)
+        elif self.rival is None or other.supersedes(self.rival):
+            self.rival = other
+
+    def _back(self, later: Member, reason: str) -> Member:
+        """Returns this node as warming if it is in the ring, because the others have gone on without it."""
+        local = self.local
+        if local.is_in_ring:
+            later = replace(later, phase=Phase.WARMING, absences=local.absences + 1)
+            self._changes.append(MemberChanged(later, local, reason))
+        return later
+
     def _set_local(self, local: Member, now: int) -> None:
         self.view.put(local)
         self.changed_at = now
         self.rumours.add(Rumour(local), urgent=True)
+        if self.rival is not None and not self.rival.supersedes(local):
+            self.rival = None
+
+
+def _differs(known: Member, news: Member) -> bool:
+    """Whether more has changed than the counters that only order news."""
+    return replace(known, incarnation=news.incarnation, candidate_since=news.candidate_since) != news
 
 
 def _verdict(suspicion: Suspicion, now: int) -> str:

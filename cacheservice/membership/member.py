@@ -70,6 +70,18 @@ class Member:
     1 if its journal lacks changes."""
     outlived: tuple[int, ...] = ()
     """Processes of other nodes whose files are out of date, as its own files said at its start."""
+    candidate_since: int = 0
+    """When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process
+    has taken the id over from another one, and in versions that do not announce it. See `rank`."""
+
+    @property
+    def rank(self) -> tuple[int, int, str]:
+        """Orders the processes that have one node id. All members use the process with the highest rank.
+
+        A process that has taken the id over outranks all candidates, and earlier such processes. Of two
+        candidates, the one that started first ranks higher. So a start alone never displaces a process.
+        """
+        return -self.candidate_since, self.epoch, self.address
 
     @property
     def is_reachable(self) -> bool:
@@ -100,17 +112,20 @@ class Member:
     def supersedes(self, other: Member) -> bool:
         """Whether this is later news about the same member than `other`.
 
-        A total order by epoch, incarnation, then state (SWIM, section 4.2), with the remaining fields as the
+        A total order by rank, incarnation, then state (SWIM, section 4.2), with the remaining fields as the
         last tie-break. Taking the later of two is therefore commutative, associative and idempotent.
         """
-        if self.epoch != other.epoch:
-            return self.epoch > other.epoch
+        if self is other:
+            return False
+        rank, other_rank = self.rank, other.rank
+        if rank != other_rank:
+            return rank > other_rank
         if self.incarnation != other.incarnation:
             return self.incarnation > other.incarnation
-        return self is not other and self._rest() > other._rest()
+        return self._rest() > other._rest()
 
-    def _rest(self) -> tuple[int, int, int, str, str, int, str, str, int, int, int, int, tuple[int, ...]]:
-        rest = (self.state, self.phase, self.absences, self.address, self.zone, self.weight, self.version)
+    def _rest(self) -> tuple[int, int, int, str, int, str, str, int, int, int, int, tuple[int, ...]]:
+        rest = (self.state, self.phase, self.absences, self.zone, self.weight, self.version)
         found = (self.snapshot, self.outlived)
         placement = (self.failure_domain, self.virtual_nodes, self.replication_factor)
         return (*rest, *placement, self.protocol, *found)

@@ -152,7 +152,7 @@ class Refuted:
 
 @dataclass(frozen=True, slots=True)
 class NameTaken:
-    """Output: a process that started later, at `address`, has taken over this node's id."""
+    """Output: a running process at `address` has this node's id and a higher rank. This one must stop."""
 
     address: str
 

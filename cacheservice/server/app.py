@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from importlib.metadata import version
@@ -88,8 +89,10 @@ _FINISH_SECONDS = 5.0
 class NodeServer:
     """A node with everything that serves it. Call `start`, then `join`, and `stop` at any time after that."""
 
-    def __init__(self, settings: Settings, siblings: Sequence[str] = ()) -> None:
-        """`siblings` are the addresses of the other workers that the parent process runs."""
+    def __init__(self, settings: Settings, siblings: Sequence[str] = (), parent_started_us: int = 0) -> None:
+        """A worker gets the addresses of all workers of its parent process, and the parent's start time in
+        microseconds since 1970: of two parents with one node_id, all workers of the same one must win."""
+        self._started_us = parent_started_us or time.time_ns() // 1_000
         self._settings = settings
         self._siblings = siblings
         self._clock = SystemClock()
@@ -127,6 +130,7 @@ class NodeServer:
         self._streams = Streams()
         self._loops: list[asyncio.Task[None]] = []
         self._draining: asyncio.Task[Drained] | None = None
+        self._has_served = False
         self._drains_until = 0.0
         self._drain_limit: asyncio.Timeout | None = None
         self._starts: dict[str, int] = {}
@@ -137,7 +141,7 @@ class NodeServer:
         self._snapshots = Snapshots(settings, self._clock)
         self._learning = LearningThread()
         self.name_taken: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        """Address of a process that was started later with the same node_id. This node must then stop."""
+        """Address of a running process that holds this node's id. This node must then stop."""
 
     async def start(self) -> str:
         """Binds the ports and joins gossip. Returns the address at which other nodes reach this one.
@@ -161,6 +165,7 @@ class NodeServer:
             protocol=PROTOCOL,
             snapshot=self._snapshots.restorer.found_ms,
             outlived=self._snapshots.restorer.before.outlived,
+            candidate_since=self._started_us,
         )
         core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
         self._core = core
@@ -258,7 +263,10 @@ class NodeServer:
             has_joined = await self._gossip.joined(seconds, others=others)
         if not has_joined:
             _log.warning("no seed answered; serving alone until one does%s", self._gossip.complaints())
+        await self._gossip.holds_id()
         await self._snapshots.restore(self._node, lambda: self._core.members)
+        await self._gossip.holds_id()
+        self._has_served = True
         self._admission.is_open = True
         self._methods.release()
         await self._gossip.enter()
@@ -444,6 +452,8 @@ class NodeServer:
         return drained
 
     async def _hand_over(self) -> None:
+        if self.name_taken.done() and not self._has_served:
+            return  # It holds nothing but its own snapshot, in which deleted entries live on.
         handoff = self._node.handoff
         try:
             async with asyncio.timeout_at(self._drains_until) as self._drain_limit:
@@ -452,7 +462,7 @@ class NodeServer:
         except TimeoutError:
             _log.warning("drain timed out")
         except PeerUnreachable as failure:
-            _log.warning("the process that took over this node's id does not accept its entries: %s", failure)
+            _log.warning("the process that holds this node's id does not accept its entries: %s", failure)
         self._drain_limit = None
 
     def _own_names(self) -> tuple[str, ...]:

@@ -23,13 +23,16 @@ the default they spend more time on waiting for the event loop than on their wor
 
 
 async def serve(
-    settings: Settings, siblings: Sequence[str] = (), on_start: Callable[[], None] = lambda: None
+    settings: Settings,
+    siblings: Sequence[str] = (),
+    on_start: Callable[[], None] = lambda: None,
+    parent_started_us: int = 0,
 ) -> None:
     """Runs a node until SIGTERM or SIGINT. Calls `on_start` once its address is bound."""
     sys.setswitchinterval(SWITCH_SECONDS)
     stopped = asyncio.Event()
     on_stop_signal(stopped.set)
-    server = NodeServer(settings, siblings)
+    server = NodeServer(settings, siblings, parent_started_us)
     address = await server.start()
     on_start()
     if settings.access_file is None:
@@ -38,7 +41,7 @@ async def serve(
     told_to_stop = asyncio.create_task(stopped.wait())
     joining = asyncio.create_task(_get_ready(server))
     await asyncio.wait((told_to_stop, joining, server.name_taken), return_when=asyncio.FIRST_COMPLETED)
-    if joining.done():
+    if joining.done() and not server.name_taken.done():
         await joining
         names = settings.node_id, address, settings.cluster_id
         _log.info("ready node=%s address=%s cluster=%s tls=%s", *names, _tls(settings))
@@ -53,8 +56,8 @@ async def serve(
     _log.info("stopped")
     if gives_way:
         raise NodeIdTaken(
-            f"a process that was started later, at {server.name_taken.result()}, has the id "
-            f"{settings.node_id!r}; node ids must be distinct"
+            f"another running process, at {server.name_taken.result()}, has the id {settings.node_id!r}; "
+            "node ids must be distinct: give this node another --node-id, or stop that process"
         )
 
 

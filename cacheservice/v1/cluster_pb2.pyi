@@ -143,6 +143,7 @@ class Member(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     OUTLIVED_FIELD_NUMBER: _builtins.int
+    CANDIDATE_SINCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Its identity on the ring, 1 to 253 bytes; stays when the address changes."""
     address: _builtins.str
@@ -185,6 +186,11 @@ class Member(_message.Message):
     """When the snapshot was taken that its process found when it started, in milliseconds since 1970; 0 when there
     was none, and 1 when its journal lacks changes.
     """
+    candidate_since: _builtins.int
+    """When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process has taken
+    the node id over from another one, and from versions that do not announce it. Of two processes with one id, the
+    one with the lower value counts, and then the one with the higher epoch.
+    """
     @_builtins.property
     def outlived(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Processes of other nodes without which the cluster had gone on, by the files that its process found; at most 16.
@@ -211,10 +217,11 @@ class Member(_message.Message):
         protocol: _builtins.int = ...,
         snapshot: _builtins.int = ...,
         outlived: _abc.Iterable[_builtins.int] | None = ...,
+        candidate_since: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "outlived", b"outlived", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "outlived", b"outlived", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -435,17 +435,16 @@ def test_version_and_help() -> None:
     assert "Replay an access log" in cli("-h").stdout
 
 
-def test_of_two_processes_of_one_name_the_first_gives_way(tmp_path: Path) -> None:
+def test_of_two_processes_of_one_name_the_first_stays(tmp_path: Path) -> None:
     one = NodeProcess(tmp_path, "same")
     folder = tmp_path / "other"
     folder.mkdir()
     seeds = ("--seeds", one.address, "--join-timeout-seconds", "0.5")
     other = NodeProcess(folder, "same", *seeds)
     try:
-        other.wait_ready()
-        assert one.wait() == 1
-        assert f"at {other.address}, has the id 'same'" in one.log.read_text()
-        assert other.alive() == {"same"}
+        assert other.wait() == 1
+        assert f"at {one.address}, has the id 'same'" in other.log.read_text()
+        assert one.alive() == {"same"}
     finally:
         one.stop()
         other.stop()

@@ -185,20 +185,20 @@ def test_a_port_that_is_taken_ends_all(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_of_two_parents_of_one_name_the_first_gives_way(tmp_path: Path) -> None:
+def test_of_two_parents_of_one_name_the_first_stays(tmp_path: Path) -> None:
     one = Host(tmp_path, "same")
     one.wait_ready()
     folder = tmp_path / "other"
     folder.mkdir()
     other = Host(folder, "same", "--seeds", one.address, "--join-timeout-seconds", "0.5")
     try:
-        assert one.wait() == 1
-        assert "node ids must be distinct" in one.log.read_text()
-        other.wait_ready()
-        wait_until(lambda: other.alive() == set(other.workers), "the other goes on")
+        assert other.wait() == 1
+        assert "node ids must be distinct" in other.log.read_text()
+        assert one.alive() == set(one.workers)
+        assert all(len(one.pids(worker)) == 1 for worker in one.workers)
     finally:
-        one.stop()
-        assert other.stop() == 0
+        other.stop()
+        assert one.stop() == 0
 
 
 @pytest.mark.slow

@@ -40,6 +40,7 @@ MEMBERS = st.builds(
     failure_domain=st.sampled_from(["", "h"]),
     epoch=st.integers(0, 2),
     incarnation=st.integers(0, 2),
+    candidate_since=st.integers(0, 2),
 )
 
 
@@ -119,7 +120,9 @@ def test_a_restart_under_the_same_name_takes_the_new_address_at_once() -> None:
 def test_a_restart_with_a_clock_behind_outdoes_its_former_life() -> None:
     harness = Harness("a", phase=Phase.JOINING)
     former = replace(harness.core.local, epoch=9, incarnation=4, state=State.DEAD, address="former:1")
+    harness.silent = {"me"}
     harness.hear("a", None, former)
+    harness.tick_until(2 * CONFIG.probe_timeout_ms)
     assert harness.core.local.epoch == 10
     assert harness.core.local.address == "me:1"
 
@@ -285,16 +288,22 @@ def test_a_member_has_no_place_in_the_ring_before_it_is_ready() -> None:
     assert (change.before.label, change.member.label) == ("joining", "alive")
 
 
-@pytest.mark.parametrize("state", State)
-def test_of_two_processes_with_one_name_the_later_one_has_it(state: State) -> None:
-    """Whatever others believe of the later one."""
+@pytest.mark.parametrize("state", [State.ALIVE, State.SUSPECT, State.DEAD])
+def test_a_process_gives_way_to_a_higher_rank_that_answers(state: State) -> None:
+    """Whatever others believe of that process."""
     harness = Harness("a")
-    other = replace(harness.core.local, epoch=9, address="other:1", state=state)
-    assert harness.hear("a", None, other).count(NameTaken("other:1")) == 1
+    harness.hear("a", None, replace(harness.core.local, epoch=9, address="other:1", state=state))
+    [ping] = [send for send in sent(harness.tick(), Ping) if send.address == "other:1"]
+    assert isinstance(ping.message.body, Ping)
+    assert harness.hear("a", Ack(ping.message.body.sequence)).count(NameTaken("other:1")) == 1
     assert not harness.tick_until(60_000)
-    joining = Harness("a", phase=Phase.JOINING)
-    assert NameTaken("other:1") not in joining.hear("a", None, other)
-    assert joining.core.local.epoch == 10
+
+
+def test_a_process_does_not_answer_for_its_predecessor() -> None:
+    """The predecessor's address may be another name of its own."""
+    harness = Harness("a", phase=Phase.JOINING)
+    harness.hear("a", None, replace(harness.core.local, epoch=9, address="alias:1"))
+    assert not sent(harness.hear("a", Ping(1)), Ack)
 
 
 def test_the_dead_are_tried_for_ever() -> None:

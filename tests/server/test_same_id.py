@@ -1,4 +1,4 @@
-"""Two processes with one node id: the one that started first gives way, and loses nothing by that."""
+"""Two processes with one node id: the one that started first stays, and no entry is lost."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ import grpc
 import pytest
 
 from cacheservice.client import Client
+from cacheservice.config import Settings
 from cacheservice.errors import NotReady
+from cacheservice.membership.messages import SeedsResolved
+from cacheservice.server.app import NodeServer
 from cacheservice.v1.cache_pb2 import GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.grpcio import from_rpc_error
-from tests.server.serving import address_of, started
+from tests.server.serving import OF_TESTS, address_of, settled, started
 
 ENTRIES = {f"k{number}": f"{number}".encode() for number in range(1_000)}
 
@@ -27,30 +30,45 @@ async def stack() -> AsyncIterator[AsyncExitStack]:
 
 
 @pytest.mark.parametrize("others", [0, 1])
-async def test_who_gives_way_hands_over_first(
+async def test_a_second_process_gives_way_each_time_and_changes_nothing(
     stack: AsyncExitStack, caplog: pytest.LogCaptureFixture, others: int
 ) -> None:
-    first = await started(stack, node_id="n1", replication_factor=1, drain_seconds=60)
-    seeds = [address_of(first)]
-    for number in range(others):
-        other = await started(stack, node_id=f"other{number}", replication_factor=1, seeds=seeds)
-        seeds.append(address_of(other))
-    async with Client(seeds[-1], timeout=20) as cache:
+    first = await started(stack, node_id="n1", replication_factor=1)
+    servers = [first]
+    if others:
+        servers.append(await started(stack, node_id="n2", replication_factor=1, seeds=[address_of(first)]))
+    await settled(*servers)
+    seeds = [address_of(servers[-1])]
+    async with Client(seeds, timeout=20) as cache:
         await cache.set_many(ENTRIES)
-        await cache.set("removed", b"v")
+        for _ in range(2):
+            second = NodeServer(Settings(**OF_TESTS, replication_factor=1, seeds=tuple(seeds)))
+            await second.start()
+            joining = asyncio.create_task(second.join())
+            assert await second.name_taken == address_of(first)
+            joining.cancel()
+            await second.stop()
+        assert await cache.get_many(ENTRIES) == ENTRIES
+    assert not first.name_taken.done()
+    assert {server._core.members[0].address for server in servers} == {address_of(first)}
+    assert "Traceback" not in caplog.text
+
+
+async def test_a_second_process_that_has_served_hands_over_first(stack: AsyncExitStack) -> None:
+    first = await started(stack, node_id="n1", replication_factor=1)
+    second = await started(stack, node_id="n1", replication_factor=1, drain_seconds=60)
+    async with Client(address_of(second), timeout=20) as cache:
+        await cache.set_many({**ENTRIES, "removed": b"v"})
         await cache.delete("removed")
-    alone = {"join_timeout_seconds": 0.1} if not others else {}
-    second = await started(stack, node_id="n1", replication_factor=1, seeds=seeds, **alone)
-    async with asyncio.timeout(20):
-        assert await first.name_taken == address_of(second)
-    async with grpc.aio.insecure_channel(address_of(first)) as channel:
+    second._gossip._handle(SeedsResolved((address_of(first),)))
+    assert await second.name_taken == address_of(first)
+    async with grpc.aio.insecure_channel(address_of(second)) as channel:
         stub: Any = CacheServiceStub(channel)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.Get(GetRequest(key="k1"))
     error = from_rpc_error(caught.value)
     assert isinstance(error, NotReady)
-    assert f"the process at {address_of(second)} has its id now" in error.message
-    assert (await first.drain(60)).left_behind == 0
-    async with Client(address_of(second), timeout=20) as cache:
+    assert f"the process at {address_of(first)} has its id now" in error.message
+    assert (await second.drain(60)).left_behind == 0
+    async with Client(address_of(first), timeout=20) as cache:
         assert await cache.get_many([*ENTRIES, "removed"]) == ENTRIES
-    assert "Traceback" not in caplog.text

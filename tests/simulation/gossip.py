@@ -39,6 +39,8 @@ WINDOW_MS = 10_000
 FORGIVEN_PAUSE_MS = 3_000
 """Nobody is to be taken for dead who stands still for no longer."""
 
+Precedence = tuple[tuple[int, int, str], int]
+
 
 @dataclass
 class Network:
@@ -91,11 +93,10 @@ class SimMember:
         self.inbox: list[Event] = []
         self.is_paused = False
         self.is_stopped = False
-        self.started = world.now
         self.excused_until = 0
         """Until when it may be taken for dead: it stood still or was cut off."""
-        self.seen: dict[str, tuple[int, int]] = {}
-        """By node id: the latest epoch and incarnation that it knew."""
+        self.seen: dict[str, Precedence] = {}
+        """By node id: the latest rank and incarnation that it knew."""
         config = world.config_of(cluster_id)
         self.core = Membership(local, config, Random(world.rng.getrandbits(64)), self.now)
         self._timer_at = 0
@@ -176,8 +177,8 @@ class GossipWorld:
         self._queue: list[tuple[int, int, Callable[..., None], tuple[object, ...]]] = []
         self._count = 0
         self._addresses = 0
-        self._stated: dict[tuple[str, str], tuple[int, int]] = {}
-        """By cluster and node id: the latest epoch and incarnation that the member itself has used."""
+        self._stated: dict[tuple[str, str], Precedence] = {}
+        """By cluster and node id: the latest rank and incarnation that the member itself has used."""
         self._rings: dict[tuple[str, int], frozenset[tuple[str, str]]] = {}
         self._lives: set[tuple[str, str, str]] = set()
         """Cluster, node id and address of every process that was ever started."""
@@ -206,13 +207,13 @@ class GossipWorld:
             address = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}:7700"
         self.note(f"{cluster_id}/{node_id} starts at {address}")
         epoch = WALL_MS + self.now + clock_ahead
-        local = Member(node_id, address, phase=Phase.JOINING, epoch=epoch)
+        local = Member(node_id, address, phase=Phase.JOINING, epoch=epoch, candidate_since=epoch * 1_000)
         self._lives.add((cluster_id, node_id, address))
         node = self.nodes[cluster_id, node_id] = self.hosts[address] = SimMember(self, local, cluster_id)
         self._state(node)
         self._resolve(node)
         if serves_after is not None:
-            self.at(self.now + serves_after, node.handle, Serve())
+            self.at(self.now + serves_after, self._serve, node)
         return node
 
     def start_whole(self, count: int, cluster_id: str = "c") -> list[SimMember]:
@@ -354,8 +355,6 @@ class GossipWorld:
                     self._changed(node, output)
                 case NameTaken():
                     self.note(f"{node.node_id} gives way to {output.address}")
-                    winner = self.hosts.get(output.address)
-                    assert winner is None or winner.started >= node.started, "the later process gives way"
                     self.crash(node)
 
     def _send(self, node: SimMember, send: Send) -> None:
@@ -399,6 +398,12 @@ class GossipWorld:
         if not node.is_stopped:
             node.handle(SeedsResolved(self.seeds.get(node.cluster_id, ())))
 
+    def _serve(self, node: SimMember) -> None:
+        if node.core.rival is None:
+            node.handle(Serve())
+        elif not node.is_stopped:
+            self.at(self.now + 10, self._serve, node)
+
     def _resume(self, node: SimMember) -> None:
         if not node.is_stopped:
             node.resume()
@@ -408,8 +413,8 @@ class GossipWorld:
     def _state(self, node: SimMember) -> None:
         """Notes what the member says of itself: nobody else may say later things of it."""
         local = node.core.local
-        key = (node.cluster_id, node.node_id)
-        self._stated[key] = max(self._stated.get(key, (0, 0)), (local.epoch, local.incarnation))
+        key, said = (node.cluster_id, node.node_id), (local.rank, local.incarnation)
+        self._stated[key] = max(self._stated.get(key, said), said)
 
     def _record(self, node: SimMember, event: Event) -> None:
         kind = type(event).__name__
@@ -440,11 +445,11 @@ class GossipWorld:
         member = node.core.get(node_id)
         if member is None:
             return
-        news = (member.epoch, member.incarnation)
-        known = node.seen.get(node_id, (0, 0))
+        news = (member.rank, member.incarnation)
+        known = node.seen.get(node_id, news)
         assert news >= known, f"{node.node_id} went back to older news of {node_id}"
         node.seen[node_id] = news
-        stated = self._stated.get((node.cluster_id, node_id), (0, 0))
+        stated = self._stated[node.cluster_id, node_id]
         assert news <= stated, f"{node_id} at {node.node_id}: {news}, and itself only said {stated}"
         life = (node.cluster_id, node_id, member.address)
         assert life in self._lives, f"{node.node_id} has somebody of another cluster: {member}"

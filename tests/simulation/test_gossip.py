@@ -376,6 +376,57 @@ def test_a_leave_that_some_missed_is_known_to_all_in_the_end_and_to_those_who_ca
     world.until(lambda: all(node.members(State.LEFT) == {"n1"} for node in world.cluster()), 10 * MINUTE)
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("trouble", ["none", "holder pauses", "no direct link", "no seeds"])
+def test_a_second_process_with_a_running_nodes_id_never_disturbs_it(seed: int, trouble: str) -> None:
+    world = GossipWorld(seed)
+    holder, *others = start_cluster(world, 4)
+    world.network.loss, world.network.refuses = 0.01, True
+    addresses: set[str] = set()
+    world.on_change = lambda node, change: addresses.add(change.member.address) if node in others else None
+    if trouble == "no seeds":
+        world.seeds["c"] = ()
+        others[0].handle(SeedsResolved(("second:1",)))
+    if trouble == "no direct link":
+        world.network.deaf |= {("second:1", holder.address), (holder.address, "second:1")}
+    for _ in range(10):
+        if trouble == "holder pauses":
+            world.pause(holder, 3_000)
+        second = world.start(holder.node_id, address="second:1")
+        world.until(lambda second=second: second.is_stopped, MINUTE)  # type: ignore[misc]
+        world.run(1_000)
+    assert not holder.is_stopped
+    assert "second:1" not in addresses
+    assert world.is_whole()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_of_processes_that_replace_a_node_at_once_one_stays(seed: int) -> None:
+    world = GossipWorld(seed)
+    old = start_cluster(world, 4)[0]
+    world.network.refuses = seed % 2 == 0
+    world.crash(old)
+    addresses = ("", "", world.rng.choice(["", old.address]))
+    skews = [world.rng.choice([0, 0, -HOUR, HOUR]) for _ in addresses]
+    new = [world.start(old.node_id, "c", at, clock_ahead=ms) for at, ms in zip(addresses, skews, strict=True)]
+    world.run(30_000)
+    assert sum(not node.is_stopped for node in new) == 1
+    assert world.is_whole()
+
+
+@pytest.mark.parametrize("clock_ahead", [0, -HOUR])
+@pytest.mark.parametrize(("old_address", "ms"), [("reused", 600), ("refuses", 1_000), ("silent", 4_500)])
+def test_a_crashed_node_is_back_promptly(old_address: str, ms: int, clock_ahead: int) -> None:
+    world = GossipWorld(1)
+    node = start_cluster(world, 4)[0]
+    world.network.refuses = old_address == "refuses"
+    for _ in range(2):
+        world.crash(node)
+        address = node.address if old_address == "reused" else ""
+        node = world.start(node.node_id, address=address, clock_ahead=clock_ahead)
+        world.until(world.is_whole, ms)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_a_process_that_wakes_after_its_pod_was_replaced_gives_way(seed: int) -> None:
     """Even when others suspect the new one just then."""

@@ -82,6 +82,7 @@ class SimNode:
             phase=Phase.JOINING,
             zone=zone,
             epoch=clock.wall_ms(),
+            candidate_since=clock.wall_ms() * 1_000,
             failure_domain=host,
             virtual_nodes=world.virtual_nodes,
             replication_factor=world.replication_factor,
@@ -302,6 +303,8 @@ class SimNode:
         """Waits for another member, for as long as a real node does by default, and enters the ring."""
         started = asyncio.get_running_loop().time()
         while not self.core.has_joined and asyncio.get_running_loop().time() - started < JOIN_SECONDS:
+            await asyncio.sleep(0.01)
+        while self.core.rival is not None:
             await asyncio.sleep(0.01)
         done = await self.world.disks.restore(self.node, self.clock, lambda: self.core.members)
         self.world.note(f"{self.node_id} {done}")

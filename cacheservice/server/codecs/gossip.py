@@ -55,6 +55,7 @@ def member_to_proto(member: Member, reason: str = "") -> cluster_pb2.Member:
         protocol=member.protocol,
         snapshot=member.snapshot,
         outlived=member.outlived,
+        candidate_since=member.candidate_since,
     )
 
 
@@ -81,6 +82,7 @@ def member_from_proto(member: cluster_pb2.Member) -> Member:
         member.protocol,
         min(member.snapshot, _MAX_COUNTER),
         tuple(member.outlived[-MAX_OUTLIVED:]),
+        member.candidate_since,
     )
 
 

@@ -68,8 +68,8 @@ class RingSettings:
 class Gossip:
     """Runs the membership protocol, with a task for its timer, one for the seeds, and one for each message.
 
-    `on_change` is called after each change of the members. `on_name_taken` gets the address of a process that
-    was started later with this node's node_id, so that this one must stop. If more than _MAX_SENDS messages
+    `on_change` is called after each change of the members. `on_name_taken` gets the address of a running
+    process that holds this node's node_id, so that this one must stop. If more than _MAX_SENDS messages
     are being sent, further ones are dropped, as on a congested network.
     """
 
@@ -146,6 +146,14 @@ class Gossip:
             self._changed.clear()
             await self._changed.wait()
 
+    async def holds_id(self) -> None:
+        """Waits until no other process is known to have this node's id; for ever if one is running."""
+        if (rival := self._core.rival) is not None:
+            _log.info("checking whether the process at %s, which has this node's id, runs", rival.address)
+        while self._core.rival is not None:
+            self._acknowledged.clear()
+            await self._acknowledged.wait()
+
     async def refusal(self) -> str:
         """Describes which node refuses this one, why, and what to do about it; empty if none does.
 
@@ -166,10 +174,11 @@ class Gossip:
         self._check_ring_settings(request)
         sender = gossip_codec.member_from_proto(request.sender)
         outputs = self._handle_messages(request.cluster_id, sender, request.to_node, request.messages)
+        back = (sender.node_id, sender.address)
         replies: list[Send] = []
         others: list[Output] = []
         for output in outputs:
-            if isinstance(output, Send) and output.to_node == sender.node_id:
+            if isinstance(output, Send) and (output.to_node, output.address) == back:
                 replies.append(output)
             else:
                 others.append(output)
