@@ -1,14 +1,20 @@
 """The command `cacheservice`, which is also `python -m cacheservice`."""
 
+import signal
 import sys
+
+from cacheservice.cli.early_signals import exit_on_signals
 
 
 def main() -> None:
     """Runs the command line, or says what it lacks: it needs more packages than the client."""
+    exit_on_signals(sys.argv[1] if len(sys.argv) > 1 else "")
     try:
         from cacheservice.cli.main import main as run
     except ModuleNotFoundError as error:
         sys.exit(f"{error.name} is missing. Nodes and the command line need cacheservice[server].")
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)
     run()
 
 

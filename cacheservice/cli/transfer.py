@@ -13,6 +13,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
+from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.output import counted, fail
 from cacheservice.importers.key_rules import KeyRules
 from cacheservice.importers.resume_file import ResumeFile
@@ -95,6 +96,8 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
     def handle(number: int) -> None:
         stop()
         loop.remove_signal_handler(number)
+        if number == signal.SIGTERM:
+            exit_on_signals()
 
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, handle, number)

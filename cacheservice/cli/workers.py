@@ -11,7 +11,7 @@ from pydantic import BaseModel, ByteSize
 from cacheservice.address import join_address, split_address
 from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.config import Settings
-from cacheservice.server.process.stop_signals import on_stop_signal
+from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.setting_names import ENV_PREFIX
 
 _STOP_SLACK_SECONDS = 15.0
@@ -62,7 +62,9 @@ async def run_workers(settings: Settings) -> int:
     """Runs the workers until SIGTERM or SIGINT. Returns the exit code."""
     supervisor = Supervisor(programs(settings), settings.drain_seconds + _STOP_SLACK_SECONDS)
     on_stop_signal(supervisor.stop)
-    return await supervisor.run()
+    code = await supervisor.run()
+    ignore_stop_signals()
+    return code
 
 
 def _settings_of(settings: Settings, number: int) -> Settings:

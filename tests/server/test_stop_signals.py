@@ -52,3 +52,20 @@ def test_it_ends_in_order_whenever_it_is_told_again(runner: str, number: signal.
     process.send_signal(number)
     assert process.communicate(timeout=30) == ("ended\n", "")
     assert process.returncode == 0
+
+
+def test_a_child_that_is_started_after_the_signal_can_be_stopped() -> None:
+    program = """
+import asyncio, os, signal, subprocess
+from cacheservice.server.process.stop_signals import on_stop_signal
+
+async def main():
+    stopped = asyncio.Event()
+    on_stop_signal(stopped.set)
+    os.kill(os.getpid(), signal.SIGTERM)
+    await stopped.wait()
+    print(subprocess.call(["sh", "-c", "kill $$"]))
+
+asyncio.run(main())
+"""
+    assert int(subprocess.check_output([sys.executable, "-c", program], timeout=60)) == -signal.SIGTERM

@@ -18,7 +18,9 @@ def on_stop_signal(stop: Callable[[], None]) -> None:
     loop = asyncio.get_running_loop()
 
     def told(*_: object) -> None:
-        ignore_stop_signals()
+        for number in _STOP_SIGNALS:
+            # Not SIG_IGN: a child process that is started next would inherit it, and miss its own SIGTERM.
+            signal.signal(number, lambda *_: None)
         if not loop.is_closed():
             loop.call_soon_threadsafe(stop)
 
@@ -29,5 +31,6 @@ def on_stop_signal(stop: Callable[[], None]) -> None:
 
 
 def ignore_stop_signals() -> None:
+    """Ignores the signals even while the interpreter shuts down. No child process may be started later."""
     for number in _STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
