@@ -174,7 +174,8 @@ build/scan/installed:
 	@touch $@
 
 .venv/made:
-	$(PYTHON) -m venv .venv
+	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("cacheservice needs Python 3.11 or later, but %s is %s. Name another one: make run PYTHON=python3.13" % (sys.executable, sys.version.split()[0]))'
+	$(PYTHON) -m venv .venv || { rm -rf .venv; exit 1; }
 	-$(GET_UV)
 	@touch $@
 

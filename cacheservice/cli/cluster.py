@@ -24,7 +24,10 @@ from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE
 
 HOST = "127.0.0.1"
 
-_READY_SECONDS = 30.0
+_SLOW_SECONDS = 30.0
+_READY_SECONDS = 600.0
+"""A node that cannot start exits, so one that is still running is most likely short of processor time."""
+_LONGEST_CALL_SECONDS = 10.0
 _STOP_SECONDS = 15.0
 _POLL_SECONDS = 0.05
 _SHOWN_LOG_LINES = 10
@@ -126,7 +129,8 @@ async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) ->
 
 async def _all_ready(nodes: list[ChildNode], stopped: asyncio.Event) -> bool:
     """Waits until every node sees all others. Prints a line for each node, in order."""
-    deadline = asyncio.get_running_loop().time() + _READY_SECONDS
+    clock = asyncio.get_running_loop().time
+    began, has_said_so = clock(), False
     waiting = list(nodes)
     while waiting and not stopped.is_set():
         for node in waiting:
@@ -136,11 +140,15 @@ async def _all_ready(nodes: list[ChildNode], stopped: asyncio.Event) -> bool:
                     file=sys.stderr,
                 )
                 return False
-        while waiting and await _sees(waiting[0], len(nodes)):
+        timeout = min(1 + (clock() - began) / 10, _LONGEST_CALL_SECONDS)
+        while waiting and await _sees(waiting[0], len(nodes), timeout):
             node = waiting.pop(0)
             print(f"{node.node_id} ready at {node.address}, process {node.process_id}", flush=True)
-        if asyncio.get_running_loop().time() > deadline:
-            names = ", ".join(node.node_id for node in waiting)
+        names = ", ".join(node.node_id for node in waiting)
+        if waiting and not has_said_so and clock() - began > _SLOW_SECONDS:
+            has_said_so = True
+            print(f"still waiting for {names}; logs in {waiting[0].log.parent}", file=sys.stderr, flush=True)
+        if waiting and clock() - began > _READY_SECONDS:
             print(
                 f"error: not ready after {_READY_SECONDS:g} s: {names}\n{waiting[0].last_words()}",
                 file=sys.stderr,
@@ -155,8 +163,8 @@ def _complain(problem: str, node: ChildNode) -> None:
     print(f"error: {problem}; the last of {node.log.name}:\n{node.last_words()}", file=sys.stderr)
 
 
-async def _sees(node: ChildNode, count: int) -> bool:
-    async with Client(node.address, timeout=1.0) as client:
+async def _sees(node: ChildNode, count: int, timeout: float) -> bool:
+    async with Client(node.address, timeout=timeout) as client:
         try:
             topology = await client.nodes.topology()
         except CacheServiceError:
