@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from cacheservice.futures import shield_quietly
 from cacheservice.http2.headers import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -133,7 +134,7 @@ class ClientCall:
 
     def finished(self) -> asyncio.Future[None]:
         """Returns `ended` for a caller that may stop waiting."""
-        return asyncio.shield(self.ended)
+        return shield_quietly(self.ended)
 
     def cancel(self) -> None:
         """Ends the call if it is still open; nothing more is received."""

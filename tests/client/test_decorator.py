@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
 from types import MethodType
@@ -58,6 +59,14 @@ async def test_a_key_that_names_no_parameter_is_told_at_once(cache: Client) -> N
         @cache.cached("user:{uid}")
         async def user(user_id: int) -> bytes:
             return bytes(user_id)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
+async def test_annotations_may_name_types_that_only_type_checkers_import(cache: Client) -> None:
+    source = "async def user(user_id: int) -> Unknown: return b'Ada'"
+    names: dict[str, Any] = {}
+    exec(compile(source, "<source>", "exec", dont_inherit=True), names)
+    assert await cache.cached("user:{user_id}", ttl=60)(names["user"])(1) == b"Ada"
 
 
 async def test_a_class_method_is_cached(cache: Client) -> None:

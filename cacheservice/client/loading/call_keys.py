@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 import types
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, fields, is_dataclass
@@ -67,7 +68,7 @@ class CallKeys:
         Raises ValueError if the template leaves out another one, or if a name is not a parameter.
         """
         self._name = getattr(function, "__qualname__", repr(function))
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
         self._tags = tuple(tags)
         ignored = tuple(ignore)
         for template in (*((key,) if isinstance(key, str) else ()), *self._tags):
@@ -276,6 +277,15 @@ def _literal(value: Any, name: str) -> str:
     return f"{kind}({','.join(parts)})"
 
 
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Returns the signature, even if annotations name types that are imported only for type checkers."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
 def _declared_types(function: Callable[..., Any]) -> dict[str, type]:
     """Returns the classes of the parameters that are annotated with a class, or with a class and None."""
     try:
@@ -284,8 +294,12 @@ def _declared_types(function: Callable[..., Any]) -> dict[str, type]:
         # Some names are defined only for type checkers, or within a function. Those of built-in types
         # suffice.
         known: dict[Any, type] = {"str": str, "int": int, "float": float, "bool": bool}
-        given = getattr(function, "__annotations__", {})
-        hints = {name: known.get(hint, hint) for name, hint in given.items() if isinstance(hint, str | type)}
+        given = {name: each.annotation for name, each in signature_of(function).parameters.items()}
+        hints = {
+            name: known.get(hint, hint)
+            for name, hint in given.items()
+            if isinstance(hint, str | type) and hint is not inspect.Parameter.empty
+        }
     return {name: kind for name, hint in hints.items() if (kind := _class_of(hint)) is not None}
 
 

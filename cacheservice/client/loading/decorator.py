@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MethodType
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
-from cacheservice.client.loading.call_keys import CallKeys
+from cacheservice.client.loading.call_keys import CallKeys, signature_of
 from cacheservice.errors import LoadFailed
 
 Arguments = ParamSpec("Arguments")
@@ -83,7 +83,7 @@ class CachedMethod:
         self._call = call
         self._function = function
         self._parts = keys, read, remove
-        if next(iter(inspect.signature(function).parameters), "") == "cls":
+        if next(iter(signature_of(function).parameters), "") == "cls":
             # From Python 3.13 on, a class method passes its class to calls only, not to these two.
             bound = _through_cache(function, *self._parts, (_UnknownClass(),))
             vars(self).update({name: getattr(bound, name) for name in ("key", "invalidate")})

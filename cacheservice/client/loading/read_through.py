@@ -26,6 +26,7 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.values import Values
 from cacheservice.error_copies import copy_error
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, shown
+from cacheservice.futures import shield_quietly
 
 _log = logging.getLogger(__name__)
 
@@ -396,7 +397,7 @@ class ReadThrough:
         loading = self._keep(self._loading, self._loaded(loads, loader, terms))
         try:
             # The load continues if this caller is cancelled, because others may be waiting for it.
-            begun.found |= await asyncio.shield(loading)
+            begun.found |= await shield_quietly(loading)
         except asyncio.CancelledError:
             if is_cancelled():
                 for load in loads:
