@@ -72,3 +72,17 @@ async def test_a_second_process_that_has_served_hands_over_first(stack: AsyncExi
     assert (await second.drain(60)).left_behind == 0
     async with Client(address_of(first), timeout=20) as cache:
         assert await cache.get_many([*ENTRIES, "removed"]) == ENTRIES
+
+
+async def test_a_node_without_seeds_gets_its_id_and_entries_back(stack: AsyncExitStack) -> None:
+    """It serves before it hears of its predecessor."""
+    async with AsyncExitStack() as earlier:
+        first = await started(earlier, node_id="n1")
+        other = await started(stack, node_id="n2", seeds=[address_of(first)])
+        await settled(first, other)
+        async with Client(address_of(other), timeout=20) as cache:
+            await cache.set_many(ENTRIES)
+    again = await started(stack, node_id="n1", listen=address_of(first))
+    other._gossip._handle(SeedsResolved((address_of(again),)))
+    await settled(again, other)
+    assert len(again._node.shard.store) == len(ENTRIES)
