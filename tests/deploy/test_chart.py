@@ -5,9 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import threading
-from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from operator import itemgetter
 from pathlib import Path
 
@@ -58,12 +55,12 @@ def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
 @pytest.mark.parametrize(
     ("overlay", "arguments"),
     [
-        ("overlays/production", ["--set", "replicas=null"]),
-        ("overlays/dev", ["--values", str(CHART / "values-dev.yaml"), "--set", "replicas=null"]),
-        ("overlays/snapshots", ["--set", "persistence.enabled=true,replicas=null"]),
+        ("overlays/production", []),
+        ("overlays/dev", ["--values", str(CHART / "values-dev.yaml")]),
+        ("overlays/snapshots", ["--set", "persistence.enabled=true"]),
         (
             "tls",
-            ["--set", "tls.enabled=true,networkPolicy.enabled=false,metrics.enabled=false,replicas=null"],
+            ["--set", "tls.enabled=true,networkPolicy.enabled=false,metrics.enabled=false"],
         ),
     ],
 )
@@ -80,7 +77,7 @@ def test_both_derive_the_same_from_one_number(tool: Tool, tmp_path: Path, memory
     size = tmp_path / "size"
     size.mkdir()
     (size / "kustomization.yaml").write_bytes(subprocess.check_output([K8S / "size.sh", memory]))
-    by_helm = charted(tool, "--set", f"maxMemory={memory},replicas=null")
+    by_helm = charted(tool, "--set", f"maxMemory={memory}")
     assert compared(overlaid(tool, tmp_path, size)) == compared(by_helm)
 
 
@@ -179,85 +176,6 @@ def test_who_may_call_can_be_chosen_and_nobody_is_not_everybody(tool: Tool) -> N
     assert admitted("--set-json", "networkPolicy.clients=[]") == []
 
 
-class _Cluster(BaseHTTPRequestHandler):
-    """Answers what Helm asks a cluster for `lookup`: which kinds there are, and one StatefulSet."""
-
-    stateful_set: Object
-
-    def do_GET(self) -> None:
-        answers = {
-            "/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
-            "/api": {"kind": "APIVersions", "versions": ["v1"]},
-            "/apis": {
-                "kind": "APIGroupList",
-                "groups": [
-                    {
-                        "name": "apps",
-                        "versions": [{"groupVersion": "apps/v1", "version": "v1"}],
-                        "preferredVersion": {"groupVersion": "apps/v1", "version": "v1"},
-                    }
-                ],
-            },
-            "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": []},
-            "/apis/apps/v1": {
-                "kind": "APIResourceList",
-                "groupVersion": "apps/v1",
-                "resources": [
-                    {
-                        "name": "statefulsets",
-                        "singularName": "statefulset",
-                        "namespaced": True,
-                        "kind": "StatefulSet",
-                        "verbs": ["get"],
-                    }
-                ],
-            },
-            "/apis/apps/v1/namespaces/shop/statefulsets/cacheservice": self.stateful_set,
-        }
-        answer = answers.get(self.path.partition("?")[0])
-        self.send_response(200 if answer else 404)
-        self.send_header("Content-Type", "application/json")
-        self.end_headers()
-        self.wfile.write(json.dumps(answer or {"kind": "Status", "code": 404, "reason": "NotFound"}).encode())
-
-    def log_message(self, *_: object) -> None:
-        pass
-
-
-@pytest.fixture
-def kubeconfig(tmp_path: Path) -> Iterator[Path]:
-    """Of a cluster that has what `_Cluster.stateful_set` says."""
-    server = ThreadingHTTPServer(("127.0.0.1", 0), _Cluster)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    file = tmp_path / "kubeconfig"
-    host = f"http://127.0.0.1:{server.server_address[1]}"
-    config = {
-        "clusters": [{"name": "c", "cluster": {"server": host}}],
-        "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
-        "users": [{"name": "u", "user": {}}],
-        "current-context": "c",
-    }
-    file.write_text(yaml.safe_dump(config))
-    yield file
-    server.shutdown()
-    thread.join()
-    server.server_close()
-
-
-@pytest.mark.parametrize(("chosen", "replicas"), [(3, 5), (7, 7)])
-def test_an_upgrade_keeps_the_number_of_pods_unless_the_value_has_changed(
-    tool: Tool, kubeconfig: Path, chosen: int, replicas: int
-) -> None:
-    """The set was installed with 3 pods, and has been scaled to 5."""
-    [made] = of_kind(charted(tool), "StatefulSet")
-    assert made["spec"]["replicas"] == 3
-    _Cluster.stateful_set = {**made, "spec": {**made["spec"], "replicas": 5}}
-    options = ["--kubeconfig", str(kubeconfig), "--dry-run=server"]
-    [upgraded] = of_kind(charted(tool, *options, "--set", f"replicas={chosen}"), "StatefulSet")
-    assert upgraded["spec"]["replicas"] == replicas
-
-
 def test_the_notes_name_what_was_made(tool: Tool, tmp_path: Path) -> None:
     """Helm renders them for a real cluster only, so here they are an object of a copy of the chart."""
     templates = Path(shutil.copytree(CHART, tmp_path / "chart")) / "templates"
@@ -272,3 +190,18 @@ def test_the_notes_name_what_was_made(tool: Tool, tmp_path: Path) -> None:
     assert "  - podSelector: {}" in notes
     assert "exec blue-cacheservice-0 -- cacheservice members" in notes
     assert "port-forward blue-cacheservice-0 7710" in notes
+    assert "STARTS WITH ONE POD" in notes
+    assert "scale statefulset/blue-cacheservice --replicas 3" in notes
+
+    made = charted(tool, "--set", "replicas=3,persistence.enabled=true", chart=templates.parent)
+    [notes] = [found["text"] for found in of_kind(made, "Notes")]
+    assert "scale statefulset" not in notes
+    assert "--set replicas=5" in notes
+    assert "claims are retained" in notes
+
+
+@pytest.mark.parametrize("replicas", [None, 0, 3])
+def test_the_manifest_has_a_number_of_pods_only_if_one_is_chosen(tool: Tool, replicas: int | None) -> None:
+    chosen = [] if replicas is None else ["--set", f"replicas={replicas}"]
+    [made] = of_kind(charted(tool, *chosen), "StatefulSet")
+    assert made["spec"].get("replicas") == replicas

@@ -194,6 +194,8 @@ def test_a_pod_has_a_volume_of_its_own_only_for_snapshots(
     mounts = {mount["name"]: Path(mount["mountPath"]) for mount in container["volumeMounts"]}
     assert [mounts[name] for name in claims] == [folder]
     assert template["spec"]["securityContext"]["fsGroup"] > 0  # Else only root may write there.
+    retention = stateful_set["spec"]["persistentVolumeClaimRetentionPolicy"]
+    assert retention == {"whenDeleted": "Retain", "whenScaled": "Retain"}
 
 
 def test_a_changed_setting_replaces_the_pods(tool: Tool, tmp_path: Path) -> None:

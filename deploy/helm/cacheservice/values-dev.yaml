@@ -1,5 +1,4 @@
 # One small pod, for kind, minikube and the like: helm install cache deploy/helm/cacheservice -f .../values-dev.yaml
-replicas: 1
 maxMemory: 64MiB
 cpu: 50m
 networkPolicy:

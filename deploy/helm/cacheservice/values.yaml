@@ -1,7 +1,7 @@
-# Number of pods. It counts when the chart is installed, and when you change it here. In between, `kubectl scale` or an
-# autoscaler may change the number, and upgrades keep that. With null the chart leaves the number to others altogether;
-# tools that render the chart without asking the cluster, such as Argo CD, need that if something else scales.
-replicas: 3
+# Number of pods. With null, the StatefulSet starts with one pod, and `kubectl scale` or an autoscaler sets the number;
+# no upgrade or rollback changes it. Give a number only if you scale through this value alone: Helm 4 refuses to
+# overwrite a number that something else has set (docs/kubernetes.md).
+replicas: null
 
 # What the entries of one pod may take, in MiB or GiB. The container's memory, and the time that a pod has to hand over
 # its entries and to receive them, follow from it.
@@ -25,7 +25,7 @@ settings:
 persistence:
   enabled: false
   # Four times maxMemory: two snapshots, the next one, and a share of the volume that stays free. Like the class, it
-  # counts when the chart is installed; Kubernetes refuses upgrades that change it.
+  # counts when the volumes are created; an upgrade that changes it is refused.
   size: 4Gi
   # By default the cluster's own.
   storageClass: ""

@@ -32,10 +32,10 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
-{{/* The size that it is given, such as 1GiB, in MiB. */}}
+{{/* The size that it is given, such as 1GiB or 4Gi, in MiB. */}}
 {{- define "cacheservice.mib" -}}
 {{- $number := regexFind "^[0-9]+" . | int -}}
-{{- if hasSuffix "GiB" . }}{{ mul $number 1024 }}{{ else }}{{ $number }}{{ end -}}
+{{- if contains "Ti" . }}{{ mul $number 1024 1024 }}{{ else if contains "Gi" . }}{{ mul $number 1024 }}{{ else }}{{ $number }}{{ end -}}
 {{- end -}}
 
 {{/*
@@ -63,19 +63,6 @@ minute, which a busy machine may need even for few, to an hour.
 {{- define "cacheservice.drainSeconds" -}}
 {{- $full := include "cacheservice.handoffSeconds" . | int -}}
 {{- hasKey .Values.settings "drain_seconds" | ternary (get .Values.settings "drain_seconds") $full | ceil | int -}}
-{{- end -}}
-
-{{/*
-What was chosen here counts if it has changed since it was last applied; else the number that the live set has now.
-*/}}
-{{- define "cacheservice.replicas" -}}
-{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "cacheservice.fullname" .) | default dict -}}
-{{- $applied := dig "metadata" "annotations" "cacheservice/replicas" "" $live -}}
-{{- if eq $applied (toString .Values.replicas) -}}
-{{- $live.spec.replicas -}}
-{{- else -}}
-{{- .Values.replicas -}}
-{{- end -}}
 {{- end -}}
 
 {{- define "cacheservice.tlsSecret" -}}

@@ -1,18 +1,20 @@
+{{- include "cacheservice.checkVolumes" . -}}
+{{- $replicas := include "cacheservice.replicas" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "cacheservice.fullname" . | quote }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
-  {{- if not (kindIs "invalid" .Values.replicas) }}
+  {{- if $replicas }}
   annotations:
-    # Tells the next upgrade whether the value has changed.
-    cacheservice/replicas: {{ .Values.replicas | quote }}
+    # Tells the next upgrade that this revision has a number, and whether the value has changed.
+    cacheservice/replicas: {{ kindIs "invalid" .Values.replicas | ternary "unchanged" .Values.replicas | quote }}
   {{- end }}
 spec:
   serviceName: {{ include "cacheservice.fullname" . }}-headless
-  {{- if not (kindIs "invalid" .Values.replicas) }}
-  replicas: {{ include "cacheservice.replicas" . }}
+  {{- if $replicas }}
+  replicas: {{ $replicas }}
   {{- end }}
   # No node waits for a lower ordinal to be ready; updates still go one by one.
   podManagementPolicy: Parallel
@@ -242,10 +244,11 @@ spec:
         {{- end }}
   {{- with .Values.persistence }}
   {{- if .enabled }}
-  # What a pod wrote that was scaled away would be out of date.
+  # Scaling to 0 must not delete the only copies. A pod that returns to a
+  # running cluster does not restore its outdated files.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    whenScaled: Delete
+    whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -14,10 +14,11 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /data
-  # What a pod wrote that was scaled away would be out of date.
+  # Scaling to 0 must not delete the only copies. A pod that returns to a
+  # running cluster does not restore its outdated files.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    whenScaled: Delete
+    whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: data
