@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import base64
 import logging
 import os
+import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, BinaryIO, NamedTuple
 
@@ -16,6 +19,7 @@ from cacheservice.files import Stamp, WatchedFile, stamp_of
 _log = logging.getLogger(__name__)
 
 MAX_TOKEN_BYTES = 8_192
+_PEM_CERTIFICATE = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]+)-----END")
 
 FilePath = str | os.PathLike[str]
 
@@ -61,11 +65,47 @@ def _token_in(field: str, file: BinaryIO) -> str:
     return token
 
 
+def expiry_of(pem: bytes) -> float:
+    """Returns when the first of the certificates in a PEM file expires, in seconds since 1970.
+
+    Of several with the same subject, such as a CA and its renewal, only the latest counts. Returns 0 if the
+    file cannot be parsed. The module ssl reveals the dates only of CAs, and of certificates it has accepted.
+    """
+    by_subject: dict[bytes, float] = {}
+    try:
+        for text in _PEM_CERTIFICATE.findall(pem):
+            # RFC 5280, section 4.1. The version, which has the tag 0xA0, is optional.
+            _, certificate = next(_der_elements(base64.b64decode(text)))
+            _, signed = next(_der_elements(certificate))
+            fields = [content for tag, content in _der_elements(signed) if tag != 0xA0]
+            _serial, _algorithm, _issuer, validity, subject, *_ = fields
+            _not_before, (_, not_after) = _der_elements(validity)
+            if len(not_after) == len("YYMMDDHHMMSSZ"):
+                not_after = (b"20" if not_after < b"50" else b"19") + not_after
+            end = datetime.strptime(not_after.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()
+            by_subject[subject] = max(end, by_subject.get(subject, 0))
+    except (ValueError, StopIteration):
+        return 0
+    return min(by_subject.values(), default=0)
+
+
+def _der_elements(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yields tag and content of consecutive DER elements. Raises ValueError if a header is cut off."""
+    while data:
+        tag, length = data[:2]
+        start = 2
+        if length & 0x80:
+            start += length & 0x7F
+            length = int.from_bytes(data[2:start])
+        yield tag, data[start : start + length]
+        data = data[start + length :]
+
+
 class Certificates:
     """The contents of the PEM files, read again when they change. Thread-safe.
 
     Raises ValueError when it is created and the files cannot be used; the message names the field, after
-    `prefix`. Later errors are only logged, and the previous certificates remain in use.
+    `prefix`. Later errors are logged and set `reload_failed`, and the previous certificates remain in use.
     """
 
     def __init__(self, tls: Tls, prefix: str = "tls.") -> None:
@@ -77,6 +117,9 @@ class Certificates:
             raise ValueError(f"{prefix}cert and {prefix}key must be given together")
         self._stamps = self._stamp()
         self._pems, self._contexts = self._read(self._stamps)
+        self.reload_failed = False
+        """Whether the files were unusable when they last changed, so that earlier ones are in use."""
+        self._expiry: tuple[Pems, dict[str, float]] | None = None
         self._token = None
         if tls.token is not None:
             field = f"{prefix}token"
@@ -90,12 +133,22 @@ class Certificates:
             try:
                 pems, contexts = self._read(stamps)
             except ValueError as error:
+                self.reload_failed = True
                 _log.warning("%s; keeping the previous certificates", error)
             else:
+                self.reload_failed = False
                 if pems != self._pems:
                     self._pems, self._contexts = pems, contexts
                     _log.info("loaded new certificates from %s", ", ".join(self._paths.values()))
         return self._pems
+
+    def expiry(self) -> Mapping[str, float]:
+        """Returns `expiry_of` the files in use, by field: "ca", and "cert" if there is one."""
+        pems = self.current()
+        if self._expiry is None or self._expiry[0] is not pems:
+            files = {"ca": pems.ca, "cert": pems.cert}
+            self._expiry = pems, {field: expiry_of(pem) for field, pem in files.items() if pem is not None}
+        return self._expiry[1]
 
     def authorization(self) -> str:
         """Returns the value of the header `authorization`; empty without a token."""

@@ -11,6 +11,7 @@ from opentelemetry.trace import format_trace_id, get_current_span
 from cacheservice.cli.stderr import detach_stderr
 from cacheservice.config import Settings
 from cacheservice.server.rpc.traces import TRACES
+from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 
 TEXT = "%(asctime)s %(levelname)s {} %(name)s: %(message)s"
 
@@ -54,7 +55,7 @@ def settle_logging(settings: Settings) -> None:
     handler = logging.StreamHandler(detach_stderr())
     is_json = settings.log_format == "json"
     handler.setFormatter((JsonFormatter if is_json else TextFormatter)(settings.node_id))
-    logging.basicConfig(level=settings.log_level.upper(), handlers=[handler])
+    logging.basicConfig(level=settings.log_level.upper(), handlers=[handler, LOG_COUNTER])
     logging.getLogger("grpc").setLevel(logging.WARNING)
 
 

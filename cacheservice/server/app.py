@@ -108,7 +108,7 @@ class NodeServer:
         self._channels = PeerChannels(
             max_message_bytes, self._certificates, self._buffers.of_clients, self._access.is_node
         )
-        self._telemetry = NodeTelemetry(settings, self._health, self._access)
+        self._telemetry = NodeTelemetry(settings, self._health, self._access, self._certificates)
         self._methods, self._health_methods = self._telemetry.methods(FIRST), Methods()
         limit = ConnectionLimit(
             settings.connection_limit,
@@ -282,9 +282,11 @@ class NodeServer:
     async def _is_held_back(self, replicas: OtherReplicas) -> bool:
         """Whether other nodes refuse this one, or are missing. If so, reports the reason and pauses."""
         refusal = await self._gossip.refusal()
+        # Waiting for other pods is part of a normal start, and logged errors raise an alert.
+        level = logging.ERROR if refusal else logging.WARNING
         refusal = refusal or replicas.awaited(self._core.members, self._gossip.other_seeds())
         if refusal and refusal != self._health.reason:
-            _log.error("not ready: %s", refusal)
+            _log.log(level, "not ready: %s", refusal)
             self._admission.closed_because = refusal
         self._health.reason = refusal
         if refusal:

@@ -19,6 +19,52 @@ groups:
           summary: "{{ $value }} nodes do not answer"
           description: Entries that were on these nodes alone are lost, and are loaded from the database again.
 
+      # A pod that no longer exists is no target: its `up` series vanishes instead of becoming 0.
+      - alert: CacheserviceAllNodesDown
+        expr: absent(up{job="cacheservice"} == 1)
+        for: 1m
+        labels: {severity: critical, job: cacheservice}
+        annotations:
+          summary: No node answers, or Prometheus finds none
+          description: All reads go to the database, and no other alert of this group can be trusted.
+
+      - alert: CacheserviceNodesGone
+        expr: >
+          count by (job) (up{job="cacheservice"})
+          < max_over_time((count by (job) (up{job="cacheservice"} == 1))[1h:1m]) / 2
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than half of the nodes of the last hour are gone; {{ $value }} left"
+          description: Unless you have scaled down, their pods cannot be created or scheduled. See `kubectl get pods`.
+
+      # Needs kube-state-metrics: only Kubernetes knows how many pods there should be.
+      - alert: CacheservicePodsMissing
+        expr: >
+          max by (namespace, statefulset) (kube_statefulset_replicas{statefulset=~".*cacheservice.*"})
+          - max by (namespace, statefulset) (kube_statefulset_status_replicas_ready) > 0
+          unless on (namespace, statefulset) changes(kube_statefulset_status_replicas_ready[15m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.namespace }}/{{ $labels.statefulset }} lacks {{ $value }} ready pods"
+          description: The other pods hold their entries, as far as they have room. See `kubectl describe pods`.
+
+      - alert: CacheserviceTooFewMembers
+        expr: cacheservice_cluster_members_missing{job="cacheservice"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes: its ring lacks {{ $value }} nodes for min_members"
+          description: Nodes are down, or this one is cut off from them. Compare `cacheservice members`.
+
+      - alert: CacheserviceRestartsOften
+        expr: resets(process_uptime_seconds{job="cacheservice"}[30m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in half an hour"
+          description: It may never run long enough to write a snapshot. See the log of the previous process.
+
       - alert: CacheserviceNotReady
         expr: cacheservice_node_ready{job="cacheservice"} == 0
         for: 15m
@@ -79,6 +125,73 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its journal"
           description: Its disk is full or fails, so it refuses writes that have to be there. Its log says why.
+
+      # `increase` misses what a process counted before its first scrape; the second condition has that.
+      - alert: CacheserviceJournalLosesChanges
+        expr: >
+          increase(cacheservice_journal_lost_total{job="cacheservice"}[15m]) > 0
+          or (cacheservice_journal_lost_total{job="cacheservice"} > 0
+          and process_uptime_seconds{job="cacheservice"} < 900)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not put changes into its journal"
+          description: Until its next snapshot they are in memory only. Its disk fails at times, or is too small.
+
+      - alert: CacheserviceSnapshotsFail
+        expr: >
+          increase(cacheservice_snapshot_failed_total{job="cacheservice"}[15m]) > 0
+          or (cacheservice_snapshot_failed_total{job="cacheservice"} > 0
+          and cacheservice_snapshot_written_total{job="cacheservice"} == 0)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not write a snapshot"
+          description: Its disk is full or fails. The previous snapshot stays. Its log says why.
+
+      # The age of the latest snapshot, or of the process if there is none. The ranges bridge the gaps of restarts,
+      # which would otherwise reset `for`.
+      - alert: CacheserviceSnapshotOld
+        expr: >
+          (time() - (max_over_time(cacheservice_snapshot_time_seconds{job="cacheservice"}[5m]) > 0)
+          or process_uptime_seconds{job="cacheservice"})
+          > 2 * (last_over_time(cacheservice_snapshot_interval_seconds{job="cacheservice"}[5m]) > 0) + 600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has written no snapshot for {{ $value | humanizeDuration }}"
+          description: After the loss of all nodes, its entries would be that old, or missing.
+
+      - alert: CacheserviceReloadFails
+        expr: cacheservice_reload_failing{job="cacheservice"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its changed {{ $labels.cacheservice_file }} files"
+          description: It uses the previous ones, so revoked callers still get in. It may not start again. Its log says why.
+
+      - alert: CacheserviceCertificateExpiresSoon
+        expr: cacheservice_certificate_expiry_time_seconds{job="cacheservice"} - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cacheservice_file }} of {{ $labels.instance }} expires within 14 days"
+          description: Renew it. Nodes load new files without a restart.
+
+      - alert: CacheserviceCertificateExpires
+        expr: cacheservice_certificate_expiry_time_seconds{job="cacheservice"} - time() < 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cacheservice_file }} of {{ $labels.instance }} expires within a day, or has expired"
+          description: From then on new connections fail, also between nodes.
+
+      - alert: CacheserviceLogsErrors
+        expr: >
+          increase(cacheservice_log_messages_total{job="cacheservice", cacheservice_log_level="error"}[15m]) > 0
+          or (cacheservice_log_messages_total{job="cacheservice", cacheservice_log_level="error"} > 0
+          and ignoring (cacheservice_log_level) process_uptime_seconds{job="cacheservice"} < 900)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has logged errors"
+          description: For instance a damaged file at its start, or a background task that has failed. Read its log.
 
       - alert: CacheserviceClockWrong
         expr: increase(cacheservice_clock_jumps_total{job="cacheservice"}[15m]) > 0

@@ -111,6 +111,11 @@ class Access:
         return self._file is not None
 
     @property
+    def reload_failed(self) -> bool:
+        """Whether the rules in force are older than the access file, because that could not be loaded."""
+        return self._file is not None and self._file.reload_failed
+
+    @property
     def names(self) -> Sequence[str]:
         """The names under which operators, applications and unknown callers are counted."""
         return () if self._file is None else (*self._file.rules.names, _UNKNOWN)

@@ -262,6 +262,8 @@ class AccessFile(WatchedFile[Rules]):
         self._node_id = node_id
         self._refused: Rules | None = None
         """The rules in the file, if they do not call this node one. A new certificate may change that."""
+        self.reload_failed = False
+        """Whether the file is unusable or was refused, so that earlier rules are in force."""
         super().__init__(path, "access_file", _rules_in)
 
     @property
@@ -275,6 +277,7 @@ class AccessFile(WatchedFile[Rules]):
             has_changed = super().look()
         except ValueError as error:
             self._refused = None
+            self.reload_failed = True
             _log.error("%s; the previous rules stay in force", error)
             return False
         rules = self.rules if has_changed else self._refused
@@ -283,11 +286,13 @@ class AccessFile(WatchedFile[Rules]):
         names = self._own_names()
         if before.is_node(names, self._node_id) and not rules.is_node(names, self._node_id):
             self.content, self._refused = before, rules
+            self.reload_failed = True
             if has_changed:
                 why = f"{self._path} has no name of this node's certificate under [nodes]"
                 _log.error("access_file: %s (%s); the previous rules stay in force", why, ", ".join(names))
             return False
         self.content, self._refused = rules, None
+        self.reload_failed = False
         _log.info("loaded new rules from %s", self._path)
         return True
 

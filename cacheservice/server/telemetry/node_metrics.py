@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 
 from opentelemetry.sdk.metrics.export import Metric
 
+from cacheservice.certificates import Certificates
+from cacheservice.config import Settings
 from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.deferred import REASONS
 from cacheservice.node.node import Node
@@ -23,6 +25,7 @@ from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
 from cacheservice.server.rpc.requests import Admission
 from cacheservice.server.snapshots.snapshots import SnapshotStats
+from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
@@ -31,6 +34,7 @@ from cacheservice.store import FACTORS, Store
 NAMESPACE = "cacheservice.namespace"
 RESOURCE_LABEL = "cacheservice.resource"
 CALLER_LABEL = "cacheservice.caller"
+FILE = "cacheservice.file"
 PART = "cacheservice.store.part"
 SHARED = "(shared)"
 """Name of the store's part for all namespaces without a share of their own."""
@@ -67,7 +71,11 @@ class NodeMetrics:
         topics: Topics,
         access: Access,
         slow_calls: SlowCalls,
+        settings: Settings,
+        certificates: Certificates | None,
     ) -> None:
+        self._settings = settings
+        self._certificates = certificates
         self._access = access
         self._slow_calls = slow_calls
         self._topics = topics
@@ -108,6 +116,7 @@ class NodeMetrics:
         self._messages(series)
         self._cluster(series)
         self._disk(series)
+        self._credentials(series)
         self._process(series)
         series.histogram(
             "rpc.server.call.duration", "Duration of unary calls, on the server.", self._durations.calls
@@ -347,6 +356,12 @@ class NodeMetrics:
             "1 if the node serves and has received the entries that it owns, otherwise 0.",
             int(self._is_ready()),
         )
+        series.gauge(
+            "cacheservice.cluster.members_missing",
+            "{member}",
+            "Nodes that the ring lacks to reach min_members. Above 0, this node refuses writes.",
+            max(0, self._settings.min_members - len(node.peers.view.ring.members)),
+        )
         handoff, replicator = node.handoff, node.replicator
         series.gauge(
             "cacheservice.handoff.pending",
@@ -422,6 +437,12 @@ class NodeMetrics:
             "Entries that this process found in a snapshot when it started.",
             snapshots.restored.entries,
         )
+        series.gauge(
+            "cacheservice.snapshot.interval",
+            "s",
+            "Time between scheduled snapshots; 0 if there are none.",
+            0 if self._settings.data_dir is None else self._settings.snapshot_seconds,
+        )
         journal = snapshots.journal
         series.gauge(
             "cacheservice.journal.size",
@@ -437,6 +458,28 @@ class NodeMetrics:
             "",
             "1 while the disk fails, so that writes that have to be on it are refused, otherwise 0.",
             int(journal.is_failing),
+        )
+
+    def _credentials(self, series: Series) -> None:
+        failed: dict[str, int] = {}
+        expiry: dict[str, float] = {}
+        if self._access.is_limited:
+            failed["access"] = int(self._access.reload_failed)
+        if self._certificates is not None:
+            # This reloads changed files, which otherwise happens only for a new connection.
+            expiry = {f"tls_{field}": end for field, end in self._certificates.expiry().items()}
+            failed["tls"] = int(self._certificates.reload_failed)
+        series.gauge(
+            "cacheservice.reload.failing",
+            "",
+            "1 while a changed file cannot be loaded, so that its previous version is in use, otherwise 0.",
+            by(FILE, failed),
+        )
+        series.gauge(
+            "cacheservice.certificate.expiry_time",
+            "s",
+            "When the first of the certificates in use expires, in seconds since 1970.",
+            by(FILE, expiry),
         )
 
     def _process(self, series: Series) -> None:
@@ -465,6 +508,12 @@ class NodeMetrics:
             "cacheservice.event_loop.delay",
             "How late the node's event loop is, measured ten times a second.",
             self._durations.loop,
+        )
+        series.counter(
+            "cacheservice.log.messages",
+            "{message}",
+            "Warnings and errors in the log.",
+            by("cacheservice.log.level", LOG_COUNTER.counts),
         )
         series.gauge("process.memory.usage", "By", "Resident memory of the process.", resident_bytes())
         series.counter("process.cpu.time", "s", "CPU time of the process.", time.process_time())

@@ -11,6 +11,7 @@ from typing import Any
 
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
+from cacheservice.certificates import Certificates
 from cacheservice.config import Settings
 from cacheservice.node.node import Node
 from cacheservice.node.topics.topics import Topics
@@ -42,8 +43,11 @@ _CHARACTERS_A_TURN = 16_000
 class NodeTelemetry:
     """Keeps slow calls. Does nothing else, at no cost, unless `http_listen` or a push is configured."""
 
-    def __init__(self, settings: Settings, health: Health, access: Access) -> None:
+    def __init__(
+        self, settings: Settings, health: Health, access: Access, certificates: Certificates | None
+    ) -> None:
         self._access = access
+        self._certificates = certificates
         self._settings = settings
         self._health = health
         self._resource = _resource_of(settings)
@@ -111,6 +115,8 @@ class NodeTelemetry:
             topics,
             self._access,
             self.slow_calls,
+            self._settings,
+            self._certificates,
         )
         self._page = ClusterPage(self._settings, node, gossip, channels)
         self._delay.start()
