@@ -303,6 +303,9 @@ class Settings(LoadSettings, BaseSettings):
     restore_wait_seconds: Annotated[float, Field(ge=0, le=300, allow_inf_nan=False)] = 30.0
     """How long a node that has restored its snapshot waits for those that last served beside it, if none of
     them is back, or no owner of some keys. They may know that its entries are out of date."""
+    skip_unusable_files: bool = False
+    """Whether a node starts although it cannot use a snapshot or journal that it needs. The file is kept.
+    Entries may then be missing, or have earlier values, so set it for one start only."""
     snapshots_kept: Annotated[int, Field(ge=1, le=1_000)] = 2
     """Number of snapshots that are kept."""
     snapshot_share: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.8

@@ -1,13 +1,31 @@
-"""Files that are read again when they change."""
+"""Files that are private and durable, and files that are read again when they change."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from io import FileIO
 from typing import BinaryIO, Generic, TypeVar
 
 Content = TypeVar("Content")
 Stamp = tuple[int, int, int]
+
+
+def create_private(path: str | os.PathLike[str]) -> FileIO:
+    """Creates a file that only this user may read, and opens it for writing, without a buffer.
+
+    Raises FileExistsError if the name is taken, also by a symbolic link.
+    """
+    return FileIO(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
+def sync_folder(path: str | os.PathLike[str]) -> None:
+    """Waits until the names in the folder are on the disk. Raises OSError."""
+    folder = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
 
 
 def stamp_of(path: str | os.PathLike[str]) -> Stamp | None:

@@ -19,6 +19,7 @@ from cacheservice.cli.supervisor import HOPELESS
 from cacheservice.cli.workers import WorkerConfig
 from cacheservice.errors import NodeIdTaken
 from cacheservice.server.process.memory import settle_allocator
+from cacheservice.server.snapshots.inventory import UnusableFiles
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
 
@@ -43,7 +44,7 @@ def main() -> None:
             parent_started_us=orders.parent_started_us,
         )
     except (OSError, NodeIdTaken) as error:
-        _fail(name, str(error), HOPELESS if isinstance(error, NodeIdTaken) else 1)
+        _fail(name, str(error), HOPELESS if isinstance(error, NodeIdTaken | UnusableFiles) else 1)
 
 
 def _fail(name: str, problem: str, code: int = 1) -> NoReturn:

@@ -138,7 +138,7 @@ class NodeServer:
         self.port = 0
         self.health_port = 0
         self.http_port = 0
-        self._snapshots = Snapshots(settings, self._clock)
+        self._snapshots = Snapshots(settings, self._clock, len(siblings))
         self._learning = LearningThread()
         self.name_taken: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Address of a running process that holds this node's id. This node must then stop."""

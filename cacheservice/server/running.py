@@ -11,6 +11,7 @@ from cacheservice.config import Settings
 from cacheservice.errors import NodeIdTaken
 from cacheservice.server.app import NodeServer
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
+from cacheservice.server.snapshots.inventory import UnusableFiles
 
 _log = logging.getLogger(__name__)
 
@@ -42,7 +43,11 @@ async def serve(
     joining = asyncio.create_task(_get_ready(server))
     await asyncio.wait((told_to_stop, joining, server.name_taken), return_when=asyncio.FIRST_COMPLETED)
     if joining.done() and not server.name_taken.done():
-        await joining
+        try:
+            await joining
+        except UnusableFiles:
+            await server.stop()
+            raise
         names = settings.node_id, address, settings.cluster_id
         _log.info("ready node=%s address=%s cluster=%s tls=%s", *names, _tls(settings))
     else:

@@ -113,13 +113,13 @@ class Replica:
             return versions
         return journal.hold(versions, timeout_ms, partial(_without_unsafe, journal, keys))
 
-    def replay(self, changes: Sequence[Change]) -> None:
-        """Stores what was in this node's journal.
+    def replay(self, changes: Sequence[Change]) -> list[int]:
+        """Stores what was in this node's journal; returns versions like `take_copies`.
 
         Unlike `put_back`, it makes room if necessary, because an earlier value must not stay.
         """
         self._warmup.doubt([change.key for change in changes])
-        self._shard.merge_many(changes)
+        return self._shard.merge_many(changes)
 
     def put_back(
         self, changes: Sequence[Change], *, if_room: bool = True, may_be_old: bool = True

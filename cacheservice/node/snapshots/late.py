@@ -19,6 +19,7 @@ from cacheservice.node.rebalancing.ownership import MAX_RINGS
 from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.node.snapshots.blocks import SnapshotBlock, changes_from, without_dead
+from cacheservice.node.snapshots.left_out import UNCERTAIN, LeftOut
 from cacheservice.node.snapshots.slices import slices
 from cacheservice.ring import Ring
 from cacheservice.store import tags_of
@@ -43,7 +44,9 @@ class Unread(NamedTuple):
 class LateRestore:
     """Must be created before the node enters the ring. It hands nothing over until this has ended."""
 
-    def __init__(self, node: Node, clock: Clock, unread: Unread, outlived: Callable[[], str]) -> None:
+    def __init__(
+        self, node: Node, clock: Clock, unread: Unread, outlived: Callable[[], str], left_out: LeftOut
+    ) -> None:
         self.count = 0
         """Number of entries restored so far."""
         self.is_over = False
@@ -53,6 +56,7 @@ class LateRestore:
         self._clock = clock
         self._unread = unread
         self._outlived = outlived
+        self._left_out = left_out
         self._ends_at = clock.now_ms() + LONGEST_MS
         self._began = node.shard.reading()
         """All that this node does from now on has a higher version."""
@@ -98,7 +102,10 @@ class LateRestore:
             changes = without_dead(changes_from(block.kind, rows, self._unread.shift), self._clock.now_ms())
             store = self._node.shard.store
             before = len(store)
-            self._node.replica.fill_up(self._own(self._certain(changes)))
+            certain = self._own(self._certain(changes))
+            self._left_out.read += len(rows)
+            self._left_out.add(UNCERTAIN, len(changes) - len(certain))
+            self._left_out.add_refused(self._node.shard, certain, self._node.replica.fill_up(certain))
             self.count += max(0, len(store) - before)
         return True
 

@@ -33,6 +33,7 @@ from cacheservice.node.snapshots.blocks import (
 )
 from cacheservice.node.snapshots.companions import Companions, process_of
 from cacheservice.node.snapshots.late import LateRestore, Unread
+from cacheservice.node.snapshots.left_out import NO_ROOM, LeftOut
 from cacheservice.node.snapshots.slices import slices
 from cacheservice.store import version_of
 
@@ -152,6 +153,7 @@ async def restore(
     timeout_ms: float,
     journal: AsyncIterable[JournalBlock] | None = None,
     others_first: Callable[[], Awaitable[object]] | None = None,
+    left_out: LeftOut | None = None,
 ) -> LateRestore | None:
     """Stores what the blocks contain, in steps of a millisecond.
 
@@ -162,14 +164,17 @@ async def restore(
     The fences of the journal must be among the first of these blocks: what they cover is then left out, which
     is faster than to remove it. The node must not have entered the ring. If `outlived` names a member
     meanwhile, or while `others_first` waits (see `wait_for`), everything is dropped again.
+    Entries that the node cannot take are counted in `left_out`.
     """
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
-    unread = None
+    unread, left_out = None, left_out or LeftOut()
+    evictions = _evictions(node)
     node.begin_restoring()
     try:
-        first = await _store(node, clock, shift, following, outlived, timeout_ms)
-        has_replayed = journal is not None and await _replay(node, clock, journal, outlived)
+        first = await _store(node, clock, shift, following, outlived, timeout_ms, left_out)
+        has_replayed = journal is not None and await _replay(node, clock, journal, outlived, left_out)
+        left_out.add(NO_ROOM, _evictions(node) - evictions)
         if others_first is not None and not outlived():
             await others_first()
         if outlived():
@@ -180,7 +185,7 @@ async def restore(
         node.serve_restored(until, has_rest=unread is not None)
         if unread is None:
             node.end_restoring()
-    return None if unread is None else LateRestore(node, clock, unread, outlived)
+    return None if unread is None else LateRestore(node, clock, unread, outlived, left_out)
 
 
 async def _store(
@@ -190,6 +195,7 @@ async def _store(
     blocks: AsyncIterator[SnapshotBlock],
     outlived: Callable[[], str],
     timeout_ms: float,
+    left_out: LeftOut,
 ) -> SnapshotBlock | None:
     """Returns the first block for which there was no time."""
     ends_at = inf
@@ -205,13 +211,18 @@ async def _store(
                 for row in rows:
                     node.invalidations.note(fence_from(row))
             else:
-                changes = changes_from(block.kind, rows, shift)
-                node.replica.put_back(without_dead(changes, clock.now_ms()))
+                changes = without_dead(changes_from(block.kind, rows, shift), clock.now_ms())
+                left_out.add_refused(node.shard, changes, node.replica.put_back(changes))
+                left_out.read += len(rows) if block.kind == ENTRIES else 0
     return None
 
 
 async def _replay(
-    node: Node, clock: Clock, journal: AsyncIterable[JournalBlock], outlived: Callable[[], str]
+    node: Node,
+    clock: Clock,
+    journal: AsyncIterable[JournalBlock],
+    outlived: Callable[[], str],
+    left_out: LeftOut,
 ) -> bool:
     """Stores what was written since the snapshot; returns False if that is nothing.
 
@@ -230,8 +241,12 @@ async def _replay(
                 for change in changes:
                     node.shard.drop(change.key, min(change.version, node.shard.version(change.key)))
             else:
-                node.replica.replay(changes)
+                left_out.add_refused(node.shard, changes, node.replica.replay(changes))
     return has_any
+
+
+def _evictions(node: Node) -> int:
+    return sum(part.stats.evictions for part in node.shard.store.parts.values())
 
 
 async def _drop_all(node: Node) -> None:

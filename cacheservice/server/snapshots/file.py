@@ -18,6 +18,7 @@ from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
 from xxhash import xxh3_64_intdigest
 from zstandard import COMPRESSOBJ_FLUSH_BLOCK, ZstdCompressor, ZstdDecompressor
 
+from cacheservice.files import create_private
 from cacheservice.node.shard.hourly_reads import HourOfReads
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.snapshots.blocks import ENTRIES, KINDS, SnapshotBlock
@@ -110,7 +111,7 @@ class SnapshotWriter:
         self.path = path
         self.size = 0
         """Number of bytes written so far."""
-        self._file = path.open("xb", buffering=0)
+        self._file = create_private(path)
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
         self._blocks: list[tuple[tuple[int, int], WrittenBlock]] = []
         try:
@@ -230,6 +231,7 @@ class SnapshotReader:
         self.path = path
         self._file = path.open("rb", buffering=0)
         try:
+            self.size = os.fstat(self._file.fileno()).st_size
             self.record = self._closing_record()
         except BaseException:
             self._file.close()
@@ -269,7 +271,7 @@ class SnapshotReader:
             raise UnusableSnapshot("it is not a snapshot")
         if first != FIRST_LINE:
             raise UnusableSnapshot(f"its format is not {FORMAT}, which this version reads")
-        end = os.fstat(self._file.fileno()).st_size - _END.size
+        end = self.size - _END.size
         if end < len(FIRST_LINE):
             raise UnusableSnapshot("it is incomplete")
         size, checksum, mark = _END.unpack(self._read(end, _END.size))
@@ -280,8 +282,8 @@ class SnapshotReader:
             raise UnusableSnapshot("its closing record is damaged")
         try:
             record = ClosingRecord.model_validate_json(text)
-        except ValidationError as error:
-            raise UnusableSnapshot(f"its closing record cannot be read: {error}") from None
+        except ValidationError:
+            raise UnusableSnapshot("its closing record is not of this version") from None
         blocks = sorted(record.blocks, key=attrgetter("offset"))
         ends = [len(FIRST_LINE), *(block.offset + block.size for block in blocks)]
         if [*(block.offset for block in blocks), end - size] != ends or not all(

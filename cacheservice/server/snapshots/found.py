@@ -9,8 +9,12 @@ import logging
 from collections.abc import Callable, Iterator
 
 from cacheservice.node.snapshots.blocks import SnapshotBlock
+from cacheservice.node.snapshots.left_out import SUPERSEDED, LeftOut
 from cacheservice.node.snapshots.restoring import JournalBlock, SnapshotTime, is_left_out
+from cacheservice.server.snapshots.file import SnapshotReader, UnusableSnapshot
 from cacheservice.server.snapshots.folder import SnapshotFolder
+from cacheservice.server.snapshots.inventory import named
+from cacheservice.server.snapshots.journal_file import JournalReader
 
 _log = logging.getLogger(__name__)
 
@@ -19,9 +23,14 @@ class FoundFiles:
     """The latest usable files of the folder. There may be journals alone, or nothing at all."""
 
     def __init__(self, folder: SnapshotFolder) -> None:
+        """Raises UnusableFiles."""
         self._folder = folder
         self.snapshot = folder.latest()
-        self.journals = folder.journals(self.snapshot)
+        try:
+            self.journals = folder.journals(self.snapshot)
+        except OSError:
+            self.close()
+            raise
 
     @property
     def began(self) -> SnapshotTime | None:
@@ -49,24 +58,45 @@ class FoundFiles:
     def __str__(self) -> str:
         """Names the files, for the log."""
         snapshot = [] if self.snapshot is None else [str(self.snapshot.path)]
-        return " and ".join([*snapshot, *(str(journal.path) for journal in self.journals[-1:])])
+        return named([*snapshot, *(journal.path for journal in self.journals)])
 
-    def without_snapshot(self, reason: Exception) -> FoundFiles | None:
-        """Sets the snapshot aside, and returns what there is besides; None if that cannot be used either."""
-        if self.snapshot is None:
-            return None
-        try:
-            self._folder.set_aside(self.snapshot.path, reason)
-            return FoundFiles(self._folder)
-        except OSError as error:
-            _log.error("the files of earlier processes cannot be used: %s", error)
-            return None
+    def verify(self) -> bool:
+        """Reads all files, and compares them with their checksums. Raises UnusableFiles if one is not sound.
+
+        If the node skips unusable files instead, returns False for one of which nothing can be restored.
+        """
+        inventory = self._folder.inventory
+        files: list[SnapshotReader | JournalReader] = [] if self.snapshot is None else [self.snapshot]
+        for file in [*files, *self.journals]:
+            damage = end = ""
+            try:
+                if isinstance(file, JournalReader):
+                    damage = file.damage()
+                    end = file.damaged_end()
+                else:
+                    file.verify()
+            except (UnusableSnapshot, OSError) as error:
+                inventory.reject(file.path, error)
+                return False
+            if damage:
+                inventory.reject(file.path, UnusableSnapshot(damage), is_partly_sound=True)
+            elif end:
+                # A power cut can do that to changes which nobody was promised, so the node starts.
+                inventory.keep(file.path, end)
+            else:
+                inventory.verified(file.path)
+        return True
+
+    def keep_snapshot(self, reason: str) -> None:
+        """Makes sure that the snapshot is not removed."""
+        if self.snapshot is not None:
+            self._folder.inventory.keep(self.snapshot.path, reason)
 
     def close(self) -> None:
         if self.snapshot is not None:
             self.snapshot.close()
 
-    def blocks(self, outlived: Callable[[SnapshotTime], str]) -> Iterator[SnapshotBlock]:
+    def blocks(self, outlived: Callable[[SnapshotTime], str], left_out: LeftOut) -> Iterator[SnapshotBlock]:
         """Yields the fences of the journals, and the blocks of the snapshot; see `is_left_out`."""
         for journal in self.journals:
             yield from journal.fences()
@@ -77,6 +107,8 @@ class FoundFiles:
         for block in self.snapshot.blocks():
             if not is_left_out(block, is_outlived=is_outlived, starts_over=starts_over):
                 yield block
+            else:
+                left_out.add(SUPERSEDED, len(block.rows))
 
     def changes(self) -> Iterator[JournalBlock]:
         """Yields what was written and removed since the snapshot was begun."""

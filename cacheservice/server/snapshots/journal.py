@@ -16,6 +16,7 @@ from cacheservice.node.snapshots.blocks import blocks_of
 from cacheservice.node.snapshots.restoring import SnapshotTime
 from cacheservice.server.snapshots.file import SnapshotWriter
 from cacheservice.server.snapshots.folder import SnapshotFolder, VolumeFull
+from cacheservice.server.snapshots.inventory import number_of
 from cacheservice.server.snapshots.journal_file import JournalWriter
 from cacheservice.server.snapshots.worker import run_in
 
@@ -36,6 +37,8 @@ class JournalStats:
     """Bytes written since the last snapshot was begun."""
     lost: int = 0
     """Number of changes that could not be put on the disk."""
+    failed: int = 0
+    """Number of writes to the disk that failed, even if the next file took their changes."""
     is_failing: bool = False
 
 
@@ -70,6 +73,8 @@ class JournalKeeper:
         self._lock = asyncio.Lock()
         self._retry_at = 0.0
         self._starts_over = False
+        self._first_number = 0
+        """Number of the file that starts over, if there is one."""
         # Others may occupy the threads of the event loop, such as searches for the addresses of seeds.
         self._thread = ThreadPoolExecutor(1, "journal")
 
@@ -91,6 +96,8 @@ class JournalKeeper:
         async with self._lock:
             if self._starts_over:
                 raise OSError(f"the journal has yet to begin: {self._journal.failure}")
+            if number_of(snapshot.path) < self._first_number:
+                raise OSError("the journal has begun only after the snapshot, and would make it void")
             await self._open(snapshot)
             self._stats.size = 0
 
@@ -157,6 +164,7 @@ class JournalKeeper:
             except OSError as error:
                 # After a failed fsync, the next one may succeed although something is missing.
                 _log.warning("the journal goes on in another file: %s: %s", self._writer.path, error)
+                self._stats.failed += 1
                 failed, self._writer = self._writer, None
                 await run_in(self._thread, failed.end)
             else:
@@ -186,7 +194,8 @@ class JournalKeeper:
             # All in the thread, which goes on if a stopping node cancels the snapshot.
             begun = self._folder.begin_journal(taken, snapshot, starts_over=self._starts_over)
             before, self._writer = self._writer, begun
-            self._starts_over = False
+            if self._starts_over:
+                self._starts_over, self._first_number = False, number_of(begun.path)
             if before is not None:
                 before.end()
 
@@ -199,6 +208,7 @@ class JournalKeeper:
             if isinstance(error, VolumeFull):
                 self._needs_snapshot.set()
         self._journal.failure = reason
+        self._stats.failed += 1
         self._stats.is_failing = True
         self._retry_at = asyncio.get_running_loop().time() + RETRY_SECONDS
 

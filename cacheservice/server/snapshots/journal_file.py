@@ -10,12 +10,13 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from struct import Struct
-from typing import Final
+from typing import BinaryIO, Final
 
 from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
 from xxhash import xxh3_64_intdigest
-from zstandard import ZstdCompressor, ZstdDecompressor
+from zstandard import FRAME_HEADER, ZstdCompressor, ZstdDecompressor
 
+from cacheservice.files import create_private
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.snapshots.blocks import FENCES, KEPT, KINDS, SnapshotBlock
 from cacheservice.node.snapshots.restoring import JournalBlock, SnapshotTime
@@ -29,6 +30,13 @@ _HEADER: Final = Struct("<IBQ")
 """Size of the data, kind, and checksum of both: XXH3 (64 bits) of the data, with the kind as its seed."""
 _OPENING: Final = len(KINDS)
 """Kind of the first record."""
+_MAX_OPENING_BYTES: Final = 1_024
+"""More than the first line and the first record take together."""
+_SEARCH_BYTES: Final = 1 << 20
+
+
+class EmptyJournal(UnusableSnapshot):
+    """A crash came before the first record was on the disk, so the file has no changes."""
 
 
 class OpeningRecord(BaseModel):
@@ -58,7 +66,7 @@ class JournalWriter:
         self.path = path
         self.size = 0
         """Number of bytes that are on the disk."""
-        self._file = path.open("xb", buffering=0)
+        self._file = create_private(path)
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
         try:
             self._append(JOURNAL_FIRST_LINE + _record(_OPENING, opening.model_dump_json().encode()))
@@ -115,7 +123,33 @@ class JournalReader:
         """Number of bytes at the end that belong to no sound record, once everything has been read."""
         self.damaged_bytes = 0
         """Number of such bytes before the last sound record: they had been on the disk."""
+        self._sound_bytes = 0
+        """Offset of the end of the last sound record."""
         self.opening = self._opening_record()
+
+    def damage(self) -> str:
+        """Reads the whole file. Describes damage that has sound records after it; "" if there is none.
+
+        A crash can tear only the end of a file. Raises OSError, and UnusableSnapshot for unknown records.
+        """
+        for _ in self._records():
+            pass
+        if self.torn_bytes and self._has_record_after(self._sound_bytes):
+            # The size of a record is wrong, so the following ones were not found.
+            self.damaged_bytes += self.torn_bytes
+            self.torn_bytes = 0
+        return f"{self.damaged_bytes:,} bytes in its middle are damaged" if self.damaged_bytes else ""
+
+    def damaged_end(self) -> str:
+        """After `damage`: describes an end that is neither cut short nor filled with zeros, or returns ""."""
+        if self.torn_bytes < _HEADER.size:
+            return ""
+        with self.path.open("rb") as file:
+            file.seek(self._sound_bytes)
+            size, _, _ = _HEADER.unpack(file.read(_HEADER.size))
+            file.seek(-_HEADER.size, os.SEEK_END)
+            is_torn = _HEADER.size + size > self.torn_bytes or not any(file.read())
+        return "" if is_torn else f"its last {self.torn_bytes:,} bytes are damaged"
 
     def fences(self) -> Iterator[SnapshotBlock]:
         """Yields what was invalidated."""
@@ -127,19 +161,35 @@ class JournalReader:
 
     def _opening_record(self) -> OpeningRecord:
         with self.path.open("rb") as file:
-            first = file.read(len(JOURNAL_FIRST_LINE))
-        if not JOURNAL_FIRST_LINE.startswith(first[: len(JOURNAL_TITLE)]):
+            start = file.read(_MAX_OPENING_BYTES)
+        if len(start) < _MAX_OPENING_BYTES and _is_torn_opening(start) and not self._has_record_after(0):
+            raise EmptyJournal("it is incomplete, and ends before its first change")
+        if not start.startswith(JOURNAL_TITLE):
             raise UnusableSnapshot("it is not a journal")
-        if len(first) == len(JOURNAL_FIRST_LINE) and first != JOURNAL_FIRST_LINE:
+        if not start.startswith(JOURNAL_FIRST_LINE):
             raise UnusableSnapshot(f"its format is not {JOURNAL_FORMAT}, which this version reads")
         with closing(self._records()) as records:
             kind, text = next(records, (None, b""))
         if kind != _OPENING:
-            raise UnusableSnapshot("it is incomplete")
+            raise UnusableSnapshot("its first record is damaged")
         try:
             return OpeningRecord.model_validate_json(text)
-        except ValidationError as error:
-            raise UnusableSnapshot(f"its first record cannot be read: {error}") from None
+        except ValidationError:
+            raise UnusableSnapshot("its first record is not of this version") from None
+
+    def _has_record_after(self, offset: int) -> bool:
+        """Searches for a sound record, by the first bytes of its zstandard frame."""
+        with self.path.open("rb") as file:
+            end = os.fstat(file.fileno()).st_size
+            for start in range(offset + _HEADER.size, end, _SEARCH_BYTES):
+                file.seek(start)
+                chunk, found = file.read(_SEARCH_BYTES + len(FRAME_HEADER)), -1
+                while (found := chunk.find(FRAME_HEADER, found + 1)) >= 0:
+                    file.seek(start + found - _HEADER.size)
+                    record = _read_record(file, end - file.tell())
+                    if record is not None and record[2]:
+                        return True
+        return False
 
     def _blocks(self) -> Iterator[SnapshotBlock]:
         decompressor = ZstdDecompressor()
@@ -154,21 +204,43 @@ class JournalReader:
         """
         self.torn_bytes = self.damaged_bytes = 0
         with self.path.open("rb") as file:
-            file.seek(len(JOURNAL_FIRST_LINE))
+            self._sound_bytes = file.seek(len(JOURNAL_FIRST_LINE))
             left = os.fstat(file.fileno()).st_size - len(JOURNAL_FIRST_LINE)
-            while left >= _HEADER.size:
-                try:
-                    size, kind, checksum = _HEADER.unpack(file.read(_HEADER.size))
-                    data = file.read(size) if size <= left - _HEADER.size else None
-                except OSError:
-                    break
-                if data is None:
-                    break
-                left -= _HEADER.size + size
-                if xxh3_64_intdigest(data, kind) != checksum:
-                    self.torn_bytes += _HEADER.size + size
+            while (record := _read_record(file, left)) is not None:
+                kind, data, is_sound = record
+                left -= _HEADER.size + len(data)
+                if not is_sound:
+                    self.torn_bytes += _HEADER.size + len(data)
                     continue
+                if kind > _OPENING:
+                    raise UnusableSnapshot(
+                        f"it has a record of kind {kind}, which this version does not know"
+                    )
+                self._sound_bytes += self.torn_bytes + _HEADER.size + len(data)
                 self.damaged_bytes += self.torn_bytes
                 self.torn_bytes = 0
                 yield kind, data
         self.torn_bytes += max(0, left)
+
+
+def _read_record(file: BinaryIO, left: int) -> tuple[int, bytes, bool] | None:
+    """Returns kind, data and whether the checksum is right; None if the record exceeds the `left` bytes."""
+    if left < _HEADER.size:
+        return None
+    header = file.read(_HEADER.size)
+    if len(header) < _HEADER.size:
+        raise UnusableSnapshot("it was cut short while it was read")
+    size, kind, checksum = _HEADER.unpack(header)
+    if size > left - _HEADER.size:
+        return None
+    data = file.read(size)
+    return kind, data, xxh3_64_intdigest(data, kind) == checksum
+
+
+def _is_torn_opening(content: bytes) -> bool:
+    """Whether a file ends before the end of its first record, apart from zeros."""
+    content = content.rstrip(b"\0")
+    line, record = content[: len(JOURNAL_FIRST_LINE)], content[len(JOURNAL_FIRST_LINE) :]
+    if not JOURNAL_FIRST_LINE.startswith(line):
+        return False
+    return len(record) < _HEADER.size or len(record) < _HEADER.size + _HEADER.unpack_from(record)[0]

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import TypeVar
 
@@ -17,6 +17,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.prefetch import prefetched
 from cacheservice.node.snapshots.companions import Companions
 from cacheservice.node.snapshots.late import LateRestore
+from cacheservice.node.snapshots.left_out import LeftOut
 from cacheservice.node.snapshots.restoring import (
     AHEAD_SECONDS,
     WITH_GAP_MS,
@@ -32,6 +33,7 @@ from cacheservice.server.process.memory import growing_heap
 from cacheservice.server.snapshots.file import UnusableSnapshot
 from cacheservice.server.snapshots.folder import SnapshotFolder
 from cacheservice.server.snapshots.found import FoundFiles
+from cacheservice.server.snapshots.inventory import UnusableFiles, reason_of, refusal
 from cacheservice.server.snapshots.worker import in_thread
 
 _Item = TypeVar("_Item")
@@ -51,6 +53,11 @@ class RestoreStats:
     entries: int = 0
     journal_size: int = 0
     """Size of the journals in bytes."""
+    left_out: LeftOut = field(default_factory=LeftOut)
+
+
+class _SkippedFile(Exception):
+    """A file has turned out to be unusable, and the node goes on with the others."""
 
 
 class Restorer:
@@ -58,17 +65,21 @@ class Restorer:
 
     def __init__(self, folder: SnapshotFolder | None, clock: Clock, settings: Settings) -> None:
         """Raises OSError."""
-        self.stats = RestoreStats()
+        self.stats = RestoreStats(left_out=LeftOut(int(settings.max_value_bytes)))
         self._clock = clock
         self._timeout_ms = settings.restore_timeout_seconds * 1_000
         self._wait_seconds = settings.restore_wait_seconds
+        self._folder = folder
+        has_gap = folder is not None and folder.has_gap()
         self._found = FoundFiles(folder) if folder else None
+        self.snapshot = None if self._found is None else self._found.snapshot
+        """The latest snapshot of earlier processes, whether it is restored or not."""
         since = None if self._found is None else self._found.whole_since
         self.found_ms = 0 if since is None else since.wall_ms
         """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
-        if since is not None and folder is not None and folder.has_gap():
+        if since is not None and has_gap:
             self.found_ms = WITH_GAP_MS
-        self.before = folder.companions() if folder else Companions()
+        self.before = folder.companions if folder else Companions()
         """The companions of the last process."""
         self._late: LateRestore | None = None
         self._reading: asyncio.Task[None] | None = None
@@ -93,18 +104,24 @@ class Restorer:
         `outlived_by`.
 
         Must be called before the node enters the ring. What there is no time for is restored after that.
+        Raises UnusableFiles if a file cannot be read, or is damaged.
         """
         if self._found is not None:
             node.invalidations.expect_returns()
         is_restored = False
-        while self._found is not None:
+        while self._found is not None and self._folder is not None:
             found, self._found = self._found, None
             try:
                 async with AsyncExitStack() as files:
                     files.callback(found.close)
                     is_restored = await self._restore(node, found, members, files)
+            except _SkippedFile:
+                self._found = await in_thread(FoundFiles, self._folder)
+                self.snapshot = self._found.snapshot
+            except UnusableFiles:
+                raise
             except (UnusableSnapshot, OSError) as error:
-                self._found = await in_thread(found.without_snapshot, error)
+                raise refusal({str(found): reason_of(error)}) from None
         if not is_restored:
             # Alone in the ring, it would take their keys for missing.
             await self._let_ahead(members, lambda: "")
@@ -153,25 +170,29 @@ class Restorer:
             await self._let_ahead(members, outlived)
 
         began = self._clock.now_ms()
-        late = None
+        late, left_out = None, self.stats.left_out
         journal_size = await in_thread(lambda: found.journal_size)
         if not outlived():
+            if not await in_thread(found.verify):
+                raise _SkippedFile
             taken, entries, size = latest, 0, 0
             if found.snapshot is not None:
                 taken, entries = found.snapshot.record.taken, found.snapshot.record.entries
                 size = USUAL_EXPANSION * sum(block.size for block in found.snapshot.record.blocks)
-                await in_thread(found.snapshot.verify)
                 node.shard.store.reserve(entries)
                 for dictionary in found.snapshot.dictionaries():
                     node.shard.compression.adopt(dictionary)
             room = node.shard.store.max_bytes
             files.enter_context(growing_heap(min(size, room)))
-            written = await files.enter_async_context(aclosing(_read(found.blocks(outlived))))
+            written = await files.enter_async_context(aclosing(_read(found.blocks(outlived, left_out))))
             blocks = await files.enter_async_context(aclosing(regrouped(written, entries, room)))
             changes = await files.enter_async_context(aclosing(_read(found.changes())))
-            late = await restore(node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait)
+            late = await restore(
+                node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait, left_out
+            )
         if late is None and (who := outlived()):
-            _log.info("starting without %s, because %s has later entries", found, who)
+            left_out.clear()
+            _log.warning("starting without %s, because %s has later entries", found, who)
             return False
         self.stats.entries = len(node.shard.store)
         self.stats.journal_size = journal_size
@@ -197,15 +218,25 @@ class Restorer:
             try:
                 await late.run()
             except (UnusableSnapshot, OSError) as error:
-                late.stopped_because = f"it cannot be read: {error}"
-            if late.stopped_because:
-                _log.warning("the rest of %s is left out, because %s", found, late.stopped_because)
+                late.stopped_because = reason_of(error)
+                found.keep_snapshot(late.stopped_because)
+            if late.stopped_because and found.snapshot is not None:
+                reason = f"the rest was not read, because {late.stopped_because}"
+                self.stats.left_out.add_unread(reason, found.snapshot.record.entries)
             self.stats.entries += late.count
             self._tell_restored(found, began)
 
     def _tell_restored(self, found: FoundFiles, began: int) -> None:
         seconds = (self._clock.now_ms() - began) / 1_000
         _log.info("restored %d entries from %s in %.1f s", self.stats.entries, found, seconds)
+        for reason, count in list(self.stats.left_out.by_reason.items()):
+            _log.warning("left out %d entries of %s: %s", count, found, reason)
+        if oversized := self.stats.left_out.oversized:
+            _log.warning(
+                "%d restored values are larger than max_value_bytes: other nodes may refuse their copies, "
+                "and they cannot be read if they exceed max_message_bytes",
+                oversized,
+            )
 
 
 async def _wait(

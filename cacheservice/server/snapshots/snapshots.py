@@ -20,7 +20,8 @@ from cacheservice.node.snapshots.capture import capture
 from cacheservice.node.snapshots.companions import CompanionWatch
 from cacheservice.node.snapshots.restoring import SnapshotTime
 from cacheservice.server.snapshots.file import SnapshotWriter
-from cacheservice.server.snapshots.folder import SnapshotFolder
+from cacheservice.server.snapshots.folder import SnapshotFolder, lock_folder
+from cacheservice.server.snapshots.inventory import UnusableFiles, warn_of_other_folders
 from cacheservice.server.snapshots.journal import JournalKeeper, JournalStats
 from cacheservice.server.snapshots.restorer import Restorer, RestoreStats
 from cacheservice.server.snapshots.worker import in_thread, step_aside
@@ -56,30 +57,33 @@ class SnapshotStats:
     restored: RestoreStats
     written: int = 0
     failed: int = 0
+    is_failing: bool = False
+    """Whether the last attempt to write a snapshot has failed."""
     latest: WrittenSnapshot | None = None
+    """The latest snapshot, which may be of an earlier process."""
+    passed_over: int = 0
+    """Number of files and folders in data_dir that the node did not write or cannot use, and leaves alone."""
     journal: JournalStats = field(default_factory=JournalStats)
 
 
 class Snapshots:
     """The snapshots of one node. Without the setting data_dir there are none."""
 
-    def __init__(self, settings: Settings, clock: Clock) -> None:
-        """Raises OSError if the folder cannot be used, or another process uses it."""
+    def __init__(self, settings: Settings, clock: Clock, workers: int = 0) -> None:
+        """`workers` is the number of workers of the parent process, if this node is one of them.
+
+        Raises UnusableFiles if the folder or a file in it cannot be used, or another process uses it.
+        """
         self._clock = clock
         self._node_id = settings.node_id
         self._seconds = settings.snapshot_seconds
+        self._data_dir = settings.data_dir
+        self._workers = [f"{settings.node_id.rpartition('-w')[0]}-w{number}" for number in range(workers)]
         self._folder: SnapshotFolder | None = None
-        if settings.data_dir is not None:
-            self._folder = SnapshotFolder(
-                settings.data_dir / settings.node_id,
-                settings.cluster_id,
-                settings.node_id,
-                settings.snapshots_kept,
-                settings.snapshot_share,
-            )
-        self._lock = self._folder.lock() if self._folder else None
-        self.restorer = Restorer(self._folder, clock, settings)
+        self._lock: int | None = None
+        self.restorer = self._open(settings)
         self.stats = SnapshotStats(self.restorer.stats)
+        self._note_found()
         self._watch: CompanionWatch | None = None
         """Exists once the node has restored its files."""
         self._is_in_use = False
@@ -100,6 +104,43 @@ class Snapshots:
         """Exists once the node has restored its files, if any namespace has a journal."""
         self._has_journal = asyncio.Event()
 
+    def _open(self, settings: Settings) -> Restorer:
+        if settings.data_dir is None:
+            return Restorer(None, self._clock, settings)
+        path = settings.data_dir / settings.node_id
+        try:
+            self._lock = lock_folder(path)
+            self._folder = SnapshotFolder(
+                path,
+                settings.cluster_id,
+                settings.node_id,
+                settings.snapshots_kept,
+                settings.snapshot_share,
+                skips_unusable=settings.skip_unusable_files,
+            )
+            return Restorer(self._folder, self._clock, settings)
+        except OSError as error:
+            self._unlock()
+            if isinstance(error, UnusableFiles):
+                raise
+            raise UnusableFiles(
+                f"the node does not start, because it cannot use {path}: {error}. It must be a folder that "
+                f"user {os.geteuid()} can list and write; correct its rights or its volume, or data_dir"
+            ) from None
+
+    def _unlock(self) -> None:
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    def _note_found(self) -> None:
+        found = self.restorer.snapshot
+        self.stats.latest = None
+        if found is not None:
+            self.stats.latest = WrittenSnapshot(
+                found.path, found.record.entries, found.size, found.record.wall_ms
+            )
+
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> None:
         """Same as Restorer.restore. Then begins the journal, if any namespace has one.
 
@@ -107,6 +148,15 @@ class Snapshots:
         After a crash, it would bring back values from the time of that stop.
         """
         self._is_whole = await self.restorer.restore(node, members)
+        self._note_found()
+        if self._folder is not None and self._data_dir is not None:
+            in_use = {
+                self._node_id,
+                *self._workers,
+                *(each.node_id for each in members() if each.is_reachable),
+            }
+            others = await in_thread(warn_of_other_folders, self._data_dir, in_use)
+            self.stats.passed_over = others + len(self._folder.inventory.passed_over)
         if self._folder is not None and not self._seconds:
             try:
                 await in_thread(self._folder.clear)
@@ -149,9 +199,7 @@ class Snapshots:
         await self.restorer.close(GIVE_UP_SECONDS)
         if self._journal is not None:
             await self._journal.close()
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        self._unlock()
 
     def settled(self) -> None:
         """Must be called when the node has received everything that it owns, after each ring change."""
@@ -284,11 +332,13 @@ class Snapshots:
                 raise
         except OSError:
             self.stats.failed += 1
+            self.stats.is_failing = True
             raise
         if self._watch is not None:
             self._watch.has_written(outlived)
             self._look()
         self.stats.written += 1
+        self.stats.is_failing = False
         self.stats.latest = WrittenSnapshot(path, record.entries, writer.size, record.wall_ms)
         seconds = (self._clock.now_ms() - began) / 1_000
         _log.info(

@@ -421,11 +421,17 @@ class NodeMetrics:
             "Snapshots that could not be written, for instance because the disk was full.",
             snapshots.failed,
         )
+        series.gauge(
+            "cacheservice.snapshot.failing",
+            "",
+            "1 if the last attempt to write a snapshot has failed, otherwise 0.",
+            int(snapshots.is_failing),
+        )
         latest = snapshots.latest
         series.gauge(
             "cacheservice.snapshot.time",
             "s",
-            "When the latest of them was begun, in seconds since 1970; 0 if this process has written none.",
+            "When the latest snapshot was begun, also before a restart, in seconds since 1970; 0 for none.",
             latest.wall_ms / 1_000 if latest else 0,
         )
         series.gauge(
@@ -443,7 +449,22 @@ class NodeMetrics:
             "Time between scheduled snapshots; 0 if there are none.",
             0 if self._settings.data_dir is None else self._settings.snapshot_seconds,
         )
+        series.counter(
+            "cacheservice.snapshot.left_out",
+            "{entry}",
+            "Entries of its files that this process has not restored, for instance for lack of memory.",
+            snapshots.restored.left_out.total,
+        )
+        series.gauge(
+            "cacheservice.snapshot.passed_over",
+            "{file}",
+            "Files and folders in data_dir that this process left alone when it started.",
+            snapshots.passed_over,
+        )
         journal = snapshots.journal
+        series.counter(
+            "cacheservice.journal.failed", "{write}", "Writes of the journal that failed.", journal.failed
+        )
         series.gauge(
             "cacheservice.journal.size",
             "By",

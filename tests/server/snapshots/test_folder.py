@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import multiprocessing
 import os
 import subprocess
@@ -29,6 +28,10 @@ BLOCKS = [SnapshotBlock("entries", warmth, ROWS) for warmth in range(4)]
 
 def folder_at(path: Path, kept: int = 2, share: float = 1.0) -> SnapshotFolder:
     return SnapshotFolder(path, "cluster", "n1", kept, share)
+
+
+def suffixes(path: Path) -> list[str]:
+    return [file.suffix for file in path.iterdir() if file.suffix]
 
 
 def write(folder: SnapshotFolder, wall_ms: int) -> Path:
@@ -61,36 +64,14 @@ def test_the_latest_are_kept_even_if_the_clock_goes_back(tmp_path: Path) -> None
     for wall_ms in (5, 6, 7, 3):
         write(folder, wall_ms)
         assert latest(folder) == wall_ms
-    assert len(list(tmp_path.iterdir())) == 2
-
-
-def test_an_unusable_file_is_set_aside_for_the_one_before(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    folder = folder_at(tmp_path)
-    write(folder, 1)
-    path = write(folder, 2)
-    os.truncate(path, 1_000)
-    with caplog.at_level(logging.ERROR):
-        assert latest(folder) == 1
-        assert latest(folder) == 1
-    [message] = caplog.messages
-    assert str(path) in message
-    assert "incomplete" in message
-    assert path.with_suffix(".unusable").exists()
-
-
-def test_a_snapshot_of_another_cluster_is_not_read(tmp_path: Path) -> None:
-    write(folder_at(tmp_path), 1)
-    write(folder_at(tmp_path), 2)
-    assert SnapshotFolder(tmp_path, "other", "n1", 2, 1).latest() is None
-    assert latest(folder_at(tmp_path)) == 2
+    assert len(suffixes(tmp_path)) == 2
 
 
 def test_a_folder_that_may_not_be_read_is_an_error() -> None:
     with TemporaryDirectory() as parent:
         Path(parent).chmod(0o755)
         path = Path(parent) / "n1"
+        path.mkdir()
         write(folder_at(path), 1)
         path.chmod(0)
         user = os.geteuid()
@@ -98,7 +79,7 @@ def test_a_folder_that_may_not_be_read_is_an_error() -> None:
             if user == 0:
                 os.seteuid(NOBODY)
             with pytest.raises(PermissionError):
-                folder_at(path).latest()
+                folder_at(path)
         finally:
             os.seteuid(user)
             path.chmod(0o755)
@@ -117,7 +98,7 @@ def test_snapshots_stay_within_their_share_and_the_last_one_stays(tmp_path: Path
     with pytest.raises(OSError, match="MiB of the volume"):
         write(narrow, 9)
     assert latest(narrow) == 5
-    assert len(list(tmp_path.iterdir())) == 1
+    assert len(suffixes(tmp_path)) == 1
 
 
 WRITER = """
@@ -141,7 +122,7 @@ def test_a_file_that_may_not_grow_leaves_the_last_snapshot(tmp_path: Path, most:
     command = [sys.executable, "-c", WRITER, str(tmp_path), "1", most]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert "File too large" in done.stderr
-    assert [path.suffix for path in tmp_path.iterdir()] == [".snapshot"]
+    assert suffixes(tmp_path) == [".snapshot"]
     assert latest(folder_at(tmp_path)) == 1
 
 
@@ -182,7 +163,7 @@ def kill_often(path: Path, times: int) -> None:
         assert found is not None
         assert last <= found <= last + 1
         finished = found
-        assert all(file.suffix == ".snapshot" for file in path.iterdir())
+        assert set(suffixes(path)) == {".snapshot"}
 
 
 def test_a_kill_at_any_moment_costs_the_unfinished_snapshot_alone(tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from cacheservice.node.shard import tombstones
 from cacheservice.node.snapshots.restoring import WITH_GAP_MS
 from cacheservice.server.app import NodeServer
 from cacheservice.server.snapshots.folder import SnapshotFolder
+from cacheservice.server.snapshots.inventory import UnusableFiles
 from cacheservice.server.snapshots.restorer import Restorer
 from tests.resource_limits import limited
 from tests.server.serving import OF_TESTS, address_of, started
@@ -127,7 +128,7 @@ async def test_snapshots_replace_what_was_written_before_them(folder: Path) -> N
         assert await left_by(folder) == {**dict.fromkeys(KEYS, b"4"), KEYS[0]: b"5"}
         # The one before and its journal have the same.
         last.write_bytes(last.read_bytes()[:-1])
-        assert await left_by(folder) == {**dict.fromkeys(KEYS, b"4"), KEYS[0]: b"5"}
+        assert await left_by(folder, skip_unusable_files=True) == {**dict.fromkeys(KEYS, b"4"), KEYS[0]: b"5"}
 
 
 async def test_a_journal_that_has_grown_is_replaced_by_a_snapshot_at_once(folder: Path) -> None:
@@ -191,9 +192,8 @@ async def test_whoever_has_mistyped_the_cluster_only_has_to_correct_it(folder: P
         copy = folder.with_name("copy")
         shutil.copytree(folder, copy)
     async with AsyncExitStack() as stack:
-        _, client = await serving(stack, copy, cluster_id="typo")
-        assert await client.get("cart:1") is None
-        await client.set("cart:1", b"3")
+        with pytest.raises(UnusableFiles, match="of the cluster 'cacheservice', but cluster_id is 'typo'"):
+            await serving(stack, copy, cluster_id="typo")
     assert await left_by(copy) == {"cart:1": b"2", "cart:2": b"1"}
 
 
@@ -244,6 +244,7 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
             await until(lambda: any(folder.rglob("*.gap")))
         await until(lambda: not stats.is_failing)
         assert stats.lost >= 1
+        assert stats.failed >= 1
         await client.set("cart:3", b"3")
         # What is missing in the journal comes with a snapshot, which does not wait for its time.
         await until(lambda: server._snapshots.stats.written)

@@ -178,7 +178,7 @@ async def test_times_to_live_go_on_while_the_node_is_away(tmp_path: Path) -> Non
     assert await use(tmp_path) == {KEYS[1]: b"long"}
 
 
-async def test_a_damaged_snapshot_is_left_out(tmp_path: Path) -> None:
+async def test_a_damaged_snapshot_is_skipped_for_the_one_before_on_request(tmp_path: Path) -> None:
     async def fill_twice(server: NodeServer, client: Client) -> None:
         await fill(server, client)
         told = await snapshot(server, client)
@@ -191,8 +191,8 @@ async def test_a_damaged_snapshot_is_left_out(tmp_path: Path) -> None:
     content = bytearray(last.read_bytes())
     content[len(content) // 3] ^= 1
     last.write_bytes(content)
-    assert await use(tmp_path) == VALUES
-    assert last.with_suffix(".unusable").exists()
+    assert await use(tmp_path, skip_unusable_files=True) == VALUES
+    assert last.read_bytes() == content
 
 
 async def test_a_full_disk_is_reported_and_costs_nothing_else(tmp_path: Path) -> None:
@@ -205,6 +205,9 @@ async def test_a_full_disk_is_reported_and_costs_nothing_else(tmp_path: Path) ->
             await snapshot(server, client)
         assert await client.get(KEYS[0]) == VALUES[KEYS[0]]
         assert len(files_in(tmp_path)) == 1
+        assert server._snapshots.stats.is_failing
+        await snapshot(server, client)
+        assert not server._snapshots.stats.is_failing
 
     await use(tmp_path, fill, write_on_a_full_disk)
 
