@@ -36,6 +36,8 @@ _COMMANDS = {
     "top": "top.top",
     "drain": "drain.drain",
     "snapshot": "snapshot.snapshot",
+    "backup": "backups.backup",
+    "restore": "backups.restore",
     "import": "import_entries.import_",
     "mirror": "mirror_entries.mirror",
     "copy": "copy_entries.copy",

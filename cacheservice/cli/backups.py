@@ -1,0 +1,220 @@
+"""backup and restore: write all entries of a cluster to a file, and bring them back."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Annotated
+
+import typer
+
+from cacheservice.backups.backup import Backup, IncompleteBackup
+from cacheservice.backups.file import BackupReader, UnusableBackup, created
+from cacheservice.backups.restore import Restore
+from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, AllNodes
+from cacheservice.cli.connecting import connected, open_client
+from cacheservice.cli.output import (
+    DEFAULT_TARGET,
+    Json,
+    Target,
+    counted,
+    fail,
+    print_json,
+    printable,
+    run,
+    split_targets,
+)
+from cacheservice.cli.transfer import ENTRY_RATE, run_transfer
+from cacheservice.client import Client
+from cacheservice.clock import SystemClock
+from cacheservice.v1.admin_pb2 import StatsRequest
+
+_TIMEOUT_SECONDS = 30.0
+_PIPE = "-"
+
+PrefixOption = Annotated[str, typer.Option("--prefix", help="Only keys that begin with this.")]
+
+
+@connected
+def backup(
+    file: Annotated[str, typer.Argument(help="The file to write, or - for standard output.")],
+    target: Target = DEFAULT_TARGET,
+    prefix: PrefixOption = "",
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Replace the file if it exists, once the new one is complete.")
+    ] = False,
+    rate: Annotated[int | None, ENTRY_RATE] = None,
+    json: Json = False,
+) -> None:
+    """Write all entries with their kinds, times to live and tags to a file, while the cluster is in use.
+
+    If entries may be missing, no file is left, and the exit code is 1.
+    """
+    targets = split_targets(target)
+    destination = _destination(file, overwrite=overwrite, as_json=json)
+
+    async def work(opened: IO[bytes]) -> Backup:
+        async with open_client(targets, timeout=_TIMEOUT_SECONDS) as client:
+            transfer = Backup(client, opened, SystemClock(), prefix, rate)
+            await run_transfer("backup", transfer, None, lambda: 0.0, show=False)
+            return transfer
+
+    began = time.monotonic()
+    try:
+        with destination as opened:
+            done = run(work(opened))
+    except IncompleteBackup as error:
+        fail(f"no backup was made, because entries may be missing: {error}. Run it again.")
+    except OSError as error:
+        fail(f"no backup was made: cannot write {file}: {error.strerror or error}")
+    seconds, entries = time.monotonic() - began, done.tally.imported
+    if json:
+        print_json({"entries": entries, "bytes": done.size, "path": file, "seconds": round(seconds, 3)})
+    else:
+        summary = f"wrote {_entries(entries)} to {file}, {done.size:,} bytes in {seconds:.1f} s"
+        print(summary, file=sys.stderr if file == _PIPE else sys.stdout)
+
+
+@connected
+def restore(
+    file: Annotated[str, typer.Argument(help="A file of `cacheservice backup`, or - for standard input.")],
+    target: Target = DEFAULT_TARGET,
+    prefix: PrefixOption = "",
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Replace entries that the cluster has, even newer ones.")
+    ] = False,
+    check: Annotated[bool, typer.Option("--check", help="Only verify the file; needs no cluster.")] = False,
+    rate: Annotated[int | None, ENTRY_RATE] = None,
+    json: Json = False,
+) -> None:
+    """Write the entries of a backup into a cluster of any size. Entries that the cluster has are kept.
+
+    Nothing is written unless the whole file is sound. The exit code is 1 if entries may be missing.
+    """
+    targets = split_targets(target)
+
+    async def work(reader: BackupReader) -> tuple[Restore, int | None]:
+        async with open_client(targets, timeout=_TIMEOUT_SECONDS) as client:
+            before = await _evictions(client)
+            transfer = Restore(client, reader, SystemClock(), prefix, overwrite=overwrite, rate=rate)
+            await run_transfer(
+                "restore", transfer, None, lambda: transfer.tally.total / reader.entries, show=not json
+            )
+            after = await _evictions(client)
+            return transfer, None if before is None or after is None else max(0, after - before)
+
+    began = time.monotonic()
+    try:
+        with _source(file) as opened:
+            reader = BackupReader(opened)
+            if check:
+                _print_contents(file, reader, json)
+                return
+            done, evicted = run(work(reader))
+    except UnusableBackup as error:
+        fail(f"{file} cannot be restored: {error}")
+    except OSError as error:
+        fail(f"cannot read {file}: {error.strerror or error}")
+    _print_restored(done, evicted, time.monotonic() - began, json)
+    if not done.is_complete:
+        fail("stopped before the end: run it again")
+    if done.tally.lacking:
+        fail(f"{_entries(done.tally.lacking)} could not be restored")
+    if evicted:
+        fail(f"entries may be missing: the nodes evicted {evicted:,} meanwhile (see max_memory)")
+
+
+def _destination(file: str, *, overwrite: bool, as_json: bool) -> AbstractContextManager[IO[bytes]]:
+    """Exits with code 2 if the backup must not go there."""
+    if file == _PIPE:
+        if as_json or sys.stdout.isatty():
+            fail("with -, standard output must be a file or a pipe, and --json cannot be used", code=2)
+        return nullcontext(sys.stdout.buffer)
+    if os.path.lexists(file) and not overwrite:
+        fail(f"{file} exists: choose another name, or replace it with --overwrite", code=2)
+    path = Path(os.path.realpath(file))
+    if os.path.lexists(path) and not os.path.isfile(path):
+        fail(f"{file} is not a regular file; - stands for standard output", code=2)
+    return created(path, overwrite=overwrite)
+
+
+@contextmanager
+def _source(file: str) -> Iterator[IO[bytes]]:
+    """Opens the file. A pipe is copied to a temporary file, because a backup is read twice."""
+    with ExitStack() as stack:
+        opened = sys.stdin.buffer if file == _PIPE else stack.enter_context(open(file, "rb"))
+        if opened.seekable():
+            yield opened
+        else:
+            copy = stack.enter_context(TemporaryFile())
+            shutil.copyfileobj(opened, copy)
+            yield copy
+
+
+async def _evictions(client: Client) -> int | None:
+    """Returns how many entries all nodes have evicted; None if one does not tell."""
+    topology = await client.nodes.topology()
+    request = StatsRequest()
+    found, silent = await AllNodes(client, topology).ask(
+        topology, lambda node: node.Stats(request, timeout=TIMEOUT_SECONDS)
+    )
+    return None if silent else sum(stats.evictions for stats in found.values())
+
+
+def _print_contents(file: str, reader: BackupReader, as_json: bool) -> None:
+    header = reader.header
+    began = datetime.fromtimestamp(header.began_ms // 1_000, UTC).isoformat()
+    if as_json:
+        print_json(
+            {
+                "entries": reader.entries,
+                "cluster_id": header.cluster_id,
+                "prefix": header.prefix,
+                "began": began,
+            }
+        )
+    else:
+        only = f" that begin with {printable(header.prefix)}" if header.prefix else ""
+        cluster = printable(header.cluster_id)
+        print(f"{file} is complete: {_entries(reader.entries)}{only} of the cluster {cluster}, from {began}")
+
+
+def _print_restored(done: Restore, evicted: int | None, seconds: float, as_json: bool) -> None:
+    tally = done.tally
+    if as_json:
+        print_json(
+            {
+                "restored": tally.imported,
+                "kept": tally.kept,
+                "expired": tally.gone,
+                "not_selected": tally.not_selected,
+                "missing": {reason: asdict(named) for reason, named in tally.left_out.items()},
+                "evicted": evicted,
+                "seconds": round(seconds, 3),
+            }
+        )
+    else:
+        print(f"restored {_entries(tally.imported)} in {seconds:.1f} s")
+        if tally.kept:
+            print(f"{tally.kept:,} not restored: the cluster has these keys (--overwrite replaces them)")
+        if tally.gone:
+            print(f"{tally.gone:,} not restored: expired since the backup")
+    for reason, named in tally.left_out.items():
+        print(f"{named.count:,} not restored, such as {printable(named.example)}: {reason}", file=sys.stderr)
+    if evicted is None:
+        print(
+            "not all nodes told their statistics, so evictions for lack of memory are unknown",
+            file=sys.stderr,
+        )
+
+
+def _entries(count: int) -> str:
+    return counted(count, "entry", "entries")
