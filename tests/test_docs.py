@@ -22,7 +22,10 @@ from tests.documents import PORTS, ROOT, Block, Reader, blocks_of
 from tests.integration.processes import DEADLINE_SECONDS, free_port
 
 PAGES = [
-    *(ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md")),
+    *(
+        ROOT / name
+        for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")
+    ),
     *sorted((ROOT / "docs").glob("*.md")),
 ]
 LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "text"}
@@ -111,8 +114,8 @@ def test_commands_exist(page: Path) -> None:
     for command in commands:
         for name in re.findall(r"\bmake ([a-z][a-z-]+)", command):
             assert name in TARGETS, command
-        for name in re.findall(r"python -m (benchmarks\.\w+)", command):
-            assert (ROOT / f"{name.replace('.', '/')}.py").exists(), command
+        for name in re.findall(r"(?:python -m benchmarks |make bench NAME=)(\w+)", command):
+            assert list(ROOT.glob(f"benchmarks/*/{name}.py")), command
         for name in re.findall(r"kubectl apply -k (\S+)", command):
             assert (ROOT / name / "kustomization.yaml").exists(), command
         for name, test in re.findall(r"pytest \"?(tests/[\w/.]+)(?:::(\w+))?", command):

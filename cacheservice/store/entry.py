@@ -348,7 +348,7 @@ ENTRY_OVERHEAD = {"lru": 50, "fifo": 50, "lfu": 50, "s3fifo": 60, "adaptive": 60
 """Bytes that an entry costs in addition to the text of its key and its packed value, by policy.
 
 They cover its share of a page, the holes between pages, the table, the policy and the expiry index, as
-measured by benchmarks/store_memory.py in stores whose entries were replaced several times.
+measured by benchmarks/store/memory.py in stores whose entries were replaced several times.
 """
 
 LARGE_OVERHEAD: Final = 85

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from benchmarks.failover_collections import OurCollections
+from benchmarks.cluster.failover_collections import OurCollections
 from cacheservice.client import Client
 from tests.integration.processes import ClusterProcesses
 

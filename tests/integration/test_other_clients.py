@@ -56,7 +56,7 @@ def test_tonic(address: str, tmp_path: Path) -> None:
 
 
 def test_ghz(address: str, tmp_path: Path) -> None:
-    """`make bench-unary` installs it. It learns the messages by reflection."""
+    """ghz learns the messages by reflection."""
     report = run(
         tmp_path,
         *(program("ghz"), "--insecure", "--total", "1", "--concurrency", "1", "--format", "json"),

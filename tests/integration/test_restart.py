@@ -8,8 +8,8 @@ from statistics import median
 
 import pytest
 
-from benchmarks.restart_readers import WINDOW_SECONDS
-from benchmarks.restart_run import RESTARTS, Restart, SteadyLoad, run
+from benchmarks.demos.restart_readers import WINDOW_SECONDS
+from benchmarks.demos.restart_run import RESTARTS, Restart, SteadyLoad, run
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.stampede_run import VARIANTS, Load, Variant, run
+from benchmarks.demos.stampede_run import VARIANTS, Load, Variant, run
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from threading import Thread
 
 import pytest
 
-from benchmarks import peer_servers
+from benchmarks.harness import servers as peer_servers
 from cacheservice.traces.formats import read_trace
 from cacheservice.traces.request import Request
 from tests.integration.processes import wait_until

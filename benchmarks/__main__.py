@@ -1,0 +1,41 @@
+"""Runs a benchmark by its name: `python -m benchmarks NAME [ARGUMENTS]`. Without a name, lists them."""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+from pathlib import Path
+
+BENCHMARKS = {
+    "store": "all_figures churn compression compression_hits hit_ratio invalidations memory plot policies"
+    " sorted_sets speed stalls",
+    "client": "adapters builds hot_key near_cache peers reconnects stubs tail unary",
+    "cluster": "abuse failover full_pods goodput handoff membership proxies telemetry workers",
+    "persistence": "formats imports snapshots",
+    "demos": "feed feed_cluster restart savings stampede",
+}
+"""By folder. The other modules in these folders, and those in `harness`, are their parts."""
+FOLDERS = {name: folder for folder, names in BENCHMARKS.items() for name in names.split()}
+
+
+def summary(name: str) -> str:
+    """Returns the first sentence of the benchmark's docstring, without importing its dependencies."""
+    source = Path(__file__).with_name(FOLDERS[name]).joinpath(f"{name}.py").read_text()
+    paragraph = (ast.get_docstring(ast.parse(source)) or "").partition("\n\n")[0]
+    return " ".join(paragraph.split()).partition(": `python")[0].rstrip(".:")
+
+
+def main() -> None:
+    name, *arguments = sys.argv[1:] or [""]
+    if name in FOLDERS:
+        os.execv(sys.executable, [sys.executable, "-m", f"benchmarks.{FOLDERS[name]}.{name}", *arguments])
+    for folder, names in BENCHMARKS.items():
+        print(f"{folder}/")
+        for each in names.split():
+            print(f"  {each:18}{summary(each)}")
+    sys.exit(f"there is no benchmark {name!r}" if name else 0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Calls from Python and Go, beside those to Redis and memcached."""

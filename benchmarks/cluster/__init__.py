@@ -1,0 +1,1 @@
+"""Nodes under overload, failures and changes of membership."""

@@ -1,0 +1,1 @@
+"""Demonstrations of the load on the database behind the cache."""

@@ -1,0 +1,1 @@
+"""Servers, loads and data sets that several benchmarks use."""

@@ -1,0 +1,1 @@
+"""The store of one node: speed, memory, hit ratio and compression."""
