@@ -55,6 +55,7 @@ SCENARIOS = {
     "a pod cannot be scheduled": Scenario({WANTED: "3x60", READY: "3x9 2x50"}, "PodsMissing"),
     "pods are replaced slowly": Scenario({WANTED: "3x60", READY: "3 2x10 " * 5}),
     "below min_members": Scenario({"cacheservice_cluster_members_missing": "0x9 1x50"}, "TooFewMembers"),
+    "one failure domain": Scenario({"cacheservice_replicas_missing": "1x60"}, "ReplicasMissing"),
     "a cluster forms": Scenario({"cacheservice_cluster_members_missing": "2 1 0x58"}),
     "not ready": Scenario({"cacheservice_node_ready": "0x60"}, "NotReady"),
     "a partition": Scenario(members(1, 2), "ClusterDisagrees"),
