@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from functools import cache, partial, wraps
+from functools import cache, lru_cache, partial, wraps
 from inspect import (
     Parameter,
     Signature,
@@ -20,12 +21,14 @@ from typing import Any, Final, ParamSpec
 from weakref import WeakSet
 
 from starlette.concurrency import run_in_threadpool
+from starlette.requests import HTTPConnection
 from starlette.responses import Response
 from starlette.types import Scope
 
 from cacheservice.client.client import Client
 from cacheservice.client.loading.read_through import loaded_on
 from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_not_one
+from cacheservice.contrib.response_cache.exchange import Exchange
 from cacheservice.contrib.response_cache.hooks import Installer, current_exchange, optional_exchange
 from cacheservice.contrib.response_cache.inputs import CLIENT
 from cacheservice.contrib.response_cache.policy import (
@@ -43,6 +46,8 @@ except ModuleNotFoundError:
     fastapi = None  # type: ignore[assignment]
 
 Arguments = ParamSpec("Arguments")
+
+_log = logging.getLogger(__name__)
 
 _DEPENDENCIES: Final = "_cacheservice_response"
 """The parameter that `cached` adds to an endpoint, for the response on which dependencies set headers."""
@@ -102,7 +107,7 @@ class ResponseCache:
         shared: bool = False,
         max_age: Duration = None,
     ) -> Callable[[Callable[Arguments, Any]], Callable[Arguments, Awaitable[Any]]]:
-        """Decorator that caches a route's responses for `ttl` seconds. It goes directly above the function.
+        """Decorator that caches a route's responses for `ttl` seconds. It goes below the route's decorator.
 
         One request in all processes makes a missing response, the others wait for it. For `stale` seconds
         more they get the old one meanwhile, and for `stale_if_error` seconds if the route fails with an
@@ -120,7 +125,7 @@ class ResponseCache:
           `ttl`.
 
         A function that yields is returned as it is, since streams are not cached. A call of the function from
-        elsewhere than its route is not cached either.
+        another route is not cached either; it must be awaited, even if the function is not async.
         """
         policy = self._policy(ttl, stale, stale_if_error, tags, vary, shared, max_age)
 
@@ -136,6 +141,7 @@ class ResponseCache:
                 is_direct_call = dependencies is None and _is_fastapi_route(exchange.scope)
                 if is_direct_call or respond not in _functions_of(exchange.scope):
                     return await call()
+                _check_wrappers(exchange, policy, respond)
                 return await exchange.respond(policy, keywords, dependencies, call)
 
             if fastapi is not None:
@@ -166,8 +172,9 @@ class ResponseCache:
         policy = self._policy(ttl, stale, stale_if_error, tags, vary, shared, max_age)
         _intercept_endpoints()
 
-        async def use_cache(response: Response) -> None:
-            current_exchange().dependency = policy, response
+        async def use_cache(connection: HTTPConnection, response: Response) -> None:
+            if connection.scope["type"] == "http":
+                current_exchange().dependency = policy, response
 
         return use_cache
 
@@ -230,13 +237,39 @@ def _intercept_endpoints() -> None:
         functions = _functions_of(exchange.scope)
         if any(function in _decorated for function in functions):
             return await run_endpoint(**arguments)
-        if len(functions) > 1:
-            exchange.bypass("the endpoint has a decorator, which may check access; put cached below it")
+        _check_wrappers(exchange, policy, functions[-1])
         return await exchange.respond(
             policy, arguments["values"], dependencies, partial(run_endpoint, **arguments)
         )
 
     fastapi.routing.run_endpoint_function = run_or_answer
+
+
+def _check_wrappers(exchange: Exchange, policy: Policy, function: object) -> None:
+    """Bypasses the cache if a wrapper of a FastAPI endpoint could not do its work on a hit.
+
+    A decorator would be skipped, or get a response in place of the function's result. A route class may
+    change the response for one caller, which a shared key does not cover.
+    """
+    scope = exchange.scope
+    if not _is_fastapi_route(scope):
+        return
+    if _functions_of(scope)[0] is not function:
+        reason = "the function has another decorator; make that a dependency"
+    elif (
+        policy.is_shared
+        and type(scope["route"]).get_route_handler is not fastapi.routing.APIRoute.get_route_handler
+    ):
+        reason = "shared=True does not work with a route class that wraps the handler"
+    else:
+        return
+    _warn_once(f"responses of {scope['route'].path} are not cached: {reason}")
+    exchange.bypass(reason)
+
+
+@lru_cache(1_000)
+def _warn_once(message: str) -> None:
+    _log.warning("%s", message)
 
 
 async def _call(endpoint: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
 from functools import partial, wraps
@@ -16,8 +17,19 @@ pytest.importorskip("fastapi")
 pytest.importorskip("httpx")
 
 import httpx
-from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request, Response
+from fastapi import (
+    APIRouter,
+    BackgroundTasks,
+    Depends,
+    FastAPI,
+    Header,
+    HTTPException,
+    Request,
+    Response,
+    WebSocket,
+)
 from fastapi.responses import StreamingResponse
+from fastapi.routing import APIRoute
 from fastapi.security import APIKeyHeader
 from pydantic import BaseModel, Field
 from starlette.applications import Starlette
@@ -591,6 +603,7 @@ async def test_a_mounted_application_does_not_guess_what_its_parent_does(
         ("/api/items/ABCDEF00000000000000000000000000", "/items/abcdef00-0000-0000-0000-000000000000"),
         pytest.param("/api/items/" + "x" * 2_000, "/items/" + "x" * 2_000, id="long"),
         ("/api/flags/yes", "/flags/True"),
+        ("/api/files/007.json", "/files/7.json"),
     ],
 )
 async def test_an_invalidation_finds_every_spelling(
@@ -603,6 +616,10 @@ async def test_an_invalidation_finds_every_spelling(
     @app.get("/flags/{item}")
     @responses.cached(ttl=60, tags=["item:{item}"])
     async def flag(item: bool) -> None: ...
+
+    @app.get("/files/{item}.json")
+    @responses.cached(ttl=60, tags=["item:{item}.json"])
+    async def file(item: int) -> None: ...
 
     transport = httpx.ASGITransport(app, root_path="/api")
     async with httpx.AsyncClient(transport=transport, base_url="http://shop") as client:
@@ -679,3 +696,111 @@ def test_the_schema_of_a_cached_route_is_unchanged(responses: ResponseCache) -> 
     plain.get("/{product_id}")(product)
     cached.get("/{product_id}")(responses.cached(ttl=60)(product))
     assert cached.openapi() == plain.openapi()
+
+
+async def test_a_decorator_that_uses_the_result_keeps_the_cache_out(
+    app: FastAPI, responses: ResponseCache
+) -> None:
+    @responses.cached(ttl=60, shared=True)
+    async def person(x_user: str = Header()) -> dict[str, object]:
+        return {"name": "Ada", "salary": len(x_user)}
+
+    @app.get("/person")
+    @wraps(person)
+    async def redacted(**arguments: Any) -> Any:
+        found = await person(**arguments)
+        return found if arguments["x_user"] == "admin" else {"name": found["name"]}
+
+    async with client_of(app) as client:
+        found = [await client.get("/person", headers={"x-user": who}) for who in ("admin", "guest")]
+    assert ["salary" in response.json() for response in found] == [True, False]
+
+
+async def test_a_header_that_a_wrapper_adds_for_one_caller_is_not_shared(
+    app: FastAPI, responses: ResponseCache
+) -> None:
+    def with_token(handler: Any) -> Any:
+        @wraps(handler)
+        async def add(request: Request) -> Any:
+            response = await handler(request)
+            if request.headers["x-user"] == "ada":
+                response.headers["x-token"] = "of ada"
+            return response
+
+        return add
+
+    class TokenRoute(APIRoute):
+        def get_route_handler(self) -> Any:
+            return with_token(super().get_route_handler())
+
+    @responses.cached(ttl=60, shared=True)
+    async def news(request: Request) -> Response:
+        return PlainTextResponse(request.method)
+
+    app.add_route("/starlette", with_token(news))
+    app.router.add_api_route("/fastapi", news, route_class_override=TokenRoute)
+    async with client_of(app) as client:
+        for path in ("/starlette", "/fastapi"):
+            found = [await client.get(path, headers={"x-user": who}) for who in ("ada", "bob")]
+            assert ["x-token" in response.headers for response in found] == [True, False]
+
+
+async def test_a_nonce_in_the_body_is_that_of_the_request(app: FastAPI, responses: ResponseCache) -> None:
+    nonces = iter("aab")
+
+    async def nonce(request: Request) -> None:
+        request.state.nonce = next(nonces)
+
+    @app.get("/page", dependencies=[Depends(nonce)])
+    @responses.cached(ttl=60)
+    async def page(request: Request) -> Any:
+        return request.state.nonce
+
+    async with client_of(app) as client:
+        found = [await client.get("/page") for _ in range(3)]
+    assert [(each.json(), status_of(each) == "hit") for each in found] == [
+        ("a", False),
+        ("a", True),
+        ("b", False),
+    ]
+
+
+async def test_the_etag_is_that_of_the_body_after_middleware(responses: ResponseCache) -> None:
+    app = FastAPI()
+
+    @app.middleware("http")
+    async def greet(request: Request, call_next: Any) -> Response:
+        body = b"".join([part async for part in (await call_next(request)).body_iterator])
+        return JSONResponse([json.loads(body), request.headers["x-user"]])
+
+    app.add_middleware(responses.middleware)
+
+    @app.get("/hello")
+    @responses.cached(ttl=60, shared=True)
+    async def hello() -> str:
+        return "hello"
+
+    async with client_of(app) as client:
+        etag = (await client.get("/hello", headers={"x-user": "ada"})).headers["etag"]
+        ada, bob = [
+            await client.get("/hello", headers={"x-user": who, "if-none-match": etag})
+            for who in ("ada", "bob")
+        ]
+    assert (ada.status_code, bob.json(), status_of(bob)) == (304, ["hello", "bob"], "hit")
+
+
+async def test_a_websocket_of_a_cached_router_works(responses: ResponseCache) -> None:
+    app = FastAPI(dependencies=[Depends(responses.dependency(ttl=60))])
+    app.add_middleware(responses.middleware)
+
+    @app.websocket("/chat")
+    async def chat(socket: WebSocket) -> None:
+        await socket.accept()
+
+    sent: asyncio.Queue[Any] = asyncio.Queue()
+    received: asyncio.Queue[Any] = asyncio.Queue()
+    received.put_nowait({"type": "websocket.connect"})
+    await app(
+        {"type": "websocket", "path": "/chat", "headers": [], "query_string": b""}, received.get, sent.put
+    )
+    assert sent.get_nowait()["type"] == "websocket.accept"

@@ -13,7 +13,7 @@ import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from starlette.responses import Response
 from starlette.types import Message, Scope, Send
 
 from cacheservice.client.loading.load import CachingOptions, Load
-from cacheservice.contrib.response_cache.inputs import CLIENT, Inputs
+from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, Inputs, ObservedState, state_digests
 from cacheservice.contrib.response_cache.policy import (
     CREDENTIALS,
     INCIDENTAL,
@@ -81,6 +81,10 @@ class _Lookup:
     is_from_cache: bool = False
     takes_dependency_headers: bool = False
     has_read_body: bool = False
+    state: Mapping[str, str] = field(default_factory=dict)
+    """As in StoredResponse."""
+    returned: tuple[Headers, bytes | None] | None = None
+    """Headers and body of the `Response` that the endpoint has returned, if it returned one."""
 
     @property
     def dependency_headers(self) -> Headers:
@@ -110,6 +114,11 @@ class Exchange:
         """Parameters of Cache-Status (RFC 9211). Empty until a cached route is reached."""
         self._start: Message | None = None
         """The start of the route's response, held back until its body is known."""
+        self._final: Message | None = None
+        """The start of the response for the client, held back until its ETag is known."""
+        self._final_body = bytearray()
+        if self._arrived is not None and not blind_spot:
+            scope["state"] = ObservedState(scope.get("state", {}))
         self.observe(scope)
 
     def observe(self, scope: Scope) -> None:
@@ -157,11 +166,17 @@ class Exchange:
             placeholder = Response(lookup.response.body, lookup.response.status)
             placeholder.raw_headers += [h for h in lookup.response.headers if h[0].lower() == b"content-type"]
             return placeholder
+        state, digests, reads = self.scope.get("state"), state_digests(self.scope), set[str]()
+        if isinstance(state, ObservedState):
+            state.reads = reads
         try:
             result = await endpoint()
         finally:
             lookup.after = len(dependencies.raw_headers)
+            lookup.state = {name: digests[name] for name in reads.intersection(digests)}
         lookup.takes_dependency_headers = not isinstance(result, Response)
+        if isinstance(result, Response):
+            lookup.returned = list(result.raw_headers), getattr(result, "body", None)
         return result
 
     def _begin(
@@ -186,10 +201,12 @@ class Exchange:
         incidental = self._incidental(policy, headers) | policy.late_reads.get(endpoint, frozenset())
         present = frozenset(name for request in requests for name, _ in request.headers)
         if present & incidental & REQUEST_IDS:
-            _warn_of_request_ids(endpoint, present & incidental - {CLIENT})
+            _warn_of_reads(endpoint, present & incidental - {CLIENT, SERVER})
             return f"the application reads {min(present & incidental & REQUEST_IDS).decode()}"
+        if self._inputs.everything and (names := present & incidental - {CLIENT, SERVER}):
+            _warn_of_reads(endpoint, names)
         try:
-            options = policy.options_for(self.scope, arguments)
+            options = policy.options_for(self.scope, arguments, requests[0].path)
         except (LookupError, AttributeError, TypeError, ValueError) as error:
             _warn_of_tags(endpoint, policy.options.tags, type(error).__name__)
             return "its tags do not fit the route's parameters"
@@ -220,8 +237,11 @@ class Exchange:
         return self._use(lookup, response, "fwd=miss; collapsed" if claim.has_waited else "hit")
 
     def _use(self, lookup: _Lookup, response: StoredResponse | None, status: str) -> bool:
-        """Chooses a response that another request has made, unless dependencies set one of its headers."""
+        """Chooses a response that another request has made, unless it does not fit this request."""
         if response is None:
+            return False
+        if response.state and not response.state.items() <= state_digests(self.scope).items():
+            self._status = _explained("fwd=miss", "the route reads a value in request.state that has changed")
             return False
         if response.takes_dependency_headers and names_of(response.headers) & names_of(
             lookup.dependency_headers
@@ -255,7 +275,9 @@ class Exchange:
     async def _completed(self, lookup: _Lookup, sent: StoredResponse) -> StoredResponse:
         """Returns the response for the middleware, given the one that came out of the route."""
         if lookup.is_from_cache and lookup.response is not None:
-            if sent.status == lookup.response.status:
+            # Without `shared`, the key covers the inputs of wrappers too, so their changes were recorded.
+            is_unchanged = sent.body == lookup.response.body or not lookup.policy.is_shared
+            if sent.status == lookup.response.status and is_unchanged:
                 return _cached(lookup, lookup.response.with_headers(sent.without(b"content-length").headers))
             await self._discard(lookup, "the application has replaced the response")
             return sent
@@ -266,14 +288,16 @@ class Exchange:
         if sent.status != 200 or isinstance(own, str):
             await self._discard(lookup, own if isinstance(own, str) else f"the status is {sent.status}")
             return sent
-        lookup.response = own.with_etag()
-        return sent.with_etag()
+        lookup.response = own
+        return sent
 
     def _own_part(self, lookup: _Lookup, sent: StoredResponse) -> StoredResponse | str:
         """Returns the response without the dependencies' headers, or why other requests must not get it."""
         policy = lookup.policy
         if reason := self._unkeyed_input(lookup, [*sent.headers, *lookup.dependency_headers]):
             return reason
+        if policy.is_shared and sent.status == 200 and _is_changed(lookup, sent):
+            return "a wrapper of the route changes the response"
         headers = list(sent.headers)
         for header in lookup.dependency_headers if lookup.takes_dependency_headers else ():
             if header not in headers:
@@ -284,7 +308,12 @@ class Exchange:
         if len(sent.body) > _MAX_BODY_BYTES:
             return f"the body is larger than {_MAX_BODY_BYTES} bytes"
         own = StoredResponse(
-            sent.status, headers, sent.body, lookup.takes_dependency_headers, self._inputs.as_vary()
+            sent.status,
+            headers,
+            sent.body,
+            lookup.takes_dependency_headers,
+            self._inputs.as_vary(),
+            lookup.state,
         )
         return own.without(b"set-cookie")
 
@@ -329,23 +358,44 @@ class Exchange:
             await lookup.policy.cache.fill(load, _PASS, _PASS_OPTIONS)
 
     async def _send_whole(self, response: StoredResponse, send: Send) -> None:
-        if self._lookup is not None and self._lookup.response is not None:
-            response = response.conditional(b",".join(self._lookup.requests[-1].values(b"if-none-match")))
         await send({"type": "http.response.start", "status": response.status, "headers": [*response.headers]})
         await send({"type": "http.response.body", "body": response.body})
 
     async def send_to_client(self, message: Message) -> None:
         """Stores the recorded response, and adds the headers that tell browsers and proxies how to cache."""
         if self._status and message["type"] == "http.response.start":
-            headers = list(message.get("headers", ()))
-            if (lookup := self._lookup) is not None and lookup.response is not None:
-                if not lookup.is_from_cache:
-                    await self._store(lookup, lookup.response, headers)
-                if lookup.response is not None and message["status"] in (200, 304):
-                    headers = self._with_freshness(lookup, lookup.response, headers)
-            headers.append((b"cache-status", f"cacheservice; {self._status}".encode()))
-            message = {**message, "headers": headers}
+            message = {**message, "headers": await self._final_headers(message)}
+            if self._lookup is not None and self._lookup.response is not None and message["status"] == 200:
+                self._final = message
+                return
+        elif self._final is not None and self._arrived is not None:
+            is_body = message["type"] == "http.response.body"
+            self._final_body += message.get("body", b"")
+            if is_body and not message.get("more_body", False):
+                start, self._final = self._final, None
+                response = StoredResponse(200, start["headers"], bytes(self._final_body), False).with_etag()
+                if_none_match = b",".join(self._arrived.values(b"if-none-match"))
+                await self._send_whole(response.conditional(if_none_match), self._send)
+            elif not is_body or len(self._final_body) > _MAX_BODY_BYTES:
+                start, self._final = self._final, None
+                await self._send(start)
+                await self._send(
+                    {"type": "http.response.body", "body": bytes(self._final_body), "more_body": True}
+                )
+                if not is_body:
+                    await self._send(message)
+            return
         await self._send(message)
+
+    async def _final_headers(self, start: Message) -> Headers:
+        headers = list(start.get("headers", ()))
+        if (lookup := self._lookup) is not None:
+            if lookup.response is not None and not lookup.is_from_cache:
+                await self._store(lookup, lookup.response, headers)
+            if lookup.response is not None and start["status"] in (200, 304):
+                headers = self._with_freshness(lookup, lookup.response, headers)
+            self.close()  # Middleware may have answered, after a timeout, while the endpoint still runs.
+        return [*headers, (b"cache-status", f"cacheservice; {self._status}".encode())]
 
     async def _store(self, lookup: _Lookup, response: StoredResponse, final_headers: Headers) -> None:
         # A session middleware, for instance, sets its cookie only after the route has used the session.
@@ -398,6 +448,14 @@ class Exchange:
             self._lookup.load = None
 
 
+def _is_changed(lookup: _Lookup, sent: StoredResponse) -> bool:
+    """Whether a decorator or middleware of the route has changed the response that the endpoint made."""
+    if lookup.returned is not None:
+        return (sent.headers, sent.body) != lookup.returned
+    others = [header for header in sent.headers if header not in lookup.dependencies.raw_headers]
+    return bool(names_of(others) - {b"content-length", b"content-type"})
+
+
 def _cached(lookup: _Lookup, response: StoredResponse) -> StoredResponse:
     """Returns a cached response with the headers that dependencies have set for this request."""
     if not response.takes_dependency_headers:
@@ -411,9 +469,9 @@ def _explained(status: str, detail: str) -> str:
 
 
 @lru_cache(1_000)
-def _warn_of_request_ids(endpoint: str, names: frozenset[bytes]) -> None:
+def _warn_of_reads(endpoint: str, names: frozenset[bytes]) -> None:
     _log.warning(
-        "responses of %s are not cached, because the application reads headers that are new in each request."
+        "%s gets few hits or none, because the application reads headers that differ between requests."
         " If no response depends on them, pass ignore_headers=%s to ResponseCache",
         endpoint,
         sorted(name.decode() for name in names),

@@ -1,4 +1,4 @@
-"""Records which request headers an ASGI application reads, and whether it reads the client's address.
+"""Records which request headers an ASGI application reads, and which other parts of the request.
 
 No framework is consulted. The headers in the scope are replaced by equal objects that notice their use. Code
 that looks for one header compares each name with the wanted one, which reveals that name even if the request
@@ -8,12 +8,15 @@ lacks the header. Any other use, such as decoding all names or building a dict, 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from hashlib import sha256
 from typing import Any, Final
+from uuid import UUID
 
 from starlette.types import Scope
 
 CLIENT: Final = b":client"
-"""Stands for the client's address among the names of headers."""
+SERVER: Final = b":server"
+"""These stand for the two addresses of the connection among the names of headers."""
 
 
 class Inputs:
@@ -23,7 +26,7 @@ class Inputs:
 
     def __init__(self) -> None:
         self.names: set[bytes] = set()
-        """Headers that were looked up by name, present or not, and possibly CLIENT."""
+        """Headers that were looked up by name, present or not, and possibly CLIENT and SERVER."""
         self.everything = False
         """Whether any header may have been read."""
 
@@ -32,9 +35,10 @@ class Inputs:
         headers = list(scope["headers"])
         self.everything |= not headers
         scope["headers"] = [self._observed(name, value) for name, value in headers]
-        if scope.get("client") is not None and not isinstance(scope["client"], _Address):
-            scope["client"] = address = _Address(scope["client"])
-            address.inputs = self
+        for key, name in (("client", CLIENT), ("server", SERVER)):
+            if scope.get(key) is not None and not isinstance(scope[key], _Address):
+                scope[key] = address = _Address(scope[key])
+                address.inputs, address.name = self, name
 
     def among(self, names: frozenset[bytes]) -> frozenset[bytes]:
         """Returns the given names that may have been read."""
@@ -58,17 +62,40 @@ def headers_of(scope: Scope) -> list[tuple[bytes, bytes]]:
     return [(bytes.lower(name), _plain(value)) for name, value in scope["headers"]]
 
 
-def client_of(scope: Scope) -> str | None:
-    """Returns the client's host, without counting it as read."""
-    client = scope.get("client")
-    if client is None:
-        return None
-    host: str = tuple.__getitem__(client, 0) if isinstance(client, _Address) else next(iter(client))
-    return host
+def address_of(scope: Scope, key: str) -> tuple[Any, ...]:
+    """Returns host and port of "client" or "server", or (), without counting them as read."""
+    address = scope.get(key) or ()
+    return tuple(tuple.__iter__(address) if isinstance(address, _Address) else address)
+
+
+class ObservedState(dict[str, Any]):
+    """The dict behind `request.state`. It records the names that are read."""
+
+    reads: set[str] | None = None
+
+    def __getitem__(self, name: str) -> Any:
+        if self.reads is not None:
+            self.reads.add(name)
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        try:
+            return self[name]
+        except KeyError:
+            return default
+
+
+def state_digests(scope: Scope) -> dict[str, str]:
+    """Returns a hash of each string and number in `request.state`."""
+    return {
+        name: sha256(ascii(value).encode()).hexdigest()[:32]
+        for name, value in scope.get("state", {}).items()
+        if isinstance(value, str | bytes | int | float | UUID)
+    }
 
 
 def _plain(data: bytes) -> bytes:
-    return memoryview(data).tobytes()
+    return bytes.__getitem__(data, slice(None)) if isinstance(data, bytes) else bytes(data)
 
 
 class _Observed(bytes):
@@ -128,9 +155,10 @@ class _Value(_Observed):
 
 class _Address(tuple[Any, ...]):
     inputs: Inputs
+    name: bytes
 
     def __iter__(self) -> Iterator[Any]:
-        self.inputs.names.add(CLIENT)
+        self.inputs.names.add(self.name)
         return super().__iter__()
 
     def __getitem__(self, index: Any) -> Any:

@@ -24,7 +24,7 @@ from uuid import UUID
 from starlette.types import Scope
 
 from cacheservice.client.loading.load import CachingOptions
-from cacheservice.contrib.response_cache.inputs import CLIENT, client_of, headers_of
+from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, address_of, headers_of
 from cacheservice.contrib.shared_client import SharedClient, fitting
 from cacheservice.limits import MAX_TAG_BYTES
 
@@ -39,13 +39,13 @@ REQUEST_IDS: Final = frozenset(
 """Headers that are new in each request. A response that depends on one is of no use to anybody else."""
 
 INCIDENTAL: Final = REQUEST_IDS | frozenset(
-    b""":client accept-encoding cache-control cdn-loop cf-connecting-ip connection dnt forwarded
+    b""":client :server accept-encoding cache-control cdn-loop cf-connecting-ip connection dnt forwarded
     if-modified-since if-none-match keep-alive pragma priority referer sec-ch-ua sec-ch-ua-mobile
     sec-ch-ua-platform sec-fetch-dest sec-fetch-mode sec-fetch-site sec-fetch-user sec-gpc te true-client-ip
     upgrade-insecure-requests user-agent via x-envoy-attempt-count x-envoy-expected-rq-timeout-ms
     x-envoy-external-address x-forwarded-for x-original-forwarded-for x-real-ip""".split()
 )
-"""Headers that browsers, proxies and tracers add by themselves, and the client's address."""
+"""Headers that browsers, proxies and tracers add by themselves, and the connection's addresses."""
 
 _SCALARS: Final = (str, int, float, Decimal, UUID, Enum, date, time, timedelta, PurePath, NoneType)
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9_.-]+")
@@ -55,23 +55,30 @@ _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9_.-]+")
 class RequestSnapshot:
     """A copy of a request at one point of its way through the middleware."""
 
+    path: str
     target: tuple[object, ...]
     """Scheme, host, path and query."""
     headers: list[tuple[bytes, bytes]]
-    """Includes the client's address, as CLIENT."""
+    """Includes the client's host, as CLIENT, and the server's port, as SERVER."""
     certificates: object
     """The client's TLS certificates, if the server passes them on."""
 
     @classmethod
     def of(cls, scope: Scope) -> RequestSnapshot:
         headers = headers_of(scope)
-        host = [value for name, value in headers if name == b"host"] or scope.get("server")
+        host = [value for name, value in headers if name == b"host"] or address_of(scope, "server")
         paths = scope.get("root_path", ""), scope["path"], scope.get("raw_path")
         target = (scope.get("scheme"), host, *paths, _sorted_query(scope["query_string"]))
         headers = [header for header in headers if header[0] != b"host"]
-        headers.append((CLIENT, str(client_of(scope)).encode()))
+        headers.append((CLIENT, ascii(address_of(scope, "client")[:1]).encode()))
+        headers.append((SERVER, ascii(address_of(scope, "server")[1:]).encode()))
         tls = (scope.get("extensions") or {}).get("tls") or {}
-        return cls(target, headers, (list(tls.get("client_cert_chain") or ()), tls.get("client_cert_name")))
+        return cls(
+            scope["path"],
+            target,
+            headers,
+            (list(tls.get("client_cert_chain") or ()), tls.get("client_cert_name")),
+        )
 
     def values(self, name: bytes) -> list[bytes]:
         return [value for header, value in self.headers if header == name]
@@ -132,26 +139,27 @@ class Policy:
         digest = sha256(ascii(parts).encode()).hexdigest()[:32]
         return fitting(f"{self.namespace}:{quote(path, errors='replace')}#{digest}")
 
-    def options_for(self, scope: Scope, arguments: Mapping[str, Any]) -> CachingOptions:
+    def options_for(self, scope: Scope, arguments: Mapping[str, Any], requested_path: str) -> CachingOptions:
         """Returns the options with the tags of one response, given the arguments of its endpoint.
 
         `/products/007` is tagged both "product:007" and "product:7": the code that invalidates may have
-        either. Raises LookupError if a tag names a parameter that the route lacks.
+        either. `requested_path` is the path before middleware has changed it. Raises LookupError if a tag
+        names a parameter that the route lacks.
         """
         written = scope.get("path_params", {})
         converted = {name: value for name, value in arguments.items() if isinstance(value, _SCALARS)}
-        parsed = {
-            name: _parsed(value) if isinstance(value, str) else value for name, value in written.items()
-        }
-        spellings = ({**converted, **written}, {**written, **converted}, {**converted, **parsed})
+        canonical = {name: _canonical(value) for name, value in {**converted, **written}.items()}
+        spellings = ({**converted, **written}, {**written, **converted}, canonical)
         tags = [fitting_tag(tag.format_map(values)) for tag in self.options.tags for values in spellings]
 
         root = scope.get("app_root_path", scope.get("root_path", "")).rstrip("/")
         path = scope["path"]
-        path = path.removeprefix(root) if f"{path}/".startswith(f"{root}/") else path
-        renamed = {str(value): str(converted.get(name, value)) for name, value in written.items()}
-        rebuilt = "/".join(renamed.get(segment, segment) for segment in path.split("/"))
-        tags += [path_tag(self.namespace, prefix + rest) for prefix in ("", root) for rest in (path, rebuilt)]
+        rebuilt = path = path.removeprefix(root) if f"{path}/".startswith(f"{root}/") else path
+        for name, value in written.items():
+            if name in converted and value != "":
+                rebuilt = str(_canonical(converted[name])).join(rebuilt.rsplit(str(value), 1))
+        paths = (requested_path, path, rebuilt, root + path, root + rebuilt)
+        tags += [path_tag(self.namespace, each) for each in paths]
         return replace(self.options, tags=tuple(dict.fromkeys(tags)))
 
 
@@ -171,7 +179,7 @@ def path_tag(namespace: str, path: str) -> str:
     """
     while (decoded := unquote(path)) != path:
         path = decoded
-    segments = (str(_parsed(segment)) for segment in path.partition("?")[0].split("/") if segment)
+    segments = (str(_canonical(segment)) for segment in path.partition("?")[0].split("/") if segment)
     return fitting_tag(f"{namespace}:/{'/'.join(segments)}")
 
 
@@ -184,13 +192,16 @@ def fitting_tag(tag: str) -> str:
     return f"{start}#{sha256(data).hexdigest()[:32]}"
 
 
-def _parsed(text: str) -> object:
-    """Returns the integer or UUID that the text spells, or else the text."""
-    with suppress(ValueError):
-        return UUID(text)
-    with suppress(ValueError):
-        return int(re.sub(r"\.0*$", "", text))
-    return text
+def _canonical(value: object) -> object:
+    """Returns the value of an enum, the integer or UUID that a string spells, or else the argument."""
+    if isinstance(value, Enum):
+        return value.value
+    if isinstance(value, str):
+        with suppress(ValueError):
+            return UUID(value)
+        with suppress(ValueError):
+            return int(re.sub(r"\.0*$", "", value))
+    return value
 
 
 def _sorted_query(query: bytes) -> list[str]:

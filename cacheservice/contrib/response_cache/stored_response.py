@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 
@@ -47,6 +47,8 @@ class StoredResponse:
     """False if the endpoint returned a `Response`: FastAPI does not add the dependencies' headers to one."""
     reads: Sequence[bytes] = ()
     """Request headers that were read to make it, or "*"."""
+    state: Mapping[str, str] = field(default_factory=dict)
+    """Hashes of the values in `request.state` that the endpoint has read, such as a nonce, by name."""
     created: float = field(default_factory=time.time)
     """In seconds since 1970."""
 
@@ -61,6 +63,7 @@ class StoredResponse:
             "headers": [[name.decode("latin-1"), value.decode("latin-1")] for name, value in self.headers],
             "takes_dependency_headers": self.takes_dependency_headers,
             "reads": [name.decode("latin-1") for name in self.reads],
+            "state": self.state,
             "created": self.created,
         }
         return json.dumps(head).encode() + b"\n" + self.body
@@ -74,7 +77,13 @@ class StoredResponse:
             headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in head["headers"]]
             reads = [name.encode("latin-1") for name in head["reads"]]
             return cls(
-                head["status"], headers, body, head["takes_dependency_headers"], reads, head["created"]
+                head["status"],
+                headers,
+                body,
+                head["takes_dependency_headers"],
+                reads,
+                head["state"],
+                head["created"],
             )
         except (ValueError, LookupError, TypeError, AttributeError):
             return None
@@ -89,10 +98,12 @@ class StoredResponse:
         return replace(self, headers=[header for header in self.headers if header[0].lower() != name])
 
     def with_etag(self) -> StoredResponse:
-        """Adds an ETag if there is none. It is weak, because middleware may compress the body."""
+        """Adds a weak ETag if there is none."""
         if b"etag" in names_of(self.headers):
             return self
-        return self.with_headers([(b"etag", b'W/"%s"' % sha256(self.body).hexdigest()[:32].encode())])
+        # The first ten bytes of gzip include the time of compression.
+        content = self.body[10:] if values_of(self.headers, b"content-encoding") == [b"gzip"] else self.body
+        return self.with_headers([(b"etag", b'W/"%s"' % sha256(content).hexdigest()[:32].encode())])
 
     def conditional(self, if_none_match: bytes) -> StoredResponse:
         """Returns a 304 if the request's If-None-Match has the ETag (RFC 9110, section 13.1.2)."""
