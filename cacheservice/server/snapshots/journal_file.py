@@ -13,7 +13,7 @@ from struct import Struct
 from typing import BinaryIO, Final
 
 from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 from zstandard import FRAME_HEADER, ZstdCompressor, ZstdDecompressor
 
 from cacheservice.files import create_private
@@ -146,9 +146,9 @@ class JournalReader:
             return ""
         with self.path.open("rb") as file:
             file.seek(self._sound_bytes)
-            size, _, _ = _HEADER.unpack(file.read(_HEADER.size))
+            is_torn = _is_cut_short(file, self.torn_bytes)
             file.seek(-_HEADER.size, os.SEEK_END)
-            is_torn = _HEADER.size + size > self.torn_bytes or not any(file.read())
+            is_torn = is_torn or not any(file.read())
         return "" if is_torn else f"its last {self.torn_bytes:,} bytes are damaged"
 
     def fences(self) -> Iterator[SnapshotBlock]:
@@ -235,6 +235,21 @@ def _read_record(file: BinaryIO, left: int) -> tuple[int, bytes, bool] | None:
         return None
     data = file.read(size)
     return kind, data, xxh3_64_intdigest(data, kind) == checksum
+
+
+def _is_cut_short(file: BinaryIO, left: int) -> bool:
+    """Whether the last `left` bytes of the file, at least a header, are the beginning of one record.
+
+    A size that exceeds the file does not prove it: the header may be damaged or overwritten.
+    """
+    size, kind, checksum = _HEADER.unpack(file.read(_HEADER.size))
+    if size <= left - _HEADER.size or kind >= _OPENING:
+        return False
+    start = file.read(len(FRAME_HEADER))
+    digest = xxh3_64(start, kind)
+    while chunk := file.read(_SEARCH_BYTES):
+        digest.update(chunk)
+    return FRAME_HEADER.startswith(start) and digest.intdigest() != checksum
 
 
 def _is_torn_opening(content: bytes) -> bool:

@@ -7,11 +7,13 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import struct
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from zstandard import FRAME_HEADER
 
 from cacheservice.node.snapshots import capture
 from cacheservice.node.snapshots.left_out import NO_ROOM, TOO_LARGE
@@ -291,3 +293,23 @@ async def test_the_time_of_the_last_snapshot_is_known_after_a_restart(folder: Pa
         written = node.snapshots.stats.latest
     async with life(folder.parent) as node:
         assert node.snapshots.stats.latest == written
+
+
+@pytest.mark.parametrize(
+    "damaged",
+    [
+        lambda record: flipped(record, 2),
+        lambda record: b"\xff" * len(record),
+        lambda record: b"\x01" * len(record),
+    ],
+)
+async def test_a_journal_stays_if_its_last_record_only_seems_cut_short(
+    folder: Path, damaged: Callable[[bytes], bytes]
+) -> None:
+    path = last(folder, "*.journal")
+    content = path.read_bytes()
+    start = content.rindex(FRAME_HEADER) - struct.calcsize("<IBQ")
+    content = content[:start] + damaged(content[start:])
+    path.write_bytes(content)
+    assert await go_on(folder) == KEYS[:-1]
+    assert path.read_bytes() == content
