@@ -181,10 +181,11 @@ class Inventory:
                     unusable[path] = reason_of(error)
             elif not (_NUMBERED.fullmatch(path.name) and path.suffix == GAP and _is_empty(path)):
                 self.passed_over[path] = f"a node reads only NUMBER{COMPLETE} and NUMBER{JOURNAL}"
-        if self._marker is not None:
+        if self._marker is not None and number_of(self._marker):
             self._oldest = number_of(self._marker)
-        elif self._path / COMPANIONS not in paths:
-            # No node has served from this folder, not even an earlier version, which wrote no marker.
+        elif self._marker is not None or self._path / COMPANIONS not in paths:
+            # No node has written a file here: the marker is 0, or not even an earlier version, which wrote no
+            # marker, has served from this folder.
             self._oldest = max((number_of(path) + 1 for path in origins), default=0)
         self._classify(origins, unusable)
         since = max(map(number_of, self.restorable(COMPLETE)), default=0)

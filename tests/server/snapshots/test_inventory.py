@@ -313,3 +313,14 @@ async def test_a_journal_stays_if_its_last_record_only_seems_cut_short(
     path.write_bytes(content)
     assert await go_on(folder) == KEYS[:-1]
     assert path.read_bytes() == content
+
+
+async def test_a_copy_stays_in_a_folder_whose_node_was_killed_before_its_first_snapshot(
+    folder: Path, tmp_path: Path
+) -> None:
+    source, new = last(folder, "*.snapshot"), tmp_path / "new" / "n1"
+    async with life(new.parent, journal="none") as node:
+        node.note_companions()
+    shutil.copy(source, new)
+    assert await go_on(new, journal="none") == KEYS[:2]
+    assert contents(new)[source.name] == source.read_bytes()
