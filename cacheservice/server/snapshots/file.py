@@ -97,6 +97,8 @@ class ClosingRecord(BaseModel):
     They are here and not among the blocks because earlier versions read only the kinds of blocks they know.
     """
     dictionaries: tuple[WrittenDictionary, ...] = ()
+    name: str = ""
+    """The name that the node gave the file, without its suffix; "" in files of earlier versions."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -163,6 +165,7 @@ class SnapshotWriter:
                 WrittenDictionary(namespace=each.namespace, generation=each.generation, data=each.data)
                 for each in dictionaries
             ),
+            name=self.path.stem,
         )
         text = record.model_dump_json().encode()
         self._write(text + _END.pack(len(text), xxh3_64_intdigest(text), _END_MARK))

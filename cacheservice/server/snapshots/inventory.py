@@ -48,13 +48,16 @@ class UnusableFiles(OSError):
 class _Origin(NamedTuple):
     cluster_id: str
     node_id: str
+    is_renamed: bool = False
+    """Whether the node wrote the file under another name."""
 
 
 class Inventory:
     """The snapshots and journals in a node's folder.
 
     An empty file `oldest-NUMBER` has the number of the node's oldest file. A file with a lower number was
-    put there by somebody else, even if it is a copy of one that the node once wrote.
+    put there by somebody else, even if it is a copy of one that the node once wrote. So was a snapshot
+    whose name is not the one in its closing record.
     """
 
     def __init__(self, path: Path, cluster_id: str, node_id: str, *, skips_unusable: bool = False) -> None:
@@ -198,13 +201,13 @@ class Inventory:
         """Files of another node count if they are earlier than all of this one's: the folder was renamed."""
         own = [number_of(path) for path, origin in origins.items() if origin == self._origin]
         for path, origin in origins.items():
-            if origin != self._origin:
+            if origin.node_id != self._origin.node_id:
                 reason = f"it is of the node {origin.node_id!r}"
                 if own and number_of(path) >= min(own):
                     unusable[path] = reason
                     continue
                 self.passed_over[path] = reason
-            elif path.is_symlink() or number_of(path) < self._oldest:
+            elif origin.is_renamed or path.is_symlink() or number_of(path) < self._oldest:
                 self.passed_over[path] = _NOT_WRITTEN_HERE
             else:
                 self._removable.add(path)
@@ -221,7 +224,8 @@ class Inventory:
                 raise UnusableSnapshot(damage)
         else:
             with closing(SnapshotReader(path)) as snapshot:
-                origin = _Origin(snapshot.record.cluster_id, snapshot.record.node_id)
+                record = snapshot.record
+                origin = _Origin(record.cluster_id, record.node_id, record.name not in ("", path.stem))
                 if verifies:
                     snapshot.verify()
         if origin.cluster_id != self._origin.cluster_id:

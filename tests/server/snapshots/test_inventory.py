@@ -324,3 +324,11 @@ async def test_a_copy_stays_in_a_folder_whose_node_was_killed_before_its_first_s
     shutil.copy(source, new)
     assert await go_on(new, journal="none") == KEYS[:2]
     assert contents(new)[source.name] == source.read_bytes()
+
+
+async def test_a_copy_that_was_given_the_highest_number_is_restored_and_stays(folder: Path) -> None:
+    source = min(folder.glob("*.snapshot"))
+    content, copy = source.read_bytes(), folder / "900000000000000.snapshot"
+    copy.write_bytes(content)
+    assert await go_on(folder) == KEYS[:1]
+    assert copy.read_bytes() == content
