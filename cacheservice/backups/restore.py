@@ -10,10 +10,18 @@ from cacheservice.backups.file import BackupReader
 from cacheservice.client import Client
 from cacheservice.client.many import parts
 from cacheservice.clock import Clock
-from cacheservice.errors import DeadlineExceeded, InvalidArgument, Overloaded, ResourceExhausted, Unavailable
+from cacheservice.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    Overloaded,
+    ResourceExhausted,
+    Unavailable,
+    WrongKind,
+)
 from cacheservice.importers.copier import answered
 from cacheservice.importers.source import Position
 from cacheservice.importers.tally import KeyTally, reason_of
+from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 
@@ -82,6 +90,8 @@ class Restore:
 
     def _request(self, entry: pb.EntryInfo, elapsed: float) -> pb.SetRequest | None:
         """Returns the write of an entry that was read `elapsed` seconds ago; None if it is dead by now."""
+        if entry.collection and _is_expired_hash(entry.value, self._clock.wall_ms()):
+            return None
         request = pb.SetRequest(
             key=entry.key,
             value=entry.value,
@@ -136,3 +146,11 @@ class Restore:
             else:
                 self.tally.kept += 1
         return again
+
+
+def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:
+    """Whether it is a hash whose fields have all expired, which its own time to live does not show."""
+    try:
+        return not PackedHash(packed, now=wall_ms).has_fields()
+    except WrongKind:
+        return False

@@ -18,6 +18,7 @@ from cacheservice.backups.file import BackupPage, BackupReader, BackupWriter, He
 from cacheservice.cli.main import app
 from cacheservice.client import Outcome, SyncClient
 from cacheservice.clock import SystemClock
+from cacheservice.importers.packing import packed_hash
 from cacheservice.v1 import cache_pb2 as pb
 from tests.integration.patient_node import NO_DEATHS
 from tests.integration.processes import ClusterProcesses, PatientCluster
@@ -217,3 +218,20 @@ def test_no_part_of_a_backup_and_no_changed_one_is_accepted() -> None:
     for content in (*parts, *changed, whole + whole):
         with pytest.raises(UnusableBackup):
             BackupReader(io.BytesIO(content))
+
+
+def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_nothing(
+    single: ClusterProcesses, cache: SyncClient, tmp_path: Path
+) -> None:
+    hashes = {"expired": [(b"old", b"1", 2_000)], "partly": [(b"old", b"1", 2_000), (b"kept", b"1", 0)]}
+    entries = [
+        pb.EntryInfo(key=key, value=packed_hash(fields, 1_000), collection="hash")
+        for key, fields in hashes.items()
+    ]
+    path = tmp_path / "hashes.backup"
+    path.write_bytes(backup_of(BackupPage(1_000, entries)))
+    cache.hash("expired").set({"new": b"2"})
+    figures = restored(path, single, "--overwrite")
+    assert (figures["restored"], figures["expired"]) == (1, 1)
+    assert cache.hash("expired").all() == {"new": b"2"}
+    assert cache.hash("partly").all() == {"kept": b"1"}
