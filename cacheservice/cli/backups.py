@@ -211,7 +211,7 @@ def _print_restored(done: Restore, evicted: int | None, seconds: float, as_json:
         print(f"{named.count:,} not restored, such as {printable(named.example)}: {reason}", file=sys.stderr)
     if evicted is None:
         print(
-            "not all nodes told their statistics, so evictions for lack of memory are unknown",
+            "cannot tell whether entries were evicted: not all nodes gave their statistics",
             file=sys.stderr,
         )
 

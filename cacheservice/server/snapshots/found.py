@@ -118,5 +118,5 @@ class FoundFiles:
                 lost = "are damaged, so some of the latest changes are lost"
                 _log.error("%s: %d bytes %s", journal.path, journal.damaged_bytes, lost)
             if journal.torn_bytes:
-                lost = "cannot be read: a crash has cut them short, or damage has cost their changes"
+                lost = "are incomplete after a crash, or damaged; the changes in them are not restored"
                 _log.warning("%s: the last %d bytes %s", journal.path, journal.torn_bytes, lost)
