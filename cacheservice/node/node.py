@@ -38,7 +38,7 @@ from cacheservice.node.replication.owner import Owner, OwnerConfig
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import MAX_HOPS, RequestRouting, passed_on, unknown
-from cacheservice.node.shard.answer_size import within
+from cacheservice.node.shard.answer_size import executable, too_large, within
 from cacheservice.node.shard.events import Events
 from cacheservice.node.shard.operations import Answer, Get, GetAnswer, Operation, Set, may_repeat
 from cacheservice.node.shard.shard import Shard
@@ -299,7 +299,7 @@ class Node:
 
         if not wait_ms:
             return list(answers)
-        return within(await asyncio.gather(*map(wait, reads, answers)), self.shard.max_answer_bytes)
+        return within(reads, await asyncio.gather(*map(wait, reads, answers)), self.shard.max_answer_bytes)
 
     async def _read_one(self, read: Get, timeout_ms: int) -> Answer:
         [answer] = await self.execute((read,), timeout_ms=timeout_ms)
@@ -321,8 +321,10 @@ class Node:
         call = self.routing.new_call(timeout_ms, hops_left)
         if len(operations) == 1 and self.is_first_owner(operations[0].key):
             return await self.owner.execute(call, operations, unreachable)
-        answers: list[Answer | None] = [None] * len(operations)
-        pending = list(range(len(operations)))
+        count = executable(operations, self.shard.max_answer_bytes, self.shard.max_collection_bytes)
+        answers: list[Answer | None] = [None] * count
+        answers += [too_large() for _ in operations[count:]]
+        pending = list(range(count))
         pauses = iter(WRONG_OWNER_RETRY_MS if hops_left == MAX_HOPS else ())
         while pending:
             tried = await self._round(call, operations, pending, answers, unreachable)
@@ -337,7 +339,7 @@ class Node:
                 pending = misrouted
                 unreachable = NOWHERE
         done = [answer for answer in answers if answer is not None]
-        return within(done, self.shard.max_answer_bytes)
+        return within(operations, done, self.shard.max_answer_bytes)
 
     async def _round(
         self,
@@ -402,15 +404,22 @@ class Node:
             request = partial(forward, operations)
             repeats = any(map(may_repeat, operations))
             answers = await self.ask(node_id, len(operations), left_ms, request, sent_bytes, repeats=repeats)
-            cut = [row for row, answer in enumerate(answers) if isinstance(answer, AnswerTooLarge)]
-            if cut:
-                left_ms = max(1, call.deadline - self._clock.now_ms())
-                request = partial(forward, [operations[row] for row in cut], alone=True)
-                for row, answer in zip(cut, await self.ask(node_id, 0, left_ms, request), strict=True):
-                    answers[row] = answer
         except PeerUnreachable as failure:
             return [unknown(operation, failure) for operation in operations]
-        return [None if isinstance(answer, NotReady) else passed_on(answer) for answer in answers]
+        results = list(map(_from_peer, answers))
+        if cut := [row for row, answer in enumerate(answers) if isinstance(answer, AnswerTooLarge)]:
+            left_ms = max(1, call.deadline - self._clock.now_ms())
+            rest = [operations[row] for row in cut]
+            request = partial(forward, rest, alone=True)
+            try:
+                answers = await self.ask(node_id, 0, left_ms, request, repeats=any(map(may_repeat, rest)))
+                later = list(map(_from_peer, answers))
+            except PeerUnreachable as failure:
+                # The first answers stay: they may have popped elements.
+                later = [unknown(operation, failure) for operation in rest]
+            for row, result in zip(cut, later, strict=True):
+                results[row] = result
+        return results
 
     async def ask(
         self,
@@ -462,6 +471,11 @@ class Node:
         if not isinstance(answer, GetAnswer) or self.is_first_owner(operation.key):
             return answer
         return replace(answer, from_replica=True)
+
+
+def _from_peer(answer: Answer) -> Answer | None:
+    """Returns another node's answer; None if the next owner has to be asked."""
+    return None if isinstance(answer, NotReady) else passed_on(answer)
 
 
 def _no_owner(operation: Operation, unreachable: frozenset[str]) -> NoOwnerReachable:

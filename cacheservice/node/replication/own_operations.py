@@ -11,7 +11,7 @@ from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.replication.replicator import ReplicatedWrites, Written
-from cacheservice.node.shard.answer_size import beyond, too_large
+from cacheservice.node.shard.answer_size import ROW_BYTES, answer_bytes, beyond, is_pop, too_large
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.operations import (
     NO_WRITES,
@@ -56,13 +56,23 @@ class OwnOperations:
         journal = self._shard.journal
         noted = 0 if journal is None else journal.awaited
         left_out: frozenset[int] = frozenset()
-        read_bytes = 0
+        sizes = [0]
         if len(operations) > 1:
-            left_out = frozenset(beyond(self._shard.sizes(operations), self._shard.max_answer_bytes))
+            sizes = self._shard.sizes(operations)
+            # A pop usually returns a small part of its list, so it counts only once its turn has come.
+            reads = [0 if is_pop(each) else size for each, size in zip(operations, sizes, strict=True)]
+            left_out = frozenset(beyond(reads, self._shard.max_answer_bytes))
+        room = self._shard.max_answer_bytes - ROW_BYTES * len(operations)
+        used = 0
+        is_full = False
         for position, operation in enumerate(operations):
             change = None
             answer: Answer
-            if position in left_out or read_bytes > self._shard.max_answer_bytes:
+            # The first large answer always fits, so that a caller who repeats the rest makes progress.
+            is_limited = used > ROW_BYTES * position
+            if is_limited and not is_full and position not in left_out:
+                is_full = used + (self._shard.sizes((operation,))[0] if changes else sizes[position]) > room
+            if is_full or position in left_out:
                 answers.append(too_large())
                 continue
             try:
@@ -76,9 +86,12 @@ class OwnOperations:
                 else:
                     answer = self._read_alone(operation, refusal)
                 if isinstance(answer, CollectionRead):
-                    read_bytes += answer.size
+                    if is_limited and used + answer.size > room:
+                        is_full = True
+                        raise too_large()
                     if answer.copy_ttl_ms is not None and self._ownership.owns([operation.key]):
                         answer.owner_epoch = self._ownership.ring_epoch()
+                used += answer_bytes(operation, answer)
             except CacheServiceError as error:
                 answer = error.without_traceback()
             if change is not None:

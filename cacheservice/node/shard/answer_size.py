@@ -6,7 +6,15 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
-from cacheservice.node.shard.operations import Answer, GetAnswer
+from cacheservice.node.shard.operations import (
+    Answer,
+    CollectionRead,
+    CollectionWritten,
+    GetAnswer,
+    Operation,
+    ReleaseAnswer,
+    WriteCollection,
+)
 
 MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024
 """Default maximum size of an answer, in bytes."""
@@ -37,10 +45,42 @@ def too_large() -> CacheServiceError:
     return AnswerTooLarge("the values do not fit into one message; request this key again")
 
 
-def within(answers: list[Answer], max_bytes: int) -> list[Answer]:
-    """Replaces the values that do not fit into one answer with errors."""
-    sizes = [len(answer.value) if isinstance(answer, GetAnswer) else 0 for answer in answers]
+def is_pop(operation: Operation) -> bool:
+    return isinstance(operation, WriteCollection) and operation.is_pop
+
+
+def answer_bytes(operation: Operation, answer: Answer) -> int:
+    """Returns the approximate size of the values or elements in the answer to the operation."""
+    if isinstance(answer, GetAnswer):
+        return len(answer.value)
+    if isinstance(answer, CollectionRead):
+        return answer.size
+    if isinstance(answer, ReleaseAnswer) and answer.fallback is not None:
+        return len(answer.fallback.value)
+    if isinstance(answer, CollectionWritten) and is_pop(operation):
+        return int(answer.response.ByteSize())
+    return 0
+
+
+def executable(operations: Sequence[Operation], max_bytes: int, max_collection_bytes: int) -> int:
+    """Returns how many of the operations may be sent to their owners, so that all pops fit into one answer.
+
+    The size of a pop on another node is unknown until it has removed its elements, so the largest is assumed.
+    One pop is always allowed.
+    """
+    pops = [position for position, operation in enumerate(operations) if is_pop(operation)]
+    allowed = max(1, (max_bytes - ROW_BYTES * len(operations)) // max_collection_bytes)
+    return pops[allowed] if len(pops) > allowed else len(operations)
+
+
+def within(operations: Sequence[Operation], answers: list[Answer], max_bytes: int) -> list[Answer]:
+    """Replaces the reads that do not fit into one answer with errors. Popped elements always stay."""
+    sizes = [answer_bytes(operation, answer) for operation, answer in zip(operations, answers, strict=True)]
     if sum(sizes) + ROW_BYTES * len(sizes) > max_bytes:
-        for position in beyond(sizes, max_bytes):
-            answers[position] = too_large()
+        reads = [row for row, answer in enumerate(answers) if isinstance(answer, (GetAnswer, CollectionRead))]
+        read_sizes = [sizes[row] for row in reads]
+        # The answers to writes come first, as a single value.
+        room = max_bytes - ROW_BYTES * (len(answers) - len(reads) - 1)
+        for position in beyond([sum(sizes) - sum(read_sizes), *read_sizes], room):
+            answers[reads[position - 1]] = too_large()
     return answers

@@ -186,6 +186,8 @@ class WriteCollection:
     """Not empty: the contents were loaded with this lease, and replace what is there."""
     if_present: bool = False
     """Whether the collection must exist."""
+    is_pop: bool = False
+    """Whether the response has the only copy of removed elements, so that it must fit into its message."""
 
     def __init__(
         self,
@@ -205,6 +207,7 @@ class WriteCollection:
         self.key = key
         self.write = write
         self.show = show
+        self.is_pop = False
         self.request = request
         self.may_repeat = may_repeat
         self.ttl_ms = ttl_ms

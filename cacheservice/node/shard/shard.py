@@ -13,7 +13,7 @@ from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.expiry import expire_with_fields
 from cacheservice.node.collections.held import NO_IDS, start_of
 from cacheservice.node.counters import added
-from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond
+from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond, is_pop
 from cacheservice.node.shard.collections import MAX_COLLECTION_BYTES, Collections
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
@@ -97,6 +97,7 @@ class Shard(VersionedEntries):
         """`max_answer_bytes` limits the size of the values in one answer."""
         super().__init__(store, compression or Compression(store, namespaces), clock, random, budgets)
         self.max_answer_bytes = max_answer_bytes
+        self.max_collection_bytes = max_collection_bytes
         self._random = random
         self._node_id = node_id
         self.namespaces = namespaces
@@ -228,9 +229,12 @@ class Shard(VersionedEntries):
         return left_out
 
     def sizes(self, operations: Sequence[Operation]) -> list[int]:
-        """Returns approximately how many bytes each of the operations would read."""
+        """Returns approximately how many bytes each of the operations would read, at most."""
         now, peek = self._clock.now_ms(), self.store.peek
-        found = [peek(each.key, now) if isinstance(each, (Get, Release)) else None for each in operations]
+        found = [
+            peek(each.key, now) if isinstance(each, (Get, Release)) or is_pop(each) else None
+            for each in operations
+        ]
         return self.compression.sizes(found)
 
     def set_many(

@@ -282,7 +282,9 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
         ttl = held.ttl_ms / 1_000
         return edit, pb.ListPopResponse(elements=elements, ttl_seconds=ttl, tags=tags_of(held.packed))
 
-    return _write(request, write, may_repeat=False)
+    pop = _write(request, write, may_repeat=False)
+    pop.is_pop = True
+    return pop
 
 
 def _list_range(request: pb.ListRangeRequest) -> ReadCollection:

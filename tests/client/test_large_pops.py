@@ -1,0 +1,60 @@
+"""A node removes elements of a list only if the response that has them can be sent."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from cacheservice import Client
+from cacheservice.errors import AnswerTooLarge
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import collections_pb2 as typed
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.wire import from_status
+from tests.server.serving import address_of, channel_to, two_settled
+
+ELEMENT_BYTES = 400_000
+LIMITS: dict[str, Any] = {"max_value_bytes": 500_000, "max_message_bytes": 1_500_000, "replication_factor": 1}
+ELEMENTS = {f"queue:{number}": bytes([number]) * ELEMENT_BYTES for number in range(60)}
+
+
+async def filled(stack: AsyncExitStack, address: str, **options: Any) -> Client:
+    cache = await stack.enter_async_context(Client(address, timeout=30, **options))
+    for key, element in ELEMENTS.items():
+        await cache.list(key).push(element)
+    return cache
+
+
+@pytest.mark.parametrize("routing", ["proxy", "direct"])
+async def test_concurrent_pops_that_exceed_a_message_all_get_their_elements(routing: str) -> None:
+    async with AsyncExitStack() as stack:
+        first, _ = await two_settled(stack, **LIMITS)
+        cache = await filled(stack, address_of(first), routing=routing)
+        popped = await asyncio.gather(*(cache.list(key).pop() for key in ELEMENTS))
+        assert [each.elements for each in popped] == [[element] for element in ELEMENTS.values()]
+
+
+@pytest.mark.parametrize("tag", ["", "{a}", "{b}", "{c}"])
+async def test_a_batch_leaves_the_elements_that_do_not_fit_into_its_response(tag: str) -> None:
+    """With a hash tag, one node owns all keys: the called one, or the other."""
+    async with AsyncExitStack() as stack:
+        first, _ = await two_settled(stack, **LIMITS)
+        cache = await stack.enter_async_context(Client(address_of(first), timeout=30))
+        keys = [f"{tag}queue:{number}" for number in range(12)]
+        request = pb.ExchangeRequest()
+        for key in keys:
+            await cache.list(key).push(bytes(ELEMENT_BYTES))
+            add = request.operations.operations.add
+            add().collection.list_range.CopyFrom(typed.ListRangeRequest(key=key))
+            add().collection.list_pop.CopyFrom(typed.ListPopRequest(key=key))
+        stub = CacheServiceStub(await channel_to(stack, first))
+        [response] = [each async for each in stub.Exchange(iter([request]))]
+
+        assert response.ByteSize() <= LIMITS["max_message_bytes"]
+        assert {type(from_status(error.status)) for error in response.errors} == {AnswerTooLarge}
+        popped = [len(result.collection.list_pop.elements) for result in response.operations.results[1::2]]
+        assert any(popped)
+        assert [await cache.list(key).size() for key in keys] == [1 - count for count in popped]
