@@ -6,15 +6,18 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import Any
 
+import grpc
 import pytest
 
 from cacheservice import Client
 from cacheservice.errors import AnswerTooLarge
+from cacheservice.http2.stream import Stream
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from cacheservice.wire import from_status
-from tests.server.serving import address_of, channel_to, two_settled
+from tests.server.serving import address_of, channel_to, started, two_settled
 
 ELEMENT_BYTES = 400_000
 LIMITS: dict[str, Any] = {"max_value_bytes": 500_000, "max_message_bytes": 1_500_000, "replication_factor": 1}
@@ -58,3 +61,19 @@ async def test_a_batch_leaves_the_elements_that_do_not_fit_into_its_response(tag
         popped = [len(result.collection.list_pop.elements) for result in response.operations.results[1::2]]
         assert any(popped)
         assert [await cache.list(key).size() for key in keys] == [1 - count for count in popped]
+
+
+async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_removes_anything(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with AsyncExitStack() as stack:
+        stub = CollectionServiceStub(await channel_to(stack, await started(stack)))
+        await stub.ListPush(typed.ListPushRequest(key="queue", elements=[b"job"]))
+        has_room = iter([False, True])
+        monkeypatch.setattr(Stream, "has_room_for", lambda *_: next(has_room, False))
+
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await stub.ListPop(typed.ListPopRequest(key="queue"))
+        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        # The memory runs out while this pop is in progress.
+        assert (await stub.ListPop(typed.ListPopRequest(key="queue"))).elements == [b"job"]

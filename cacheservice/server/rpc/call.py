@@ -38,6 +38,7 @@ from cacheservice.server.rpc.parsing import LargeRequest, parsed
 from cacheservice.server.rpc.requests import Arrivals, PendingAnswer, is_awaitable
 from cacheservice.server.rpc.statuses import call_status, defect, no_room, overloaded
 from cacheservice.server.rpc.traces import HEADER, caller_context
+from cacheservice.v1.collections_pb2 import ListPopResponse
 
 ANSWER_SECONDS: Final = 1.0
 """Time after a call's deadline for its answer to be sent. The caller itself has usually given up by then."""
@@ -309,7 +310,8 @@ class ServedCall:
         size = sum(map(len, parts)) if parts else len(message)
         if size > self._call.max_message_bytes:
             raise AnswerTooLarge("the answer does not fit into one message; request less at a time")
-        if not self._call.has_room_for(size):
+        # A pop has checked for room before it removed its elements, of which this is the only copy.
+        if not self._call.has_room_for(size) and not isinstance(response, ListPopResponse):
             raise no_room()
         self._close()
         last = trailers(DONE, self._metadata)

@@ -10,8 +10,9 @@ from cacheservice.node.node import Node
 from cacheservice.node.scatter_gather import there
 from cacheservice.server.access.access import Access
 from cacheservice.server.codecs import collections as codec
-from cacheservice.server.rpc.context import Context, time_left_ms
+from cacheservice.server.rpc.context import Context, stream_of, time_left_ms
 from cacheservice.server.rpc.requests import Admission
+from cacheservice.server.rpc.statuses import no_room
 from cacheservice.server.services.single_operations import SingleOperations
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceServicer
@@ -22,6 +23,7 @@ class CollectionServicer(CollectionServiceServicer):
         self, node: Node, batches: Batches, settings: Settings, admission: Admission, access: Access
     ) -> None:
         self._batches = batches
+        self._max_collection_bytes = node.shard.max_collection_bytes
         self._admission = admission
         self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
         self._single = SingleOperations(node, admission, access, self._default_timeout_ms)
@@ -31,8 +33,13 @@ class CollectionServicer(CollectionServiceServicer):
 
     SortedSetAdd = SortedSetIncrement = SortedSetRemove = SortedSetScores = _execute
     HashSet = HashGet = HashRemove = HashIncrement = _execute
-    ListPush = ListPop = ListRange = _execute
+    ListPush = ListRange = _execute
     SetAdd = SetRemove = SetContains = SetMembers = SetCombine = _execute
+
+    def ListPop(self, request: pb.ListPopRequest, context: Context) -> Any:
+        if not stream_of(context).has_room_for(self._max_collection_bytes):
+            raise no_room()
+        return self._execute(request, context)
 
     def SortedSetRange(self, request: pb.SortedSetRangeRequest, context: Context) -> Any:
         if request.HasField("values_under"):
