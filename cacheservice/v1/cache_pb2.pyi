@@ -1035,7 +1035,7 @@ class BatchSetRequest(_message.Message):
     REQUESTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetRequest]:
-        """1 to 10,000 writes."""
+        """Up to 10,000 writes. None is no error."""
 
     def __init__(
         self,
@@ -1119,7 +1119,7 @@ class BatchDeleteRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 keys; one key may stand there several times."""
+        """Up to 10,000 keys; one key may stand there several times. None is no error."""
 
     def __init__(
         self,
@@ -1249,7 +1249,7 @@ class SetColumns(_message.Message):
     COMPRESSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 keys."""
+        """Up to 10,000 keys. None is no error."""
 
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -1327,7 +1327,7 @@ class DeleteColumns(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 10,000 keys."""
+        """Up to 10,000 keys. None is no error."""
 
     def __init__(
         self,

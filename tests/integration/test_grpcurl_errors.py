@@ -146,8 +146,6 @@ BAD_FIELDS = [
             "long value",
         ),
         ("BatchGet", {}, "keys", BATCH_BOUND, "0", "empty"),
-        ("BatchSet", {}, "requests", BATCH_BOUND, "0", "empty"),
-        ("BatchDelete", {}, "keys", BATCH_BOUND, "0", "empty"),
         ("BatchGet", {"keys": ["k"] * 10_001}, "keys", BATCH_BOUND, "10001", "10001 keys"),
         ("BatchSet", {"requests": [{"key": "k"}] * 10_001}, "requests", BATCH_BOUND, "10001", "10001"),
         ("BatchDelete", {"keys": ["k"] * 10_001}, "keys", BATCH_BOUND, "10001", "10001 keys"),

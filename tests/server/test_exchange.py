@@ -171,8 +171,6 @@ async def test_an_entry_that_the_store_could_never_hold(start_node: StartNode) -
         (pb.ExchangeRequest(batch_id=7), "batch"),
         (reads(7), "keys"),
         (reads(7, *(["k"] * (MAX_BATCH + 1))), "keys"),
-        (removals(7), "keys"),
-        (writes(7, {}), "keys"),
         (pb.ExchangeRequest(batch_id=7, set=pb.SetColumns(keys=["a", "b"], values=[b"1"])), "values"),
         (writes(7, {"a": b"1", "b": b"2", "c": b"3"}, ttl_ms=[1, 2]), "ttl_ms"),
         (writes(7, {"a": b"1"}, stale_ms=[1, 2]), "stale_ms"),

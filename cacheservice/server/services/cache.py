@@ -91,6 +91,8 @@ class CacheServicer(CacheServiceServicer):
         return await self._results(pb.BatchGetResponse(), answers, encode.fill_get)
 
     async def BatchSet(self, request: pb.BatchSetRequest, context: Context) -> Any:
+        if not request.requests:
+            return pb.BatchSetResponse(ring_epoch=self._node.ring_epoch())
         decode.message_size(request, self._max_message_bytes)
         answers = await self._execute_batch(
             "requests", request.requests, lambda item: decode.set_(item, self._bounds), context
@@ -98,6 +100,8 @@ class CacheServicer(CacheServiceServicer):
         return await self._results(pb.BatchSetResponse(), answers, encode.fill_set)
 
     async def BatchDelete(self, request: pb.BatchDeleteRequest, context: Context) -> Any:
+        if not request.keys:
+            return pb.BatchDeleteResponse(ring_epoch=self._node.ring_epoch())
         answers = await self._execute_batch(
             "keys", request.keys, lambda key: ops.Delete(decode.key_(key)), context
         )

@@ -159,6 +159,10 @@ class Exchange:
             batch = self._decoded(request.operations.operations, rights)
             answers = self._batches.execute(batch.operations, timeout_ms)
             return answers, {}, partial(_encode_answers, batch, rights)
+        if kind == "set" and not (request.set.keys or request.set.values):
+            return Writes([], []), {}, _encode_writes
+        if kind == "delete" and not request.delete.keys:
+            return Removals([], []), {}, _encode_removals
         denied = None if rights is None else _denied(request, rights.denied)
         match kind:
             case "get":
