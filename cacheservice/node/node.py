@@ -38,7 +38,14 @@ from cacheservice.node.replication.owner import Owner, OwnerConfig
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import MAX_HOPS, RequestRouting, passed_on, unknown
-from cacheservice.node.shard.answer_size import executable, too_large, within
+from cacheservice.node.shard.answer_size import (
+    ROW_BYTES,
+    answer_bytes,
+    end_of_part,
+    is_pop,
+    too_large,
+    within,
+)
 from cacheservice.node.shard.events import Events
 from cacheservice.node.shard.operations import Answer, Get, GetAnswer, Operation, Set, may_repeat
 from cacheservice.node.shard.shard import Shard
@@ -321,11 +328,27 @@ class Node:
         call = self.routing.new_call(timeout_ms, hops_left)
         if len(operations) == 1 and self.is_first_owner(operations[0].key):
             return await self.owner.execute(call, operations, unreachable)
-        count = executable(operations, self.shard.max_answer_bytes, self.shard.max_collection_bytes)
-        answers: list[Answer | None] = [None] * count
-        answers += [too_large() for _ in operations[count:]]
-        pending = list(range(count))
-        pauses = iter(WRONG_OWNER_RETRY_MS if hops_left == MAX_HOPS else ())
+        # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
+        # parts, each with as many pops as would still fit into the answer if they emptied the largest lists.
+        answers: list[Answer] = []
+        room = self.shard.max_answer_bytes - ROW_BYTES * len(operations)
+        while (start := len(answers)) < len(operations):
+            max_pops = max(0 if start else 1, room // self.shard.max_collection_bytes)
+            part = operations[start : end_of_part(operations, start, max_pops)]
+            if not part:
+                answers += [too_large() for _ in operations[start:]]
+                break
+            done = await self._execute_part(call, part, unreachable)
+            room -= sum(answer_bytes(*each) for each in zip(part, done, strict=True) if is_pop(each[0]))
+            answers += done
+        return within(operations, answers, self.shard.max_answer_bytes)
+
+    async def _execute_part(
+        self, call: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
+    ) -> list[Answer]:
+        answers: list[Answer | None] = [None] * len(operations)
+        pending = list(range(len(operations)))
+        pauses = iter(WRONG_OWNER_RETRY_MS if call.hops_left == MAX_HOPS else ())
         while pending:
             tried = await self._round(call, operations, pending, answers, unreachable)
             unreachable |= tried
@@ -338,8 +361,7 @@ class Node:
                 await asyncio.sleep(pause / 1_000)
                 pending = misrouted
                 unreachable = NOWHERE
-        done = [answer for answer in answers if answer is not None]
-        return within(operations, done, self.shard.max_answer_bytes)
+        return [answer for answer in answers if answer is not None]
 
     async def _round(
         self,

@@ -77,3 +77,19 @@ async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_re
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         # The memory runs out while this pop is in progress.
         assert (await stub.ListPop(typed.ListPopRequest(key="queue"))).elements == [b"job"]
+
+
+async def test_many_small_pops_through_another_node_are_executed_in_one_batch_and_in_order() -> None:
+    async with AsyncExitStack() as stack:
+        first, second = await two_settled(stack, replication_factor=1)
+        key = next(key for key in ELEMENTS if second._node.is_first_owner(key))
+        jobs = [str(number).encode() for number in range(200)]
+        channel = await channel_to(stack, first)
+        await CollectionServiceStub(channel).ListPush(typed.ListPushRequest(key=key, elements=jobs))
+        request = pb.ExchangeRequest()
+        for _ in jobs:
+            pop = typed.ListPopRequest(key=key, at_front=True)
+            request.operations.operations.add().collection.list_pop.CopyFrom(pop)
+        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        popped = [list(result.collection.list_pop.elements) for result in response.operations.results]
+        assert popped == [[job] for job in jobs]

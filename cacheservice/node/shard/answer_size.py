@@ -62,15 +62,14 @@ def answer_bytes(operation: Operation, answer: Answer) -> int:
     return 0
 
 
-def executable(operations: Sequence[Operation], max_bytes: int, max_collection_bytes: int) -> int:
-    """Returns how many of the operations may be sent to their owners, so that all pops fit into one answer.
-
-    The size of a pop on another node is unknown until it has removed its elements, so the largest is assumed.
-    One pop is always allowed.
-    """
-    pops = [position for position, operation in enumerate(operations) if is_pop(operation)]
-    allowed = max(1, (max_bytes - ROW_BYTES * len(operations)) // max_collection_bytes)
-    return pops[allowed] if len(pops) > allowed else len(operations)
+def end_of_part(operations: Sequence[Operation], start: int, max_pops: int) -> int:
+    """Returns the end of the longest run of operations from `start` on that has at most `max_pops` pops."""
+    for position in range(start, len(operations)):
+        if is_pop(operations[position]):
+            if max_pops <= 0:
+                return position
+            max_pops -= 1
+    return len(operations)
 
 
 def within(operations: Sequence[Operation], answers: list[Answer], max_bytes: int) -> list[Answer]:
