@@ -257,7 +257,8 @@ class WriteBehind:
 
     async def _verify_all(self) -> None:
         pause = FIRST_PAUSE_SECONDS
-        while self._unverified:
+        # While `flush` verifies, it has the keys. It puts them back if it fails or is cancelled.
+        while self._unverified or self._verifying.locked():
             if not await self._verify():
                 if self._is_closed and (self._mistake or not self.pending):
                     self._abandon_unverified()
