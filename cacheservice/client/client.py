@@ -432,8 +432,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         if if_present:
             if initial or request.ttl_seconds:
                 raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
-            # A node that is too old for `if_present` creates the counter. Let that one expire at once.
-            request.if_present, request.ttl_seconds = True, 0.001
+            request.if_present = True
         with self._writing((key,)):
             response = await self._execute(OnceBatch, key, pb.KeyOperation(increment=request))
         return None if response.not_found else int(response.value)

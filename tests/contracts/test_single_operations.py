@@ -134,3 +134,10 @@ async def test_errors_are_those_of_the_operation(call: Call) -> None:
     refused = [error for error in results if isinstance(error, InvalidArgument)]
     assert [error.metadata["field"] for error in refused] == ["min_replicas", "ttl", "tags"]
     assert str(results[3]) == "min_replicas must be at most the replication factor, 2, got 3"
+
+
+async def test_an_increment_if_present_gives_a_permanent_counter_no_time_to_live(call: Call) -> None:
+    await call("incr", "permanent")
+    assert await call("incr", "permanent", if_present=True) == 2
+    found = await call("lookup", "permanent")
+    assert (found.value, found.ttl) == (b"2", 0)

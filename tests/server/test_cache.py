@@ -380,3 +380,11 @@ async def test_an_error_carries_its_details_in_the_standard_place(cache: Any) ->
     assert status.details[0].Unpack(info)
     assert (status.code, status.message) == (3, caught.value.details())
     assert (info.reason, info.domain) == ("INVALID_ARGUMENT", "cacheservice")
+
+
+async def test_an_increment_if_present_does_not_use_its_time_to_live(start_node: StartNode) -> None:
+    stub = CacheServiceStub(await start_node())
+    await stub.Increment(pb.IncrementRequest(key="k", delta=1))
+    await stub.Increment(pb.IncrementRequest(key="k", delta=1, ttl_seconds=600, if_present=True))
+    found = await stub.Get(pb.GetRequest(key="k"))
+    assert (found.value, found.ttl_seconds) == (b"2", 0)

@@ -459,13 +459,14 @@ class Shard(VersionedEntries):
             return IncrementAnswer(0, 0), None
         value = None if current is None else current.value
         total = added(operation.key, value, operation.initial, operation.delta)
-        expires, _, _ = self._terms(operation.key, operation.ttl_ms, 0, now)
+        ttl_ms = 0 if operation.if_present else operation.ttl_ms
+        expires, _, _ = self._terms(operation.key, ttl_ms, 0, now)
         tags = current.tags if current else ()
         entry = Entry(
             str(total).encode(),
             self._versions.next(),
             created=now,
-            expires=current.expires if current and (current.expires or not operation.ttl_ms) else expires,
+            expires=current.expires if current and (current.expires or not ttl_ms) else expires,
             tags=tags,
         )
         return IncrementAnswer(total, entry.version), self._write(operation.key, entry)
