@@ -212,14 +212,16 @@ def test_stats_tell_of_what_moves(cache: SyncClient, target: tuple[str, str]) ->
     assert "left_to_hand_off" in cli("stats", *target).stdout
 
 
-def test_stats_tell_what_the_cache_has_saved(cache: SyncClient, target: tuple[str, str]) -> None:
-    """For the whole cluster, whichever node has the key."""
+def test_stats_tell_what_the_cache_has_saved(own_cluster: ClusterProcesses) -> None:
+    """For the whole cluster, whichever node has the key. Nodes that had a load count only a sample."""
+    target = "--target", own_cluster.nodes[0].address
     with grpc.insecure_channel(target[1], [("grpc.primary_user_agent", "billing")]) as channel:
         stub = CacheServiceStub(channel)
         stub.Set(SetRequest(key="slow:k", value=b"v", load_seconds=90), timeout=10)
         for _ in range(3):
             stub.Get(GetRequest(key="slow:k"), timeout=10)
-    assert cache.get("slow:missing") is None
+    with SyncClient(target[1], timeout=10) as cache:
+        assert cache.get("slow:missing") is None
     told = [each for node in figures_of(*target).values() for each in node["namespaces"]]  # type: ignore[attr-defined]
     slow = [each for each in told if each["namespace"] == "slow"]
     assert [sum(each[name] for each in slow) for name in ("hits", "misses", "saved_seconds")] == [3, 1, 270]
@@ -229,7 +231,6 @@ def test_stats_tell_what_the_cache_has_saved(cache: SyncClient, target: tuple[st
     line = next(line for line in printed.splitlines() if line.startswith("slow "))
     assert line.split()[1] == "2"
     assert line.split()[-3:] == ["75.0%", "4.5", "min"]
-    cache.delete("slow:k")
 
 
 def test_tables_do_not_pass_escape_sequences_of_keys_to_the_terminal(
