@@ -31,7 +31,8 @@ async def main():
     signal.signal = change_and_be_told_again
     print("ready", flush=True)
     await stopped.wait()
-    os.kill(os.getpid(), signal.SIGINT)
+    for _ in range(5_000):
+        os.kill(os.getpid(), signal.SIGINT)
     await asyncio.sleep(0)
     assert stops == [1]
 

@@ -26,6 +26,8 @@ def on_stop_signal(stop: Callable[[], None]) -> None:
 
     # Without any handler of its own, a loop may start to wait without noticing a signal. So it gets this one.
     loop.add_signal_handler(signal.SIGURG, lambda: None)
+    # Repeated signals may fill the loop's wakeup socket. Python would print a traceback for each further one.
+    signal.set_wakeup_fd(signal.set_wakeup_fd(-1), warn_on_full_buffer=False)
     for number in _STOP_SIGNALS:
         signal.signal(number, told)
 
