@@ -4,8 +4,8 @@ BASE_PORT ?= 7700
 BIN := .venv/bin
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 IN_COMPILED := export TRACES_DIR="$${TRACES_DIR:-$(CURDIR)/../shared/traces}" && cd build/compiled && ../../$(BIN)/python
-PODS := tests/integration/test_pods.py
-COMPILED_TESTS := tests/cli/test_simulate.py tests/client tests/contracts tests/http2 tests/node tests/server tests/store tests/test_clock.py tests/test_ring.py
+PODS := tests/e2e/test_pods.py
+COMPILED_TESTS := tests/e2e/cli/test_simulate.py tests/unit/client tests/unit/contracts tests/unit/rpc tests/unit/node tests/unit/server tests/unit/store tests/unit/test_clock.py tests/unit/test_ring.py
 
 # Installs the project with some extras. uv takes a tenth of pip's time, but ignores pip's settings. So pip installs for
 # users with an index of their own, and wherever uv fails.
@@ -80,7 +80,7 @@ clean: ## Remove everything that these targets have made
 # The stubs are generated with the oldest supported protobuf, which newer tools cannot share an environment with.
 .venv-proto/done: tests/stub_tools.txt
 	$(PYTHON) -m venv .venv-proto && .venv-proto/bin/pip install --quiet --disable-pip-version-check --requirement $< && touch $@
-.tools/done: tests/integration/go_tools.txt
+.tools/done: tests/e2e/go_tools.txt
 	@if command -v go > /dev/null; then echo "Building the Go tools" && GOBIN="$(CURDIR)/.tools" xargs -n 1 go install < $< && touch $@; \
 	else echo "There is no go on the PATH: tests that need it are skipped"; fi
 # Depends on the folders too, because only they show that a file was deleted.

@@ -44,7 +44,7 @@ def no_doubts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def patient_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever its timeout is, a call to a single address fails if connecting twice takes over a second."""
-    monkeypatch.setattr("cacheservice.http2.channel.CONNECT_SECONDS", 3.0)
+    monkeypatch.setattr("cacheservice.rpc.http2.channel.CONNECT_SECONDS", 3.0)
 
 
 @pytest.fixture(scope="session")

@@ -26,7 +26,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.integration.processes import DEADLINE_SECONDS, wait_until
+from tests.e2e.processes import DEADLINE_SECONDS, wait_until
 
 ROOT = Path(__file__).resolve().parents[1]
 PORTS = 20

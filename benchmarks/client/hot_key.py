@@ -30,7 +30,7 @@ import uvloop
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.ring import Ring, RingMember
-from tests.integration.processes import ClusterProcesses
+from tests.e2e.processes import ClusterProcesses
 
 NODES, CLIENTS, KEYS = 3, 4, 10_000
 VALUE = b"x" * 100

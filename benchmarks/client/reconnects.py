@@ -27,7 +27,7 @@ from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.connection import MAX_ON_STREAM, Routing
 from cacheservice.errors import CacheServiceError
-from tests.http2.relay import Relay
+from tests.unit.rpc.relay import Relay
 from tests.waiting import until
 
 GOAL_SECONDS = 2.0

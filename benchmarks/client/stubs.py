@@ -28,7 +28,7 @@ from benchmarks.client.builds import cluster
 from benchmarks.harness.servers import free_ports, redis, running
 from benchmarks.harness.steady_load import say
 from cacheservice.v1 import cache_pb2 as pb
-from tests.integration.go_program import EXAMPLE, ROOT, built
+from tests.e2e.go_program import EXAMPLE, ROOT, built
 
 LOADER = Path(__file__).with_name("go_load")
 RATE_GOAL = 1.0

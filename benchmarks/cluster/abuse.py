@@ -35,8 +35,8 @@ from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.steady_load import print_table, until
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client
-from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError
+from cacheservice.server.config import Settings
 
 BYTES_AT_A_TIME = 500_000
 LOOK_SECONDS = 0.02

@@ -22,13 +22,13 @@ import grpc
 from hpack import Encoder
 
 from benchmarks.cluster.overload import BATCHES, SINGLE, overload
-from cacheservice.http2 import frames
-from cacheservice.http2.calls import CallFailed
-from cacheservice.http2.channel import Channel
-from cacheservice.http2.connect import Connector
-from cacheservice.http2.connection import MAX_STREAMS
-from cacheservice.http2.frames import ErrorCode, Flag, FrameKind
-from cacheservice.http2.headers import block, request_headers
+from cacheservice.rpc.http2 import frames
+from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.http2.channel import Channel
+from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.connection import MAX_STREAMS
+from cacheservice.rpc.http2.frames import ErrorCode, Flag, FrameKind
+from cacheservice.rpc.http2.headers import block, request_headers
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks full_pods [--memory 256MiB] [--value-bytes 100 4000] [--source build/compiled]
 
-The pods are processes with the settings and limits of the Helm chart (tests/integration/pods.py), so this
+The pods are processes with the settings and limits of the Helm chart (tests/e2e/pods.py), so this
 needs root, and helm from `make tools`. `--source` is a folder with another build of the nodes.
 """
 
@@ -15,9 +15,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness.steady_load import print_table
-from tests.deploy.rendering import charted
-from tests.integration.full_caches import update_full_pods
-from tests.integration.pods import Kubernetes
+from tests.e2e.deploy.rendering import charted
+from tests.e2e.full_caches import update_full_pods
+from tests.e2e.pods import Kubernetes
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -14,9 +14,9 @@ from statistics import median
 from struct import Struct
 from typing import Any, NamedTuple
 
-from cacheservice.http2 import frames
-from cacheservice.http2.frames import HEADER_BYTES, Flag, FrameKind, Setting
-from cacheservice.http2.headers import request_head, timeout_header
+from cacheservice.rpc.http2 import frames
+from cacheservice.rpc.http2.frames import HEADER_BYTES, Flag, FrameKind, Setting
+from cacheservice.rpc.http2.headers import request_head, timeout_header
 from cacheservice.v1 import cache_pb2 as pb
 
 CONNECTIONS = 10

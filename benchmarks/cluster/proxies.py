@@ -26,8 +26,8 @@ import grpc
 from benchmarks.harness.steady_load import print_table, say, until
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.integration.go_program import ROOT, built
-from tests.integration.processes import NodeProcess, free_port
+from tests.e2e.go_program import ROOT, built
+from tests.e2e.processes import NodeProcess, free_port
 
 PAGE = Path(__file__).parents[2] / "docs" / "proxies.md"
 NODES = 3
@@ -110,7 +110,7 @@ async def _is_served(cache: Any) -> bool:
 
 
 class GoServer:
-    """The plain server of tests/integration/go_client in a process of its own."""
+    """The plain server of tests/e2e/go_client in a process of its own."""
 
     def __init__(self, program: Path, address: str) -> None:
         self._address = address

@@ -17,7 +17,7 @@ from benchmarks.demos.restart_readers import PREFIX, SOCKET, WINDOW_SECONDS, Rea
 from benchmarks.demos.stampede_origin import QUERY_SECONDS
 from benchmarks.demos.stampede_run import Program
 from cacheservice import Client
-from tests.integration.processes import NodeProcess, free_port
+from tests.e2e.processes import NodeProcess, free_port
 
 NODES = 3
 MAX_QUEUED_SECONDS = 0.5

@@ -19,7 +19,7 @@ from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.ring import Ring, RingMember
 from cacheservice.v1.admin_pb2 import StatsRequest, StatsResponse
 from cacheservice.v1.cluster_pb2 import DescribeRequest
-from tests.integration.processes import NodeProcess
+from tests.e2e.processes import NodeProcess
 
 COPIES = 2
 _POLL_SECONDS = 0.2

@@ -11,7 +11,7 @@ from itertools import accumulate
 from math import log
 from pathlib import Path
 
-from cacheservice.traces.formats import read_trace
+from cacheservice.tools.traces.formats import read_trace
 
 DEFAULT_VALUE_BYTES = 100
 """The size of a value where the log does not tell it."""

@@ -27,9 +27,9 @@ from zstandard import ZstdCompressor, ZstdDecompressor
 from benchmarks.harness.steady_load import print_table
 from benchmarks.persistence.snapshots import entries
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
-from cacheservice.node.snapshots.blocks import KEPT, Level, SnapshotBlock
-from cacheservice.node.snapshots.restoring import SnapshotTime
-from cacheservice.server.snapshots.file import SnapshotReader, SnapshotWriter
+from cacheservice.persistence.blocks import KEPT, Level, SnapshotBlock
+from cacheservice.persistence.file import SnapshotReader, SnapshotWriter
+from cacheservice.persistence.restoring import SnapshotTime
 from cacheservice.store import Entry, pack
 
 Blocks = list[SnapshotBlock]

@@ -32,7 +32,7 @@ from benchmarks.harness.steady_load import print_table
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice.client import Client
 from cacheservice.v1.admin_pb2 import SnapshotRequest
-from tests.integration.processes import NodeProcess
+from tests.e2e.processes import NodeProcess
 
 LEAST_BYTES, MOST_BYTES = 100, 4_096
 AT_A_TIME = 1_000

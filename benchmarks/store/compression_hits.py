@@ -37,7 +37,7 @@ from benchmarks.store.memory import (
     streamed_entries,
 )
 from benchmarks.store.plot import COLOURS, memory_axis
-from cacheservice.node.shard.operations import Get, GetOutcome
+from cacheservice.node.operations import Get, GetOutcome
 from cacheservice.server.process.memory import resident_bytes
 
 LOG = "scarab_recs"

@@ -16,7 +16,7 @@ from pathlib import Path
 from struct import iter_unpack
 
 from benchmarks.harness.workloads import traces_directory
-from cacheservice.traces.formats import read_trace
+from cacheservice.tools.traces.formats import read_trace
 
 MOST_REQUESTS = 1_000_000
 """How much of a log is replayed."""

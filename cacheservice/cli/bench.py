@@ -21,12 +21,12 @@ from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, fail, print_js
 from cacheservice.cli.trace import FormatOption
 from cacheservice.client.connection import MAX_TIMEOUT_SECONDS
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
-from cacheservice.loadgen.operations import entry_count
-from cacheservice.loadgen.plan import MAX_VALUE_BYTES, Plan
-from cacheservice.loadgen.processes import LoadProgress, ProcessEnded, generate
-from cacheservice.loadgen.report import Report
-from cacheservice.loadgen.trace import Trace
-from cacheservice.traces.formats import read_trace
+from cacheservice.tools.loadgen.operations import entry_count
+from cacheservice.tools.loadgen.plan import MAX_VALUE_BYTES, Plan
+from cacheservice.tools.loadgen.processes import LoadProgress, ProcessEnded, generate
+from cacheservice.tools.loadgen.report import Report
+from cacheservice.tools.loadgen.trace import Trace
+from cacheservice.tools.traces.formats import read_trace
 
 _CALLERS, _OPEN_CALLERS = 100, 1_000
 _KEYS = 100_000
@@ -213,7 +213,7 @@ def _finish(plan: Plan, progress: LoadProgress, report: Report, plot: Path | Non
         for warning in warnings_of(plan, progress, report):
             print(f"warning: {warning}", file=sys.stderr)
     if plot is not None:
-        from cacheservice.loadgen.plot import draw
+        from cacheservice.tools.loadgen.plot import draw
 
         draw(report, description_of(plan), plot)
     if report.failed.total() == report.count:

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from cacheservice.cli.output import counted, print_table
-from cacheservice.loadgen.histogram import PERCENTILES, Histogram
-from cacheservice.loadgen.operations import entry_count
-from cacheservice.loadgen.plan import GET, Plan
-from cacheservice.loadgen.processes import LoadProgress
-from cacheservice.loadgen.report import Report
+from cacheservice.tools.loadgen.histogram import PERCENTILES, Histogram
+from cacheservice.tools.loadgen.operations import entry_count
+from cacheservice.tools.loadgen.plan import GET, Plan
+from cacheservice.tools.loadgen.processes import LoadProgress
+from cacheservice.tools.loadgen.report import Report
 
 _ALL_BUSY = 0.9
 """CPU utilisation, of one core or of all, from which the CPU counts as the bottleneck."""

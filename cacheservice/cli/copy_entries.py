@@ -14,8 +14,8 @@ from cacheservice.cli.connecting import connected, open_client
 from cacheservice.cli.output import Json, counted, fail, print_json, printable, run, split_targets
 from cacheservice.cli.transfer import ENTRY_RATE, STOPPED, ResumeOption, begun, run_transfer
 from cacheservice.client import Client
-from cacheservice.importers.copier import Copier
-from cacheservice.importers.resume_file import ResumeFile
+from cacheservice.tools.importers.copier import Copier
+from cacheservice.tools.importers.resume_file import ResumeFile
 from cacheservice.v1.admin_pb2 import StatsRequest
 
 _TIMEOUT_SECONDS = 10.0

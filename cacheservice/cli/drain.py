@@ -16,7 +16,7 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
-from cacheservice.http2.calls import CallFailed
+from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.v1.admin_pb2 import DrainRequest, DrainResponse
 from cacheservice.wire import from_call
 

@@ -37,12 +37,12 @@ from cacheservice.cli.transfer import (
     unread_databases,
 )
 from cacheservice.clock import SystemClock
-from cacheservice.importers.addresses import memcached_servers, redis_address
-from cacheservice.importers.importer import Importer, batch_keys
-from cacheservice.importers.resume_file import ResumeFile
-from cacheservice.importers.source import ReportingSource, Selects, SourceFailed
-from cacheservice.importers.tally import KeyTally
-from cacheservice.importers.writer import EntryWriter
+from cacheservice.tools.importers.addresses import memcached_servers, redis_address
+from cacheservice.tools.importers.importer import Importer, batch_keys
+from cacheservice.tools.importers.resume_file import ResumeFile
+from cacheservice.tools.importers.source import ReportingSource, Selects, SourceFailed
+from cacheservice.tools.importers.tally import KeyTally
+from cacheservice.tools.importers.writer import EntryWriter
 
 TIMEOUT_SECONDS: Final = 10.0
 _SOURCE: Final = "SOURCE"
@@ -182,7 +182,7 @@ def _opened(source: str, selects: Selects, page: int, database: int | None) -> _
     clock = SystemClock()
     try:
         if not separator:
-            from cacheservice.importers.redis_files import FileSource
+            from cacheservice.tools.importers.redis_files import FileSource
 
             return _Opened(source, FileSource(Path(source), selects, clock, page, database or 0), database)
         if database:
@@ -191,13 +191,13 @@ def _opened(source: str, selects: Selects, page: int, database: int | None) -> _
                 param_hint="--database",
             )
         if scheme in ("redis", "rediss"):
-            from cacheservice.importers.redis_server import RedisSource
+            from cacheservice.tools.importers.redis_server import RedisSource
 
             name, named = redis_address(source)
             server = RedisSource(source, selects, clock, page, os.environ.get("REDISCLI_AUTH"))
             return _Opened(name, server, database if named is None else named)
         if scheme == "memcached":
-            from cacheservice.importers.memcached import MemcachedSource
+            from cacheservice.tools.importers.memcached import MemcachedSource
 
             return _Opened(source, MemcachedSource(memcached_servers(rest), selects, clock, page), None)
     except SourceFailed as error:

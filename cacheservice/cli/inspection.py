@@ -24,7 +24,7 @@ from cacheservice.cli.output import (
 )
 from cacheservice.cli.slow_calls import SLOW_CALL_COLUMNS, slow_call_rows
 from cacheservice.client.cluster.placement import ring_of
-from cacheservice.http2.calls import CallFailed
+from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.v1 import admin_pb2
 
 _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))

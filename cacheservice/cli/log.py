@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from opentelemetry.trace import format_trace_id, get_current_span
 
 from cacheservice.cli.stderr import detach_stderr
-from cacheservice.config import Settings
-from cacheservice.server.rpc.traces import TRACES
+from cacheservice.rpc.traces import TRACES
+from cacheservice.server.config import Settings
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 
 TEXT = "%(asctime)s %(levelname)s {} %(name)s: %(message)s"

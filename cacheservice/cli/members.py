@@ -21,7 +21,7 @@ from cacheservice.cli.output import (
     split_targets,
 )
 from cacheservice.client.cluster.placement import is_in_ring, ring_of
-from cacheservice.http2.calls import CallFailed
+from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.v1.cluster_pb2 import Member, MemberState, Topology, WatchTopologyRequest
 
 _COLUMNS = ("node_id", "address", "state", "zone", "failure_domain", "weight", "version", "reason")

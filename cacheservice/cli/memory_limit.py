@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 
 from pydantic import ByteSize
 
-from cacheservice.config import LEAST_BUFFERS, LEAST_MEMORY, MiB, Settings
+from cacheservice.server.config import LEAST_BUFFERS, LEAST_MEMORY, MiB, Settings
 from cacheservice.server.process.memory import SLACK_BYTES
 
 ENTRIES_FACTOR = 1.15

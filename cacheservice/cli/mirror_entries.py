@@ -28,11 +28,11 @@ from cacheservice.cli.transfer import (
     stop_on_signals,
     unread_databases,
 )
-from cacheservice.importers.addresses import redis_address
-from cacheservice.importers.source import SourceFailed
+from cacheservice.tools.importers.addresses import redis_address
+from cacheservice.tools.importers.source import SourceFailed
 
 if TYPE_CHECKING:
-    from cacheservice.importers.mirror import Mirror
+    from cacheservice.tools.importers.mirror import Mirror
 
 _SHOWN_SECONDS = 0.25
 """How often the line on a terminal changes."""
@@ -66,7 +66,7 @@ def mirror(
     began = time.monotonic()
 
     async def work() -> Mirror:
-        from cacheservice.importers.mirror import Mirror
+        from cacheservice.tools.importers.mirror import Mirror
 
         async with open_client(split_targets(target), timeout=TIMEOUT_SECONDS) as client:
             password = os.environ.get("REDISCLI_AUTH")

@@ -24,8 +24,8 @@ from cacheservice.cli.progress import with_progress
 from cacheservice.cli.trace import FormatOption, Limit, TraceOption
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
-from cacheservice.traces.formats import read_trace
-from cacheservice.traces.request import Request
+from cacheservice.tools.traces.formats import read_trace
+from cacheservice.tools.traces.request import Request
 
 _SCHEME = "sqlite:"
 _SHOWN_ERRORS = 5

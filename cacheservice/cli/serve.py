@@ -20,8 +20,8 @@ from cacheservice.cli.memory_limit import MemoryTooSmall, container_limit, machi
 from cacheservice.cli.output import fail
 from cacheservice.cli.variables import unknown_variables
 from cacheservice.cli.workers import run_workers
-from cacheservice.config import INSTEAD_OF_HOST, Settings, meaning_of
 from cacheservice.errors import NodeIdTaken
+from cacheservice.server.config import INSTEAD_OF_HOST, Settings, meaning_of
 from cacheservice.server.process.memory import settle_allocator
 from cacheservice.server.running import serve as serve_node
 from cacheservice.setting_names import flag_of, variable_of

@@ -14,9 +14,9 @@ from cacheservice.cli.output import Json, counted, fail, print_json
 from cacheservice.cli.trace import FormatOption, Limit, TraceOption
 from cacheservice.errors import EntryTooLarge, Overloaded
 from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack
-from cacheservice.traces.formats import read_trace
-from cacheservice.traces.keys import MAX_SIZE
-from cacheservice.traces.request import Request
+from cacheservice.tools.traces.formats import read_trace
+from cacheservice.tools.traces.keys import MAX_SIZE
+from cacheservice.tools.traces.request import Request
 
 MS_PER_REQUEST = 1
 UPKEEP_MS = 1_000

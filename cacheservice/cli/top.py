@@ -33,8 +33,8 @@ from cacheservice.cli.output import (
 )
 from cacheservice.cli.slow_calls import SLOW_CALL_COLUMNS, slow_call_rows
 from cacheservice.client.cluster.placement import ring_of
-from cacheservice.config import MiB
 from cacheservice.errors import CacheServiceError
+from cacheservice.server.config import MiB
 from cacheservice.v1.admin_pb2 import (
     BigKeysRequest,
     HotKeysRequest,

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from cacheservice.traces.formats import FORMATS
+from cacheservice.tools.traces.formats import FORMATS
 
 
 def _checked(name: str | None) -> str | None:

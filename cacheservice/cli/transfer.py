@@ -15,10 +15,10 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.output import counted, fail
-from cacheservice.importers.key_rules import KeyRules
-from cacheservice.importers.resume_file import ResumeFile
-from cacheservice.importers.source import Position
-from cacheservice.importers.tally import KeyTally
+from cacheservice.tools.importers.key_rules import KeyRules
+from cacheservice.tools.importers.resume_file import ResumeFile
+from cacheservice.tools.importers.source import Position
+from cacheservice.tools.importers.tally import KeyTally
 
 ENTRY_RATE: Final = typer.Option("--rate", min=1, help="Maximum number of entries a second.")
 MatchOption = Annotated[

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from difflib import get_close_matches
 
-from cacheservice.config import Settings
+from cacheservice.server.config import Settings
 from cacheservice.setting_names import ENV_PREFIX
 
 _OF_COMMANDS = ("TARGET", "TLS_TOKEN")

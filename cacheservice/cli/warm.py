@@ -39,8 +39,8 @@ from cacheservice.client import Client, Codec, JsonCodec, MsgspecCodec, PickleCo
 from cacheservice.errors import LoadFailed
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.shard.space_saving import SpaceSaving
-from cacheservice.traces.formats import read_trace
-from cacheservice.traces.request import Request
+from cacheservice.tools.traces.formats import read_trace
+from cacheservice.tools.traces.request import Request
 
 _TIMEOUT_SECONDS = 5.0
 _SHOWN_ERRORS = 5

@@ -13,7 +13,7 @@ import typer
 from cacheservice.cli.connecting import connected, open_client
 from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, printable, run, split_targets
 from cacheservice.errors import InvalidArgument, ResourceExhausted
-from cacheservice.http2.calls import CallFailed
+from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.v1.cache_pb2 import Gap, WatchRequest, WatchResponse
 from cacheservice.wire import from_call
 

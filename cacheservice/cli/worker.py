@@ -18,8 +18,8 @@ from cacheservice.cli.serve import problems, run_node
 from cacheservice.cli.supervisor import HOPELESS
 from cacheservice.cli.workers import WorkerConfig
 from cacheservice.errors import NodeIdTaken
+from cacheservice.persistence.inventory import UnusableFiles
 from cacheservice.server.process.memory import settle_allocator
-from cacheservice.server.snapshots.inventory import UnusableFiles
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
 

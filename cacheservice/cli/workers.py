@@ -10,7 +10,7 @@ from pydantic import BaseModel, ByteSize
 
 from cacheservice.address import join_address, split_address
 from cacheservice.cli.supervisor import Program, Supervisor
-from cacheservice.config import Settings
+from cacheservice.server.config import Settings
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.setting_names import ENV_PREFIX
 

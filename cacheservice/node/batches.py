@@ -13,12 +13,7 @@ from typing import TypeAlias
 
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.node import Node
-from cacheservice.node.rebalancing.ownership import Ownership
-from cacheservice.node.replication.replicator import Written
-from cacheservice.node.scatter_gather import ScatterGather, then
-from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Row, Writes, rows_of
-from cacheservice.node.shard.journal import Journal
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     Answer,
     CollectionRead,
     Delete,
@@ -27,6 +22,11 @@ from cacheservice.node.shard.operations import (
     ReadCollection,
     ValueJoin,
 )
+from cacheservice.node.rebalancing.ownership import Ownership
+from cacheservice.node.replication.replicator import Written
+from cacheservice.node.scatter_gather import ScatterGather, then
+from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Row, Writes, rows_of
+from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard
 
 

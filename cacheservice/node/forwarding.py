@@ -10,8 +10,8 @@ from cacheservice.node.cluster.peers import NOWHERE, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import CALL_WAITS, OWNERS, CallWaits, Deferred
 from cacheservice.node.node import Node
+from cacheservice.node.operations import Answer, Operation, Set, may_repeat
 from cacheservice.node.routing import MAX_HOPS, RequestRouting, passed_on, unknown
-from cacheservice.node.shard.operations import Answer, Operation, Set, may_repeat
 
 
 class _Forward:

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.deferred import LOAD, WaitingFor
+from cacheservice.node.operations import Answer, Get, GetAnswer
 from cacheservice.node.shard.leases import Leases
-from cacheservice.node.shard.operations import Answer, Get, GetAnswer
 
 WAITER_BYTES = 8 * 1024
 """Approximate size of a wait, with its task and the longest key."""

@@ -28,6 +28,7 @@ from cacheservice.node.cluster.settled_rings import SettledRings
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import OWNERS, Deferred, MaybeDeferred, WaitingFor
 from cacheservice.node.lease_waits import LeaseWaits
+from cacheservice.node.operations import Answer, Get, GetAnswer, Operation, Set, may_repeat
 from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.rebalancing.hot_copies import HotCopies
 from cacheservice.node.rebalancing.ownership import Ownership, Warmup
@@ -47,7 +48,6 @@ from cacheservice.node.shard.answer_size import (
     within,
 )
 from cacheservice.node.shard.events import Events
-from cacheservice.node.shard.operations import Answer, Get, GetAnswer, Operation, Set, may_repeat
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS

@@ -10,8 +10,8 @@ from cacheservice.clock import Clock
 from cacheservice.errors import OutcomeUnknown
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Answer, Get, GetAnswer, Operation, may_repeat
 from cacheservice.node.rebalancing.ownership import Ownership
-from cacheservice.node.shard.operations import Answer, Get, GetAnswer, Operation, may_repeat
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 

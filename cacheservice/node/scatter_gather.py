@@ -15,8 +15,8 @@ from typing import Protocol, TypeVar
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import Deferred, MaybeDeferred, Result
 from cacheservice.node.node import Node
+from cacheservice.node.operations import Get, Operation, Set
 from cacheservice.node.shard.columns import Reads, Removals, Row, Writes
-from cacheservice.node.shard.operations import Get, Operation, Set
 
 Columns = TypeVar("Columns")
 Next = TypeVar("Next")

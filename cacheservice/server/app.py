@@ -15,13 +15,17 @@ from grpc_health.v1 import health_pb2_grpc
 
 from cacheservice.address import is_wildcard, join_address, split_address
 from cacheservice.clock import SystemClock
-from cacheservice.config import PEER_SLACK, Settings
-from cacheservice.http2.dispatch import ConnectionLimit
-from cacheservice.http2.headers import trailers
-from cacheservice.http2.protocol import names_in
-from cacheservice.http2.receiver import Receiver
-from cacheservice.http2.server import Server
-from cacheservice.http2.stream import Stream
+from cacheservice.frontends.grpc.admin import AdminServicer, Drained
+from cacheservice.frontends.grpc.cache import CacheServicer
+from cacheservice.frontends.grpc.cluster import ClusterServicer
+from cacheservice.frontends.grpc.collections import CollectionServicer
+from cacheservice.frontends.grpc.exchange import Exchange, of_caller, requests
+from cacheservice.frontends.grpc.exchange_caller import caller_of
+from cacheservice.frontends.grpc.health import Health
+from cacheservice.frontends.grpc.peer import PeerServicer
+from cacheservice.frontends.grpc.pubsub import TopicServicer
+from cacheservice.frontends.grpc.scan import ClusterScan
+from cacheservice.frontends.grpc.watch import Watches
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
 from cacheservice.node.batches import Batches
 from cacheservice.node.cluster.peers import ViewBuilder
@@ -31,8 +35,20 @@ from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import JournalMode
 from cacheservice.node.shard.quotas import Quotas
 from cacheservice.node.shard.shard import Shard
-from cacheservice.server.access.other_clusters import only_for
+from cacheservice.persistence.snapshots import Snapshots
+from cacheservice.rpc.http2.dispatch import ConnectionLimit
+from cacheservice.rpc.http2.headers import trailers
+from cacheservice.rpc.http2.protocol import names_in
+from cacheservice.rpc.http2.receiver import Receiver
+from cacheservice.rpc.http2.server import Server
+from cacheservice.rpc.http2.stream import Stream
+from cacheservice.rpc.methods import Methods
+from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.statuses import call_status, too_many_connections
+from cacheservice.rpc.streams import Streams
+from cacheservice.server.auth.other_clusters import only_for
 from cacheservice.server.codecs.decode import Bounds
+from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
     access_of,
@@ -53,22 +69,6 @@ from cacheservice.server.process.supervision import for_ever
 from cacheservice.server.process.upkeep import keep_memory, keep_store
 from cacheservice.server.readiness import Readiness
 from cacheservice.server.reflection import FIRST, SERVICES, add_reflection
-from cacheservice.server.rpc.methods import Methods
-from cacheservice.server.rpc.requests import Admission
-from cacheservice.server.rpc.statuses import call_status, too_many_connections
-from cacheservice.server.rpc.streams import Streams
-from cacheservice.server.services.admin import AdminServicer, Drained
-from cacheservice.server.services.cache import CacheServicer
-from cacheservice.server.services.cluster import ClusterServicer
-from cacheservice.server.services.collections import CollectionServicer
-from cacheservice.server.services.exchange import Exchange, of_caller, requests
-from cacheservice.server.services.exchange_caller import caller_of
-from cacheservice.server.services.health import Health
-from cacheservice.server.services.peer import PeerServicer
-from cacheservice.server.services.scan import ClusterScan
-from cacheservice.server.services.topics import TopicServicer
-from cacheservice.server.services.watch import Watches
-from cacheservice.server.snapshots.snapshots import Snapshots
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.v1.admin_pb2_grpc import add_AdminServiceServicer_to_server

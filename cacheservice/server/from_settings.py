@@ -6,11 +6,11 @@ import ssl
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from cacheservice.config import Compressing, Journaling, NamespaceSettings, Replication, Settings
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.server.access.access import Access
-from cacheservice.server.access.rules import AccessFile
+from cacheservice.server.auth.access import Access
+from cacheservice.server.auth.rules import AccessFile
+from cacheservice.server.config import Compressing, Journaling, NamespaceSettings, Replication, Settings
 from cacheservice.server.reflection import FOR_NODES, FOR_OPERATORS, OPEN_TO_ALL
 from cacheservice.store import PartitionedStore, Store
 

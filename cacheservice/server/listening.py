@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 from cacheservice.address import split_address
-from cacheservice.http2.server import Server
+from cacheservice.rpc.http2.server import Server
 from cacheservice.server.telemetry.http import HttpServer
 
 

@@ -6,9 +6,9 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 
-from cacheservice.config import Settings
 from cacheservice.membership import Member, Phase
 from cacheservice.ring import Ring
+from cacheservice.server.config import Settings
 
 _log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 
-from cacheservice.server.services.health import Health
+from cacheservice.frontends.grpc.health import Health
 
 _log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from google.protobuf import descriptor_pool
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from cacheservice.server.rpc.methods import Methods
+from cacheservice.rpc.methods import Methods
 from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, peer_pb2, topics_pb2
 
 _REFLECTION_V1 = "grpc.reflection.v1.ServerReflection"

@@ -7,11 +7,11 @@ import logging
 import sys
 from collections.abc import Callable, Sequence
 
-from cacheservice.config import Settings
 from cacheservice.errors import NodeIdTaken
+from cacheservice.persistence.inventory import UnusableFiles
 from cacheservice.server.app import NodeServer
+from cacheservice.server.config import Settings
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
-from cacheservice.server.snapshots.inventory import UnusableFiles
 
 _log = logging.getLogger(__name__)
 

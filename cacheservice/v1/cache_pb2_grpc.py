@@ -183,7 +183,7 @@ class CacheServiceServicer(object):
         before the next one is begun; one for which it has to ask other nodes is done beside those after it. Beyond
         64 batches at work, or 1 MiB of answers that the caller does not take, the node reads no further. Not
         atomic across keys. Ends with OK when the node drains: batches not answered by then were not done.
-        tests/integration/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
+        tests/e2e/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
         the caller says that it expands compressed values itself; see Dictionary.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -87,7 +87,7 @@ class CacheServiceStub:
     before the next one is begun; one for which it has to ask other nodes is done beside those after it. Beyond
     64 batches at work, or 1 MiB of answers that the caller does not take, the node reads no further. Not
     atomic across keys. Ends with OK when the node drains: batches not answered by then were not done.
-    tests/integration/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
+    tests/e2e/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
     the caller says that it expands compressed values itself; see Dictionary.
     """
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]
@@ -147,7 +147,7 @@ class CacheServiceAsyncStub(CacheServiceStub):
     before the next one is begun; one for which it has to ask other nodes is done beside those after it. Beyond
     64 batches at work, or 1 MiB of answers that the caller does not take, the node reads no further. Not
     atomic across keys. Ends with OK when the node drains: batches not answered by then were not done.
-    tests/integration/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
+    tests/e2e/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
     the caller says that it expands compressed values itself; see Dictionary.
     """
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
@@ -258,7 +258,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         before the next one is begun; one for which it has to ask other nodes is done beside those after it. Beyond
         64 batches at work, or 1 MiB of answers that the caller does not take, the node reads no further. Not
         atomic across keys. Ends with OK when the node drains: batches not answered by then were not done.
-        tests/integration/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
+        tests/e2e/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
         the caller says that it expands compressed values itself; see Dictionary.
         """
 

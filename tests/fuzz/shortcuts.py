@@ -11,17 +11,25 @@ from google.protobuf.message import DecodeError
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.http2 import frames
-from cacheservice.http2.connection import Connection
-from cacheservice.http2.frames import MAX_BLOCK_BYTES, PREFACE, Flag, FrameKind, ProtocolError, Setting, frame
-from cacheservice.http2.header_reader import HeaderReader
-from cacheservice.http2.headers import CallStatus, block, timeout_header, trailers
-from cacheservice.http2.refused_streams import MANY
-from cacheservice.server.rpc.elements import ElementCount
-from cacheservice.server.rpc.large_fields import parse_large
+from cacheservice.rpc.elements import ElementCount
+from cacheservice.rpc.http2 import frames
+from cacheservice.rpc.http2.connection import Connection
+from cacheservice.rpc.http2.frames import (
+    MAX_BLOCK_BYTES,
+    PREFACE,
+    Flag,
+    FrameKind,
+    ProtocolError,
+    Setting,
+    frame,
+)
+from cacheservice.rpc.http2.header_reader import HeaderReader
+from cacheservice.rpc.http2.headers import CallStatus, block, timeout_header, trailers
+from cacheservice.rpc.http2.refused_streams import MANY
+from cacheservice.rpc.large_fields import parse_large
 from cacheservice.v1 import cache_pb2 as pb
-from tests.http2.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
-from tests.http2.test_header_reader import expect, read
+from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
+from tests.unit.rpc.test_header_reader import expect, read
 
 LARGE_BYTES = 20
 """Size from which a field counts as large here: no input has the megabyte that a node asks for."""

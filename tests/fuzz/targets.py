@@ -12,8 +12,15 @@ from hpack import Encoder
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import CacheServiceError
-from cacheservice.http2.connection import Connection
-from cacheservice.http2.frames import (
+from cacheservice.frontends.grpc.exchange import requests
+from cacheservice.membership import Member, Membership, MembershipConfig
+from cacheservice.membership.messages import Received
+from cacheservice.node.operations import Change
+from cacheservice.node.shard.columns import rows_of
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.rpc.http2.connection import Connection
+from cacheservice.rpc.http2.frames import (
     PREFACE,
     ErrorCode,
     Flag,
@@ -24,24 +31,17 @@ from cacheservice.http2.frames import (
     settings,
     window_update,
 )
-from cacheservice.http2.headers import END, request_headers
-from cacheservice.http2.server import Server
-from cacheservice.http2.stream import Stream
-from cacheservice.membership import Member, Membership, MembershipConfig
-from cacheservice.membership.messages import Received
-from cacheservice.node.shard.columns import rows_of
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.operations import Change
-from cacheservice.node.shard.shard import Shard
+from cacheservice.rpc.http2.headers import END, request_headers
+from cacheservice.rpc.http2.server import Server
+from cacheservice.rpc.http2.stream import Stream
+from cacheservice.rpc.parsing import parsed
 from cacheservice.server.codecs import columns, copies, decode, encode, gossip, peer, watch
 from cacheservice.server.codecs.operations import operation_from_proto
-from cacheservice.server.rpc.parsing import parsed
-from cacheservice.server.services.exchange import requests
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from tests.fuzz import shortcuts
-from tests.http2.both_ends import Heard, joining
+from tests.unit.rpc.both_ends import Heard, joining
 
 NOW = 1_700_000_000_000
 STORE_BYTES = 1 << 18

@@ -10,22 +10,21 @@ from math import inf
 from random import Random
 
 from cacheservice.clock import Clock
-from cacheservice.config import Settings
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
-from cacheservice.node.snapshots.blocks import (
+from cacheservice.persistence.blocks import (
     FENCES,
     KEPT,
     OLDER,
     SnapshotBlock,
     blocks_of,
 )
-from cacheservice.node.snapshots.capture import capture
-from cacheservice.node.snapshots.companions import Companions, CompanionWatch
-from cacheservice.node.snapshots.late import LateRestore
-from cacheservice.node.snapshots.restoring import (
+from cacheservice.persistence.capture import capture
+from cacheservice.persistence.companions import Companions, CompanionWatch
+from cacheservice.persistence.late import LateRestore
+from cacheservice.persistence.restoring import (
     AHEAD_SECONDS,
     WITH_GAP_MS,
     JournalBlock,
@@ -37,7 +36,8 @@ from cacheservice.node.snapshots.restoring import (
     restore,
     wait_for,
 )
-from cacheservice.server.snapshots.snapshots import LOOK_SECONDS
+from cacheservice.persistence.snapshots import LOOK_SECONDS
+from cacheservice.server.config import Settings
 from cacheservice.store import Dictionary
 
 BLOCK_SECONDS = 0.001

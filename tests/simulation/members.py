@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from cacheservice.node.collections.held import Held
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
     Delete,

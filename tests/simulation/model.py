@@ -9,9 +9,7 @@ from random import Random
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.batches import Batches
-from cacheservice.node.routing import MAX_HOPS
-from cacheservice.node.scatter_gather import there
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     Answer,
     Delete,
     DeleteAnswer,
@@ -24,6 +22,8 @@ from cacheservice.node.shard.operations import (
     SetAnswer,
     WriteCollection,
 )
+from cacheservice.node.routing import MAX_HOPS
+from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.tombstones import (
     FENCE_BYTES,
     MAX_FENCE_BYTES,

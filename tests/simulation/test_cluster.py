@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from cacheservice.membership import State
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     Get,
     GetAnswer,
     GetOutcome,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cacheservice.node.shard.operations import CollectionOutcome, Get, GetAnswer
+from cacheservice.node.operations import CollectionOutcome, Get, GetAnswer
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.test_collections import simulate

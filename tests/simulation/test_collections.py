@@ -11,8 +11,8 @@ import pytest
 from cacheservice.errors import CollectionTooLarge
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.lists import PackedList
+from cacheservice.node.operations import Change, CollectionRead, CollectionWritten
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.operations import Change, CollectionRead, CollectionWritten
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.test_snapshots import TIMEOUT_MS, crash_all, start_all, stop_all

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from cacheservice.node.batches import Batches
+from cacheservice.node.operations import Change, GetOutcome
 from cacheservice.node.scatter_gather import there
-from cacheservice.node.shard.operations import Change, GetOutcome
 from cacheservice.store import Entry
 from cacheservice.store.entry import cost_in_bytes, pack
 from tests.simulation.virtual_time import run

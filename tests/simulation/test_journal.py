@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.operations import Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.operations import Set
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement

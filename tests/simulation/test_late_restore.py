@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.operations import Delete, Increment, Operation, Set, Touch
 from cacheservice.node.shard import tombstones
-from cacheservice.node.shard.operations import Delete, Increment, Operation, Set, Touch
 from cacheservice.node.shard.tombstones import FenceKind
-from cacheservice.node.snapshots import capture
+from cacheservice.persistence import capture
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
 from tests.simulation.test_snapshots import (

@@ -14,8 +14,7 @@ from typing import Any, TypeVar
 import pytest
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     Answer,
     Delete,
     DeleteAnswer,
@@ -26,6 +25,7 @@ from cacheservice.node.shard.operations import (
     Release,
     Set,
 )
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.test_elasticity import QUIET_SECONDS, Chaos

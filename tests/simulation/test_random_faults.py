@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     Delete,
     DeleteAnswer,
     Get,

@@ -8,9 +8,9 @@ from itertools import compress
 
 import pytest
 
+from cacheservice.node.operations import Delete, Get, GetAnswer, GetOutcome, Increment, Set, SetAnswer
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.operations import Delete, Get, GetAnswer, GetOutcome, Increment, Set, SetAnswer
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.virtual_time import VirtualTimeLoop, run
 from tests.simulation.world import SimNode, World

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from cacheservice.errors import CacheServiceError, OutcomeUnknown
 from cacheservice.node.node import Node
-from cacheservice.node.topics.backlog import NO_POSITION, Delivery, MessagePosition
-from cacheservice.node.topics.topics import Topics
-from cacheservice.node.topics.transport import Interest
+from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition
+from cacheservice.node.pubsub.topics import Topics
+from cacheservice.node.pubsub.transport import Interest
 from tests.simulation.world import SimNode, World
 
 Result = TypeVar("Result")

@@ -34,15 +34,15 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.forwarding import Forwarding
 from cacheservice.node.node import Node, NodeConfig
+from cacheservice.node.operations import Answer, Change, Operation
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.operations import Answer, Change, Operation
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence
-from cacheservice.node.snapshots.late import LateRestore
+from cacheservice.persistence.late import LateRestore
 from cacheservice.ring import Ring
 from cacheservice.store import Store
 from tests.simulation.disks import Disks

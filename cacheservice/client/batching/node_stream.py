@@ -23,9 +23,9 @@ from cacheservice.client.batching.reconnect import keep_open
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.dictionaries import ReceivedDictionaries, WriteDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
-from cacheservice.http2.calls import ClientCall
 from cacheservice.limits import SLOW_SECONDS
 from cacheservice.otel import TracedFuture
+from cacheservice.rpc.http2.calls import ClientCall
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.nodes import error_of
 from cacheservice.errors import CacheServiceError, NotReady, Unavailable
-from cacheservice.http2.calls import CallFailed, ClientCall, ConnectFailed
-from cacheservice.http2.channel import CONNECT_SECONDS
+from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
+from cacheservice.rpc.http2.channel import CONNECT_SECONDS
 
 if TYPE_CHECKING:
     from cacheservice.client.batching.node_stream import NodeStream

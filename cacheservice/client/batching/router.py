@@ -28,9 +28,9 @@ from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import CacheServiceError, NotReady, Unauthenticated, Unavailable, Unimplemented
-from cacheservice.http2.protocol import PROBE_SECONDS
 from cacheservice.otel import TracedFuture, sdk
 from cacheservice.ring import Ring
+from cacheservice.rpc.http2.protocol import PROBE_SECONDS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 

@@ -13,9 +13,9 @@ from cacheservice.compressed import (
     dictionary_number,
     has_zstandard,
 )
-from cacheservice.http2.headers import block
 from cacheservice.limits import MAX_BATCH
 from cacheservice.namespace import namespace_of
+from cacheservice.rpc.http2.headers import block
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD
 

@@ -20,9 +20,9 @@ from cacheservice.errors import (
     TooFewReplicas,
     Unavailable,
 )
-from cacheservice.http2.calls import CallFailed, ConnectFailed
-from cacheservice.http2.headers import block
 from cacheservice.otel import sdk
+from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
+from cacheservice.rpc.http2.headers import block
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 from cacheservice.wire import CLUSTER_HEADER, from_call
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.http2.calls import CallFailed
 from cacheservice.otel import apart
+from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.v1.cluster_pb2 import (
     DescribeRequest,
     Topology,

@@ -12,8 +12,8 @@ from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.near_cache.copies import Copies
 from cacheservice.errors import Unavailable
-from cacheservice.http2.calls import CallFailed
 from cacheservice.remote_clock import RemoteClock
+from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.v1 import cache_pb2 as pb
 
 _UNHEARD = (0.0, 0)

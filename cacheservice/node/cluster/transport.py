@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol
 
+from cacheservice.node.operations import Answer, Change, Operation
 from cacheservice.node.shard.columns import Reads, Row, Writes
-from cacheservice.node.shard.operations import Answer, Change, Operation
 from cacheservice.node.shard.tombstones import Fence
 
 

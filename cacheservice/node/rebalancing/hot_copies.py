@@ -11,8 +11,8 @@ import asyncio
 
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.transfer import COMPARED_AT_A_TIME, Transfer
-from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.shard import Shard
 
 HOT_PART = 4

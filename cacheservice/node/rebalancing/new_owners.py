@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.shard.operations import Change
+from cacheservice.node.operations import Change
 from cacheservice.ring import SLOTS, slot_of
 
 ByNode = dict[str, list[Change]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from cacheservice.node.shard.operations import Change
+from cacheservice.node.operations import Change
 
 KEYS_AT_A_TIME: Final = 512
 """Maximum number of entries in a batch, which the other node stores in a single step."""

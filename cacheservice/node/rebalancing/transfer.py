@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.transport import Transport
+from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.outgoing import batches
-from cacheservice.node.shard.operations import Change
 from cacheservice.node.shard.shard import Shard
 
 COMPARED_AT_A_TIME = 1_000

@@ -9,11 +9,7 @@ from functools import partial
 from cacheservice.errors import CacheServiceError, OutcomeUnknown, TooFewReplicas, shown
 from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.rebalancing.ownership import Ownership
-from cacheservice.node.replication.replicator import ReplicatedWrites, Written
-from cacheservice.node.shard.answer_size import ROW_BYTES, answer_bytes, beyond, is_pop, too_large
-from cacheservice.node.shard.journal import Journal
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     NO_WRITES,
     Answer,
     Change,
@@ -33,6 +29,10 @@ from cacheservice.node.shard.operations import (
     WriteCollection,
     may_repeat,
 )
+from cacheservice.node.rebalancing.ownership import Ownership
+from cacheservice.node.replication.replicator import ReplicatedWrites, Written
+from cacheservice.node.shard.answer_size import ROW_BYTES, answer_bytes, beyond, is_pop, too_large
+from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard
 
 

@@ -13,12 +13,12 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.peers import Peers, RequestBudget, patience_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
+from cacheservice.node.operations import Answer, Change, Operation, bytes_in, keys_of
 from cacheservice.node.rebalancing.outgoing import batches
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.own_operations import OwnOperations
 from cacheservice.node.replication.replicator import CopyCounts, ReplicatedWrites, Replicator, Sent, Written
-from cacheservice.node.shard.operations import Answer, Change, Operation, bytes_in, keys_of
 from cacheservice.node.shard.shard import Shard
 
 HINTS_AT_A_TIME = 500

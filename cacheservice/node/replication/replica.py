@@ -7,11 +7,11 @@ from functools import partial
 
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.deferred import MaybeDeferred
+from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.rebalancing.ownership import Warmup
 from cacheservice.node.rebalancing.spare_copies import SpareCopies
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.journal import Journal
-from cacheservice.node.shard.operations import Change, bytes_in
 from cacheservice.node.shard.shard import Shard
 
 LARGEST_OVERHEAD = 2_048

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     Answer,
     CollectionRead,
     CollectionWritten,

@@ -13,9 +13,7 @@ from cacheservice.node.collections.expiry import expire_with_fields, own_expiry
 from cacheservice.node.collections.form import HASH, check_count, check_size, count_in, kind_at, wrong_kind
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.held import ID_SECONDS, NO_IDS, Held, start_of
-from cacheservice.node.shard.entries import VersionedEntries, is_there
-from cacheservice.node.shard.leases import version_in
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     Change,
     CollectionOutcome,
     CollectionRead,
@@ -23,6 +21,8 @@ from cacheservice.node.shard.operations import (
     ReadCollection,
     WriteCollection,
 )
+from cacheservice.node.shard.entries import VersionedEntries, is_there
+from cacheservice.node.shard.leases import version_in
 from cacheservice.store import (
     Entry,
     Packed,

@@ -13,9 +13,9 @@ from itertools import repeat
 from typing import TypeVar
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.operations import Answer, DeleteAnswer, GetAnswer, SetAnswer
 from cacheservice.node.shard.answer_size import ROW_BYTES, beyond, too_large
 from cacheservice.node.shard.leases import Failure, Lease
-from cacheservice.node.shard.operations import Answer, DeleteAnswer, GetAnswer, SetAnswer
 from cacheservice.store import Dictionary
 
 Errors = dict[int, CacheServiceError]

@@ -10,10 +10,10 @@ from cacheservice.clock import Clock, HybridLogicalClock
 from cacheservice.errors import ResourceExhausted
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Patch
+from cacheservice.node.operations import Change, GetOutcome, NotStored
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import Leases, version_in
-from cacheservice.node.shard.operations import Change, GetOutcome, NotStored
 from cacheservice.node.shard.tombstones import Fence, Fences, Tombstones
 from cacheservice.store import (
     Freshness,

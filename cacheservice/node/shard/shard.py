@@ -13,17 +13,7 @@ from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.expiry import expire_with_fields
 from cacheservice.node.collections.held import NO_IDS, start_of
 from cacheservice.node.counters import added
-from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond, is_pop
-from cacheservice.node.shard.collections import MAX_COLLECTION_BYTES, Collections
-from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Row
-from cacheservice.node.shard.compression import Compression
-from cacheservice.node.shard.entries import VersionedEntries, is_there, outcome_of
-from cacheservice.node.shard.hot_keys import HOT_MS, HotKeyDetector
-from cacheservice.node.shard.hourly_reads import HourlyReads
-from cacheservice.node.shard.leases import EARLIEST_LOADS, Failure, Lease, version_in
-from cacheservice.node.shard.load_limits import LoadLimits
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     NO_WRITES,
     TO_LOAD,
     Change,
@@ -51,6 +41,16 @@ from cacheservice.node.shard.operations import (
     Value,
     WriteCollection,
 )
+from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond, is_pop
+from cacheservice.node.shard.collections import MAX_COLLECTION_BYTES, Collections
+from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Row
+from cacheservice.node.shard.compression import Compression
+from cacheservice.node.shard.entries import VersionedEntries, is_there, outcome_of
+from cacheservice.node.shard.hot_keys import HOT_MS, HotKeyDetector
+from cacheservice.node.shard.hourly_reads import HourlyReads
+from cacheservice.node.shard.leases import EARLIEST_LOADS, Failure, Lease, version_in
+from cacheservice.node.shard.load_limits import LoadLimits
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.traffic import DELETE, WRITE, Traffic, TrafficCounters
 from cacheservice.store import (
     VIEWED_BYTES,

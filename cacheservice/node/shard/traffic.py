@@ -8,9 +8,9 @@ from random import Random
 from typing import Final
 
 from cacheservice.namespace import namespace_of
+from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.hot_keys import HotKeyDetector
 from cacheservice.node.shard.hourly_reads import HourlyReads
-from cacheservice.node.shard.operations import GetOutcome
 from cacheservice.node.shard.sampler import Sampler
 
 CALLER: Final = ContextVar("cacheservice_caller", default="")

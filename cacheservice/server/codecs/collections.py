@@ -15,7 +15,7 @@ from cacheservice.node.collections.held import Held
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet, intersection, union
 from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet, ScoreRange
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     CollectionOutcome,
     CollectionRead,
     CollectionWritten,

@@ -9,8 +9,8 @@ from typing import Final, TypeVar, cast
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
+from cacheservice.node.operations import Answer
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
-from cacheservice.node.shard.operations import Answer
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2 as pb

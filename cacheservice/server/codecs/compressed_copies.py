@@ -12,7 +12,7 @@ from zstandard import ZstdError
 
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.errors import InvalidArgument, Unavailable
-from cacheservice.node.shard.operations import Change
+from cacheservice.node.operations import Change
 from cacheservice.server.codecs.columns import dictionaries_in, listed
 from cacheservice.store import Dictionary, HeldEntry, Packed, is_collection, value_start
 from cacheservice.v1 import cache_pb2 as pb

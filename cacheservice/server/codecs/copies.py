@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.shard.operations import Change
+from cacheservice.node.operations import Change
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import are_plain, listed
 from cacheservice.store import Entry, Packed, dead_before, pack_all_plain, unpack_all_plain

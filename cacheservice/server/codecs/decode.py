@@ -12,8 +12,7 @@ from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_BYTES, MAX_KEY_BYTES, 
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.form import check_size
 from cacheservice.node.collections.held import MAX_IDS_BYTES
-from cacheservice.node.shard.hourly_reads import HOURS
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     TO_COPY,
     TO_LOAD,
     Answer,
@@ -27,8 +26,9 @@ from cacheservice.node.shard.operations import (
     Touch,
     Value,
 )
+from cacheservice.node.shard.hourly_reads import HOURS
+from cacheservice.rpc.large_fields import ViewedMessage
 from cacheservice.server.codecs.page_token import from_token
-from cacheservice.server.rpc.large_fields import ViewedMessage
 from cacheservice.v1 import admin_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 

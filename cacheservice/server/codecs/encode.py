@@ -8,8 +8,7 @@ from typing import TypeAlias
 from cacheservice.node.collections.expiry import own_expiry
 from cacheservice.node.collections.form import kind_at
 from cacheservice.node.collections.held import start_of
-from cacheservice.node.shard.leases import Failure
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
     DeleteAnswer,
@@ -21,6 +20,7 @@ from cacheservice.node.shard.operations import (
     SetAnswer,
     TouchAnswer,
 )
+from cacheservice.node.shard.leases import Failure
 from cacheservice.node.shard.sweeps import Page
 from cacheservice.server.codecs import collections
 from cacheservice.server.codecs.page_token import to_token

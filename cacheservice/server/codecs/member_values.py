@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.shard.operations import GetOutcome
+from cacheservice.node.operations import GetOutcome
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.wire import to_status
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.shard.operations import Operation
+from cacheservice.node.operations import Operation
 from cacheservice.server.codecs import collections, decode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2 as pb

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cacheservice.node.shard.leases import Failure, Lease
-from cacheservice.node.shard.operations import (
+from cacheservice.node.operations import (
     TO_COPY,
     Answer,
     Delete,
@@ -29,6 +28,7 @@ from cacheservice.node.shard.operations import (
     TouchAnswer,
     WriteCollection,
 )
+from cacheservice.node.shard.leases import Failure, Lease
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.server.codecs import collections
 from cacheservice.v1 import cache_pb2, peer_pb2

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.topics.backlog import NO_POSITION, Delivery, MessagePosition
-from cacheservice.node.topics.transport import Interest
+from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition
+from cacheservice.node.pubsub.transport import Interest
+from cacheservice.rpc.large_fields import ViewedMessage
 from cacheservice.server.codecs.decode import key_
-from cacheservice.server.rpc.large_fields import ViewedMessage
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
 

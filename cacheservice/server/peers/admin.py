@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cacheservice.errors import InvalidArgument, Unavailable, shown
-from cacheservice.grpc_channel import stub
-from cacheservice.http2.calls import CallFailed
 from cacheservice.membership import Member
+from cacheservice.rpc.channel import stub
+from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import admin_pb2 as pb

@@ -9,10 +9,10 @@ from functools import partial
 from weakref import WeakSet
 
 from cacheservice.certificates import Certificates
-from cacheservice.grpc_channel import node_connector
-from cacheservice.http2.channel import CONNECT_SECONDS, Channel
-from cacheservice.http2.connect import Connector
-from cacheservice.http2.memory_budget import MemoryBudget
+from cacheservice.rpc.channel import node_connector
+from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel
+from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.server.peers.stream import OpenStream, PeerStream
 from cacheservice.wire import PEER_EXCHANGE
 

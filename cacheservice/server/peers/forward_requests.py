@@ -7,7 +7,7 @@ from typing import Final
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.shard.operations import Answer, Operation, ReadCollection, Set, WriteCollection
+from cacheservice.node.operations import Answer, Operation, ReadCollection, Set, WriteCollection
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.server.codecs.columns import listed
 from cacheservice.server.codecs.peer import answer_from_proto, fill_operation

@@ -17,9 +17,6 @@ from cacheservice.errors import (
     ProtocolMismatch,
     shown,
 )
-from cacheservice.grpc_channel import stub
-from cacheservice.http2.calls import CallFailed
-from cacheservice.http2.channel import Channel
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL, Member, Membership, Phase, State
 from cacheservice.membership.messages import (
     Enter,
@@ -38,6 +35,9 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
+from cacheservice.rpc.channel import stub
+from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.http2.channel import Channel
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.refusals import Refusals

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from cacheservice.clock import Clock
-from cacheservice.config import Settings
 from cacheservice.membership import Member
+from cacheservice.server.config import Settings
 
 
 class OtherReplicas:

@@ -27,10 +27,10 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SLOW_SECONDS
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.shard.operations import Change
+from cacheservice.node.operations import Change
+from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs import copies
 from cacheservice.server.codecs.compressed_copies import CopyCompressor
-from cacheservice.server.rpc.traces import TRACES
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import from_status
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 
-from cacheservice.http2.calls import CallFailed, ClientCall, ConnectFailed
+from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.server.peers.requests import RequestBatcher
 from cacheservice.wire import from_call
 

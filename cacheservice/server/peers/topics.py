@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from cacheservice.node.topics.backlog import Delivery, MessagePosition
-from cacheservice.node.topics.transport import Interest
+from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
+from cacheservice.node.pubsub.transport import Interest
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.peers.requests import PeerHeaders, PeerRequest
 from cacheservice.v1 import peer_pb2

@@ -12,8 +12,8 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import OWNERS, REPLICAS, WaitingFor
+from cacheservice.node.operations import Answer, Change, Operation
 from cacheservice.node.shard.columns import Reads, Row, Writes
-from cacheservice.node.shard.operations import Answer, Change, Operation
 from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.server.codecs import columns as column_codec

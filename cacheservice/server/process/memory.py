@@ -18,9 +18,9 @@ from itertools import chain
 from pathlib import Path
 from threading import Event, Thread
 
-from cacheservice.http2.headers import trailers
-from cacheservice.http2.memory_budget import MemoryBudget
-from cacheservice.server.rpc.statuses import call_status, no_room
+from cacheservice.rpc.http2.headers import trailers
+from cacheservice.rpc.http2.memory_budget import MemoryBudget
+from cacheservice.rpc.statuses import call_status, no_room
 from cacheservice.store import PartitionedStore, Store
 
 _log = logging.getLogger(__name__)

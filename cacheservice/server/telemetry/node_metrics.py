@@ -11,20 +11,20 @@ from dataclasses import dataclass, field
 from opentelemetry.sdk.metrics.export import Metric
 
 from cacheservice.certificates import Certificates
-from cacheservice.config import Settings
 from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.deferred import REASONS
 from cacheservice.node.node import Node
-from cacheservice.node.shard.operations import GetOutcome
+from cacheservice.node.operations import GetOutcome
+from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.shard.sweeps import COUNTS_ONE_IN, NamespaceSize
 from cacheservice.node.shard.traffic import TrafficCounters
-from cacheservice.node.topics.topics import Topics
 from cacheservice.otel import Labels
-from cacheservice.server.access.access import Access
+from cacheservice.persistence.snapshots import SnapshotStats
+from cacheservice.rpc.requests import Admission
+from cacheservice.server.auth.access import Access
+from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
-from cacheservice.server.rpc.requests import Admission
-from cacheservice.server.snapshots.snapshots import SnapshotStats
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls

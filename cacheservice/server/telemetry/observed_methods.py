@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 
-from cacheservice.server.rpc.methods import Methods
+from cacheservice.rpc.methods import Methods
 from cacheservice.server.telemetry.timing import UnaryMethod
 
 Observe = Callable[[str, UnaryMethod], UnaryMethod]

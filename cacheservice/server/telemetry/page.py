@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from google.protobuf.json_format import MessageToDict
 
-from cacheservice.config import Settings
 from cacheservice.errors import CacheServiceError
-from cacheservice.http2.calls import CallFailed
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
+from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.server.config import Settings
 from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip

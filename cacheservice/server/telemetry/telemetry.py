@@ -12,19 +12,19 @@ from typing import Any
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
 from cacheservice.certificates import Certificates
-from cacheservice.config import Settings
+from cacheservice.frontends.grpc.health import Health
 from cacheservice.node.node import Node
-from cacheservice.node.topics.topics import Topics
+from cacheservice.node.pubsub.topics import Topics
 from cacheservice.otel import SCOPE
-from cacheservice.server.access.access import Access
+from cacheservice.persistence.snapshots import SnapshotStats
+from cacheservice.rpc.methods import Methods
+from cacheservice.rpc.requests import Admission, MaybePending
+from cacheservice.server.auth.access import Access
+from cacheservice.server.config import Settings
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.server.readiness import READINESS
-from cacheservice.server.rpc.methods import Methods
-from cacheservice.server.rpc.requests import Admission, MaybePending
-from cacheservice.server.services.health import Health
-from cacheservice.server.snapshots.snapshots import SnapshotStats
 from cacheservice.server.telemetry.http import HttpServer, Response
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
 from cacheservice.server.telemetry.observed_methods import Observe, ObservedMethods

@@ -12,8 +12,8 @@ from typing import Any, Final, Protocol
 from cacheservice.node.deferred import CALL_WAITS, CallWaits
 from cacheservice.node.shard.sampler import Sampler
 from cacheservice.node.shard.traffic import CALLER
-from cacheservice.server.rpc.context import seconds_since_arrival
-from cacheservice.server.rpc.requests import LATE_SECONDS, MaybePending, PendingAnswer, is_awaitable
+from cacheservice.rpc.context import seconds_since_arrival
+from cacheservice.rpc.requests import LATE_SECONDS, MaybePending, PendingAnswer, is_awaitable
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.series import DurationHistograms
 from cacheservice.server.telemetry.slow_calls import Described, SlowCalls, first_key

@@ -22,9 +22,9 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from cacheservice.limits import MAX_TRACES
 from cacheservice.otel import SCOPE, traceparent
-from cacheservice.server.rpc.context import Context, stream_of
-from cacheservice.server.rpc.requests import MaybePending, PendingAnswer
-from cacheservice.server.rpc.traces import HEADER, TRACES, caller_context
+from cacheservice.rpc.context import Context, stream_of
+from cacheservice.rpc.requests import MaybePending, PendingAnswer
+from cacheservice.rpc.traces import HEADER, TRACES, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
 

@@ -1,0 +1,211 @@
+"""AdminService: statistics of this node, and commands to drain and flush it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
+
+from cacheservice.clock import Clock
+from cacheservice.errors import ClusterIdMismatch
+from cacheservice.node.node import Node
+from cacheservice.node.shard.sweeps import NamespaceSize
+from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.traffic import TrafficCounters
+from cacheservice.persistence.snapshots import Snapshots
+from cacheservice.rpc.context import Context, time_left_ms
+from cacheservice.rpc.requests import Admission
+from cacheservice.server.codecs import decode
+from cacheservice.server.config import Settings
+from cacheservice.store import FACTORS, Store
+from cacheservice.v1 import admin_pb2 as pb
+from cacheservice.v1.admin_pb2_grpc import AdminServiceServicer
+
+
+@dataclass(frozen=True, slots=True)
+class Drained:
+    """What became of the entries of a node that has left the cluster."""
+
+    handed_off: int
+    """Number of entries given to other nodes since this one started."""
+    left_behind: int
+    """Number of entries that no other node has, for lack of time or of room."""
+
+
+NAMESPACES_TOLD = 100
+
+
+class AdminServicer(AdminServiceServicer):
+    def __init__(
+        self,
+        node: Node,
+        settings: Settings,
+        admission: Admission,
+        clock: Clock,
+        drain: Callable[[float], Awaitable[Drained]],
+        slow_calls: Callable[[], Iterable[pb.SlowCall]],
+        snapshots: Snapshots,
+        relay: Callable[[pb.RelayRequest, float], Awaitable[pb.RelayResponse]],
+    ) -> None:
+        self._relay = relay
+        self._slow_calls = slow_calls
+        self._snapshots = snapshots
+        self._settings = settings
+        self._drain = drain
+        self._node = node
+        self._admission = admission
+        self._clock = clock
+        self._started = clock.now_ms()
+
+    async def Stats(self, request: pb.StatsRequest, context: Context) -> pb.StatsResponse:
+        parts = self._node.shard.store.parts
+        stores = list(parts.values())
+        usage = await self._node.sweeps.usage(NAMESPACES_TOLD)
+        leases = self._node.shard.leases.stats
+        return pb.StatsResponse(
+            node_id=self._settings.node_id,
+            uptime_seconds=(self._clock.now_ms() - self._started) / 1_000,
+            entries=sum(map(len, stores)),
+            bytes=sum(store.bytes for store in stores),
+            max_bytes=sum(store.max_bytes for store in stores),
+            policy=parts[""].policy,
+            hits=sum(store.stats.hits for store in stores),
+            misses=sum(store.stats.misses for store in stores),
+            sets=sum(store.stats.sets for store in stores),
+            deletes=sum(store.stats.deletes for store in stores),
+            evictions=sum(store.stats.evictions for store in stores),
+            expirations=sum(store.stats.expirations for store in stores),
+            forwarded=self._node.stats.forwarded,
+            failovers=self._node.stats.failovers,
+            replication_failures=self._node.replicator.failures,
+            refused=self._admission.refused,
+            tombstones=len(self._node.shard.tombstones),
+            hints=len(self._node.replicator.hints),
+            handed_off=self._node.handoff.handed_off,
+            too_far_ahead=self._node.shard.too_far_ahead,
+            leases_granted=leases.granted,
+            early_refreshes=leases.early,
+            fills_refused=leases.refused,
+            loads_failed=leases.failed,
+            waiting=self._node.lease_waits.waiting,
+            loads_delayed=leases.delayed,
+            let_go=self._node.handoff.let_go,
+            left_to_hand_off=self._node.handoff.left_behind(),
+            parts=[_part(namespace, store) for namespace, store in parts.items()],
+            namespaces=_namespaces(usage, self._node.shard.traffic()),
+            callers=[
+                pb.CallerUsage(
+                    caller=name,
+                    hits=some.hits,
+                    misses=some.misses,
+                    saved_seconds=some.saved_ms / 1_000,
+                )
+                for name, some in self._node.shard.traffic_by_caller().items()
+                if any(some.reads)
+            ],
+            slow_calls=self._slow_calls(),
+            ring_epoch=self._node.ring_epoch(),
+        )
+
+    async def Drain(self, request: pb.DrainRequest, context: Context) -> pb.DrainResponse:
+        drained = await self._drain(decode.drain_seconds(request) or self._settings.drain_seconds)
+        return pb.DrainResponse(
+            handed_off=drained.handed_off,
+            left_behind=drained.left_behind,
+            ring_epoch=self._node.ring_epoch(),
+        )
+
+    async def Flush(self, request: pb.FlushRequest, context: Context) -> pb.FlushResponse:
+        if request.cluster_id != self._settings.cluster_id:
+            raise ClusterIdMismatch.of(self._settings.cluster_id, request.cluster_id)
+        with self._admission:
+            timeout_ms = time_left_ms(context, round(self._settings.default_timeout_seconds * 1_000))
+            done = await self._node.invalidations.invalidate(FenceKind.PREFIX, "", timeout_ms)
+        return pb.FlushResponse(
+            removed=done.removed, unreachable=done.unreachable, ring_epoch=self._node.ring_epoch()
+        )
+
+    async def HotKeys(self, request: pb.HotKeysRequest, context: Context) -> pb.HotKeysResponse:
+        limit = decode.keys_limit(request)
+        if hour := decode.hour(request):
+            most = self._node.shard.hourly_reads().most_read(hour)
+            return pb.HotKeysResponse(
+                keys=[pb.HotKey(key=key, reads=reads) for key, reads in most[: request.limit or None]],
+                ring_epoch=self._node.ring_epoch(),
+            )
+        return pb.HotKeysResponse(
+            keys=[
+                pb.HotKey(key=key, operations_per_second=rate)
+                for key, rate in self._node.shard.hot_keys(limit)
+            ],
+            ring_epoch=self._node.ring_epoch(),
+        )
+
+    async def BigKeys(self, request: pb.BigKeysRequest, context: Context) -> pb.BigKeysResponse:
+        largest = await self._node.sweeps.largest(decode.keys_limit(request))
+        return pb.BigKeysResponse(
+            keys=[pb.BigKey(key=key, bytes=size) for key, size in largest],
+            ring_epoch=self._node.ring_epoch(),
+        )
+
+    async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
+        written = await self._snapshots.write(self._node)
+        return pb.SnapshotResponse(
+            entries=written.entries,
+            bytes=written.size,
+            path=str(written.path),
+            ring_epoch=self._node.ring_epoch(),
+        )
+
+    async def Relay(self, request: pb.RelayRequest, context: Context) -> pb.RelayResponse:
+        timeout_ms = time_left_ms(context, round(self._settings.default_timeout_seconds * 1_000))
+        response = await self._relay(request, timeout_ms / 1_000)
+        response.ring_epoch = self._node.ring_epoch()
+        return response
+
+
+def _namespaces(
+    usage: Mapping[str, NamespaceSize], traffic: Mapping[str, TrafficCounters]
+) -> list[pb.NamespaceUsage]:
+    """Combines what namespaces occupy with their reads. Some have only one of the two."""
+    told = []
+    for name in dict.fromkeys((*usage, *(name for name, some in traffic.items() if any(some.reads)))):
+        entries, size, saved = usage.get(name, (0, 0, 0))
+        some = traffic.get(name) or TrafficCounters()
+        told.append(
+            pb.NamespaceUsage(
+                namespace=name,
+                entries=entries,
+                bytes=size,
+                saved_bytes=saved,
+                hits=some.hits,
+                misses=some.misses,
+                saved_seconds=some.saved_ms / 1_000,
+            )
+        )
+    return told
+
+
+def _part(namespace: str, store: Store) -> pb.StorePart:
+    stats = store.stats
+    hit_ratio = stats.hits / stats.reads if stats.reads else 0.0
+    return pb.StorePart(
+        namespace=namespace,
+        policy=store.policy,
+        entries=len(store),
+        bytes=store.bytes,
+        max_bytes=store.max_bytes,
+        limit_bytes=store.limit,
+        hits=stats.hits,
+        misses=stats.misses,
+        sets=stats.sets,
+        deletes=stats.deletes,
+        evictions=stats.evictions,
+        expired_on_access=stats.expired_on_access,
+        expired_unseen=stats.expired_unseen,
+        invalidated=stats.invalidated,
+        estimates=[
+            pb.MemoryEstimate(factor=factor, hit_ratio=store.curve.estimate(factor, hit_ratio))
+            for factor in FACTORS
+            if factor != 1 and stats.reads
+        ],
+    )

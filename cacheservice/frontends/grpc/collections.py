@@ -1,0 +1,54 @@
+"""CollectionService: sorted sets, hashes, lists and sets."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cacheservice.frontends.grpc.single_operations import SingleOperations
+from cacheservice.node.batches import Batches
+from cacheservice.node.node import Node
+from cacheservice.node.scatter_gather import there
+from cacheservice.rpc.context import Context, stream_of, time_left_ms
+from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.statuses import no_room
+from cacheservice.server.auth.access import Access
+from cacheservice.server.codecs import collections as codec
+from cacheservice.server.config import Settings
+from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.v1.collections_pb2_grpc import CollectionServiceServicer
+
+
+class CollectionServicer(CollectionServiceServicer):
+    def __init__(
+        self, node: Node, batches: Batches, settings: Settings, admission: Admission, access: Access
+    ) -> None:
+        self._batches = batches
+        self._max_collection_bytes = node.shard.max_collection_bytes
+        self._admission = admission
+        self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
+        self._single = SingleOperations(node, admission, access, self._default_timeout_ms)
+
+    def _execute(self, request: Any, context: Context) -> Any:
+        return self._single.execute(codec.decode(request), codec.response, context)
+
+    SortedSetAdd = SortedSetIncrement = SortedSetRemove = SortedSetScores = _execute
+    HashSet = HashGet = HashRemove = HashIncrement = _execute
+    ListPush = ListRange = _execute
+    SetAdd = SetRemove = SetContains = SetMembers = SetCombine = _execute
+
+    def ListPop(self, request: pb.ListPopRequest, context: Context) -> Any:
+        if not stream_of(context).has_room_for(self._max_collection_bytes):
+            raise no_room()
+        return self._execute(request, context)
+
+    def SortedSetRange(self, request: pb.SortedSetRangeRequest, context: Context) -> Any:
+        if request.HasField("values_under"):
+            return self._range_with_values(request, context)
+        return self._execute(request, context)
+
+    async def _range_with_values(self, request: pb.SortedSetRangeRequest, context: Context) -> Any:
+        operation = self._single.permit(context)(codec.decode(request))
+        timeout_ms = time_left_ms(context, self._default_timeout_ms)
+        with self._admission:
+            answers = await there(self._batches.execute((operation,), timeout_ms))
+        return self._single.answer(answers, codec.response)

@@ -1,0 +1,70 @@
+"""PeerService: requests from other nodes. Those on streams are served by `requests`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from cacheservice.clock import Clock
+from cacheservice.frontends.grpc.peer_exchange import OwnedExchange, PeerExchange
+from cacheservice.frontends.grpc.scan import ClusterScan
+from cacheservice.node.batches import LocalBatches
+from cacheservice.node.node import Node
+from cacheservice.rpc.context import Context, stream_of
+from cacheservice.rpc.requests import Admission
+from cacheservice.server.auth.access import Access
+from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import peer as peer_codec
+from cacheservice.server.config import Settings
+from cacheservice.server.peers.gossip import Gossip
+from cacheservice.v1 import peer_pb2
+from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer
+
+_Answer = peer_pb2.PeerServiceExchangeResponse
+
+
+class PeerServicer(PeerServiceServicer):
+    def __init__(
+        self,
+        node: Node,
+        gossip: Gossip,
+        clock: Clock,
+        settings: Settings,
+        bounds: decode.Bounds,
+        admission: Admission,
+        cluster_scan: ClusterScan,
+        topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
+        access: Access,
+    ) -> None:
+        self._access = access
+        self._cluster_scan = cluster_scan
+        self._node = node
+        self._gossip = gossip
+        self._admission = admission
+        self._bounds = bounds
+        self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
+        slow = {"invalidate": self._invalidate, "scan": self._scan}
+        owned = OwnedExchange(LocalBatches(node), settings, bounds)
+        self.requests = PeerExchange(node, gossip, clock, settings, bounds, admission, owned, slow, topics)
+
+    Exchange: Any = None
+    """Served by `Streams`, which has less overhead between the socket and the node."""
+
+    async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
+        self._access.check_sender(stream_of(context), request.sender.node_id)
+        response = self._gossip.receive(request)
+        response.ring_epoch = self._node.ring_epoch()
+        return response
+
+    async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Answer:
+        self.requests.check(request.invalidate.header)
+        decode.batch_size("fences", request.invalidate.fences)
+        fences = list(map(peer_codec.fence_from_proto, request.invalidate.fences))
+        removed = await self._node.invalidations.take(fences)
+        return _Answer(invalidate=peer_pb2.InvalidateResponse(removed=removed))
+
+    async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Answer:
+        self.requests.check(request.scan.header)
+        scan = request.scan
+        page = await self._cluster_scan.page_here(scan.scan, frozenset(scan.unreachable), scan.ring_epoch)
+        return _Answer(scan=page)

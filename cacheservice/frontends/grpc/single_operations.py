@@ -1,0 +1,91 @@
+"""Executes the calls of CacheService that name one key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.deferred import Deferred
+from cacheservice.node.forwarding import Forwarding
+from cacheservice.node.node import Node
+from cacheservice.node.operations import Answer, Get, GetAnswer, Operation
+from cacheservice.node.rebalancing.ownership import Ownership
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.traffic import CALLER
+from cacheservice.rpc.context import Context, stream_of, time_left_ms
+from cacheservice.rpc.http2.stream import Stream
+from cacheservice.rpc.requests import Admission, PendingAnswer
+from cacheservice.server.auth.access import Access
+from cacheservice.server.auth.rights import hide_compressed_sizes
+
+EncodeAnswer: TypeAlias = Callable[[Any, int], Any]
+"""Creates a response from an answer and the epoch of the ring."""
+
+
+class SingleOperations:
+    """Executes operations without a task, unless another node fails to answer."""
+
+    def __init__(self, node: Node, admission: Admission, access: Access, default_timeout_ms: int) -> None:
+        """`default_timeout_ms` is for calls without a deadline."""
+        self._node = node
+        self._ownership: Ownership = node.ownership
+        self._shard: Shard = node.shard
+        self._admission = admission
+        self._access = access
+        self._is_limited: bool = access.is_limited
+        self._default_timeout_ms = default_timeout_ms
+        self._forwarding = Forwarding(node)
+        self._headers: dict[str, str] = {}
+        """Those of the last call. Most calls of a connection share theirs."""
+        self._caller = ""
+
+    def permit(self, context: Context, count: int = 1) -> Callable[[Operation], Operation]:
+        """Same as Access.permit. From here on, operations count as those of the caller."""
+        call = stream_of(context)
+        self._name_caller(call)
+        return self._access.permit(call, count)
+
+    def _name_caller(self, call: Stream) -> None:
+        if self._is_limited or call.headers is not self._headers:
+            self._caller, self._headers = self._access.name_of(call), call.headers
+        if CALLER.get() != self._caller:
+            CALLER.set(self._caller)
+
+    def execute(self, operation: Operation, encode: EncodeAnswer, context: Context) -> Any:
+        """Executes the operation if the caller may. The results are those of Method.work."""
+        if self._is_limited:
+            self.permit(context)(operation)
+            if isinstance(operation, Get) and not self._access.may_read(stream_of(context), ""):
+                encode = partial(_without_compressed_size, encode)
+        else:
+            self._name_caller(stream_of(context))
+        self._admission.check()
+        is_own = self._ownership.owns([operation.key])
+        if is_own and isinstance(operation, Get) and not operation.lease:
+            return encode(self._shard.get(operation), self._ownership.ring_epoch())
+        timeout_ms = time_left_ms(context, self._default_timeout_ms)
+        done = self._node.begin((operation,), timeout_ms) if is_own else None
+        if done is None:
+            done = self._forwarding.begin(operation, timeout_ms)
+        if isinstance(done, Deferred):
+            self._admission.goes_on()
+            return PendingAnswer(done.future, partial(self._completed, done, encode))
+        return self.answer(done, encode)
+
+    def answer(self, answers: Sequence[Answer], encode: EncodeAnswer) -> Any:
+        """Creates the response from the only answer. Raises that if it is an error."""
+        [answer] = answers
+        if isinstance(answer, CacheServiceError):
+            raise answer
+        return encode(answer, self._ownership.ring_epoch())
+
+    def _completed(self, done: Deferred[list[Answer]], encode: EncodeAnswer) -> Any:
+        self._admission.ended()
+        return self.answer(done.result(), encode)
+
+
+def _without_compressed_size(encode: EncodeAnswer, answer: GetAnswer, ring_epoch: int) -> Any:
+    hide_compressed_sizes((answer,))
+    return encode(answer, ring_epoch)

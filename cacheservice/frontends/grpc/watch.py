@@ -1,0 +1,179 @@
+"""Watch streams: events in this node's store and, if requested, in those of all other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from cacheservice.clock import Clock
+from cacheservice.errors import NotReady
+from cacheservice.node.shard.events import Backlog, Events, Lost, News
+from cacheservice.remote_clock import RemoteClock
+from cacheservice.rpc.channel import stub
+from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.server.codecs import watch as watch_codec
+from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.v1 import cache_pb2 as pb
+
+_log = logging.getLogger(__name__)
+
+_PAUSE_SECONDS = 0.25
+"""Pause before a peer is contacted again."""
+
+
+class Relay:
+    """Watches other nodes, each on a stream of its own, and adds their events to a backlog.
+
+    A peer gets a gap whenever it is newly followed or its stream breaks, and heartbeats only while it is
+    connected.
+    """
+
+    def __init__(
+        self, prefixes: Sequence[str], account: str, backlog: Backlog, channels: PeerChannels, clock: Clock
+    ) -> None:
+        self._request = pb.WatchRequest(prefixes=prefixes, this_node_only=True, caller=account)
+        self._backlog = backlog
+        self._channels = channels
+        self._clock = clock
+        self._followed: dict[str, tuple[str, asyncio.Task[None]]] = {}
+        """Address and task by node id."""
+        self._last: dict[str, News] = {}
+        """The last event of each peer: a heartbeat while it is connected, otherwise a gap."""
+
+    def follow(self, peers: Mapping[str, str], ring_epoch: int) -> None:
+        """Follows exactly these peers (addresses by node id). Reports for each whether it is connected."""
+        for node_id, (address, task) in list(self._followed.items()):
+            if peers.get(node_id) != address:
+                task.cancel()
+                del self._followed[node_id]
+                self._last.pop(node_id, None)
+        for node_id, address in peers.items():
+            if node_id not in self._followed:
+                self._last[node_id] = News(node_id, self._clock.now_ms(), ring_epoch, Lost(0))
+                self._followed[node_id] = address, asyncio.create_task(self._follow(node_id, address))
+            self._backlog.add(self._last[node_id])
+
+    def close(self) -> None:
+        self.follow({}, 0)
+
+    async def _follow(self, node_id: str, address: str) -> None:
+        while True:
+            try:
+                await self._listen(node_id, address)
+            except CallFailed as failure:
+                _log.debug("the events of %s: %s", node_id, failure)
+            last = self._last[node_id]
+            if last.what is None:
+                self._last[node_id] = last._replace(what=Lost(0))
+                self._backlog.add(self._last[node_id])
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def _listen(self, node_id: str, address: str) -> None:
+        channel = self._channels.at(address)
+        await channel.connect()
+        remote = RemoteClock(self._clock.now_ms())
+        call = stub(channel, pb.DESCRIPTOR, "CacheService").Watch(self._request)
+        try:
+            async for message in call:
+                if message.node != node_id:
+                    return
+                at_ms = int(remote.here(message.moment_ms, self._clock.now_ms()))
+                news = News(node_id, at_ms, message.ring_epoch, watch_codec.what_of(message))
+                self._backlog.add(news)
+                self._last[node_id] = news._replace(what=None)
+        finally:
+            call.cancel()
+
+
+HEARTBEAT_MS = 500
+
+
+class Watches:
+    """Serves watchers until they disconnect, or `close` ends their streams."""
+
+    def __init__(self, node_id: str, events: Events, channels: PeerChannels, clock: Clock) -> None:
+        self._node_id = node_id
+        self._events = events
+        self._channels = channels
+        self._clock = clock
+        self._peers: dict[str, str] = {}
+        self._relays: dict[Relay, Backlog] = {}
+        self._has_news: set[asyncio.Event] = set()
+        self._closed = False
+
+    def follow(self, peers: Mapping[str, str]) -> None:
+        """Sets the other nodes in the ring (addresses by node id). Must be called after each change."""
+        self._peers = dict(peers)
+        for relay, backlog in self._relays.items():
+            self._announce(relay, backlog)
+
+    def close(self) -> None:
+        self._closed = True
+        for has_news in self._has_news:
+            has_news.set()
+
+    async def serve(
+        self, request: pb.WatchRequest, write: Callable[[pb.WatchResponse], Awaitable[None]], account: str
+    ) -> None:
+        """Writes the requested events. The account is charged for the stream, also on the other nodes.
+
+        Raises Overloaded if it has no room here, and NotReady when the node stops.
+        """
+        prefixes = watch_codec.prefixes(request)
+        has_news = asyncio.Event()
+        backlog = self._events.backlog(has_news.set, account)
+        relay = (
+            None if request.this_node_only else Relay(prefixes, account, backlog, self._channels, self._clock)
+        )
+        with self._events.watched(prefixes, backlog, account, 0 if relay is None else len(self._peers)):
+            self._has_news.add(has_news)
+            try:
+                if relay is None:
+                    backlog.add(self._events.alive())
+                else:
+                    self._relays[relay] = backlog
+                    self._announce(relay, backlog)
+                await self._write_all(backlog, has_news, write)
+            finally:
+                self._has_news.discard(has_news)
+                if relay is not None:
+                    self._relays.pop(relay, None)
+                    relay.close()
+                backlog.clear()
+        raise NotReady("this node is about to stop")
+
+    async def _write_all(
+        self,
+        backlog: Backlog,
+        has_news: asyncio.Event,
+        write: Callable[[pb.WatchResponse], Awaitable[None]],
+    ) -> None:
+        beat_at = self._clock.now_ms() + HEARTBEAT_MS
+        while not self._closed:
+            has_news.clear()
+            left_ms = beat_at - self._clock.now_ms()
+            if left_ms <= 0:
+                backlog.add(self._events.alive())
+                beat_at = self._clock.now_ms() + HEARTBEAT_MS
+            taken = backlog.take()
+            if taken is None:
+                await _wait(has_news, left_ms)
+                continue
+            await write(watch_codec.to_proto(*taken))
+            if taken[0].node_id == self._node_id:
+                beat_at = self._clock.now_ms() + HEARTBEAT_MS
+
+    def _announce(self, relay: Relay, backlog: Backlog) -> None:
+        """Reports this node's ring before the events of others, so that watchers know who is in it."""
+        alive = self._events.alive()
+        backlog.add(alive)
+        relay.follow(self._peers, alive.ring_epoch)
+
+
+async def _wait(has_news: asyncio.Event, most_ms: int) -> None:
+    try:
+        async with asyncio.timeout(most_ms / 1_000):
+            await has_news.wait()
+    except TimeoutError:
+        return

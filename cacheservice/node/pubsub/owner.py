@@ -1,0 +1,304 @@
+"""Numbers the messages of the topics that this node owns, and sends them to the nodes with subscribers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from itertools import islice
+from random import Random
+from typing import Any
+
+from cacheservice.clock import Clock
+from cacheservice.errors import TooFewMembers, WrongOwner, shown
+from cacheservice.limits import MAX_BATCH, MAX_COMBINED_BYTES
+from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.pubsub.backlog import (
+    Delivery,
+    MessagePosition,
+    SessionQueue,
+    WaitingBytes,
+    lost_since,
+)
+from cacheservice.node.pubsub.transport import Interest, TopicTransport
+
+MAX_TOPICS = 10_000
+"""Number of topics whose numbering is remembered although nobody has subscribed to them."""
+SESSION_MS = 10_000
+"""Time after which a session ends that was not renewed."""
+DELIVERIES_AT_A_TIME = 100
+"""Maximum number in a message, because a node passes them on to all its subscribers in one turn."""
+DELIVERY_MS = 5_000
+"""Time that a node has to accept deliveries."""
+RETRY_SECONDS = 0.25
+
+Deliver = Callable[[int, Sequence[Delivery]], bool]
+Spawn = Callable[[Coroutine[Any, Any, None]], object]
+
+
+class Session:
+    """What a node has subscribed to, until it does not answer or begins another session."""
+
+    def __init__(self, node_id: str, number: int, memory: WaitingBytes, now: int) -> None:
+        self.node_id = node_id
+        self.number = number
+        self.interests: dict[str, Interest] = {}
+        self.renewed_at = now
+        self.is_open = True
+        self.has_news = asyncio.Event()
+        self.queue = SessionQueue(self.has_news.set, memory)
+
+
+class Numbering:
+    """The messages of a topic, as this node has numbered them."""
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.sequence = 0
+        self.sessions: dict[Session, None] = {}
+        self.told = 0
+        """The last number of which the first owner knows, while that is another node."""
+
+    @property
+    def position(self) -> MessagePosition:
+        return MessagePosition(self.epoch, self.sequence)
+
+
+class TopicOwner:
+    """This node's topics. Every owner of a topic accepts messages, so that the next one can stand in.
+
+    Subscribers are with the first owner, if they can reach it. Whoever else has accepted messages tells it so
+    (see `hand_back`), and it tells those who may have missed them.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        transport: TopicTransport,
+        clock: Clock,
+        random: Random,
+        memory: WaitingBytes,
+        min_members: int,
+        deliver_here: Deliver,
+        spawn: Spawn,
+    ) -> None:
+        """`deliver_here` is for this node's own subscribers; `spawn` runs what works in the background."""
+        self._peers = peers
+        self._transport = transport
+        self._clock = clock
+        self._random = random
+        self._memory = memory
+        self._min_members = min_members
+        self._deliver_here = deliver_here
+        self._topics: dict[str, Numbering] = {}
+        """The one that was used last is last."""
+        self._sessions: dict[str, Session] = {}
+        self._strays: dict[str, None] = {}
+        """Topics with messages of which their first owner does not know yet."""
+        self._has_strays = asyncio.Event()
+        self._spawn = spawn
+        self.published = 0
+        """Number of messages numbered so far."""
+
+    def start(self) -> None:
+        """Must be called first, and whenever the background work starts anew."""
+        for session in list(self._sessions.values()):
+            self._end(session)
+        self._spawn(self._keep_handing_back())
+
+    def publish(self, topic: str, value: bytes) -> int:
+        """Sends a message to all subscribers. Returns their number."""
+        members = len(self._peers.view.ring.members)
+        if members < self._min_members:
+            raise TooFewMembers(
+                f"messages need {self._min_members} nodes in the ring (min_members), this node knows of"
+                f" {members}",
+                members=str(members),
+                min_members=str(self._min_members),
+            )
+        if not self._owns(topic):
+            raise WrongOwner(f"this node does not own the topic {shown(topic)}")
+        numbering = self._numbering(topic)
+        numbering.sequence += 1
+        self.published += 1
+        delivery = Delivery(topic, numbering.position, value)
+        subscribers = 0
+        for session in numbering.sessions:
+            session.queue.add(delivery)
+            subscribers += session.interests[topic].subscribers
+        self._note_stray(topic)
+        return subscribers
+
+    def subscribe(
+        self, node_id: str, number: int, interests: Sequence[Interest], *, is_new: bool
+    ) -> list[str] | None:
+        """See TopicTransport."""
+        session = self._sessions.get(node_id)
+        if is_new:
+            if session is not None:
+                self._end(session)
+            session = Session(node_id, number, self._memory, self._clock.now_ms())
+            self._spawn(self._send(session))
+            self._sessions[node_id] = session
+        elif session is None or session.number != number:
+            return None
+        session.renewed_at = self._clock.now_ms()
+        refused = []
+        for interest in interests:
+            topic = interest.topic
+            if not interest.subscribers:
+                self._forget(session, topic)
+            elif not self._owns(topic):
+                self._forget(session, topic)
+                refused.append(topic)
+            else:
+                self._remember(session, interest)
+        return refused
+
+    def hand_back(self, positions: Sequence[tuple[str, MessagePosition]]) -> None:
+        """Tells the subscribers of a gap, except those that had the last message there.
+
+        Raises WrongOwner if this node does not own one of the topics.
+        """
+        for topic, _ in positions:
+            if not self._owns(topic):
+                raise WrongOwner(f"this node does not own the topic {shown(topic)}")
+        for topic, position in positions:
+            if topic not in self._topics and self._peers.view.owners(topic)[0] == self._peers.node_id:
+                continue  # Whoever subscribes now is told that the numbering is another one.
+            numbering = self._numbering(topic)
+            numbering.sequence += 1
+            for session in numbering.sessions:
+                lost = None if session.interests[topic].position == position else 0
+                session.queue.add(Delivery(topic, numbering.position, None, lost))
+            self._note_stray(topic)
+
+    def ring_changed(self) -> None:
+        """Ends the sessions with topics that this node does not own any longer."""
+        for session in list(self._sessions.values()):
+            if not all(map(self._owns, session.interests)):
+                self._end(session)
+        for topic in self._topics:
+            self._note_stray(topic)
+
+    def _owns(self, topic: str) -> bool:
+        return self._peers.node_id in self._peers.view.owners(topic)
+
+    def _numbering(self, topic: str) -> Numbering:
+        numbering = self._topics.pop(topic, None)
+        if numbering is None:
+            numbering = Numbering(self._random.getrandbits(63) | 1)
+            if len(self._topics) >= MAX_TOPICS:
+                self._forget_oldest()
+        self._topics[topic] = numbering
+        return numbering
+
+    def _forget_oldest(self) -> None:
+        """Forgets up to two topics, so that their number falls again after many had subscribers."""
+        for topic in list(islice(self._topics, 2)):
+            numbering = self._topics.pop(topic)
+            if numbering.sessions:
+                self._topics[topic] = numbering
+
+    def _remember(self, session: Session, interest: Interest) -> None:
+        topic = interest.topic
+        if not interest.begins and topic in session.interests:
+            position = session.interests[topic].position
+            session.interests[topic] = interest._replace(position=position)
+            return
+        session.interests[topic] = interest
+        numbering = self._numbering(topic)
+        numbering.sessions[session] = None
+        now = numbering.position
+        session.queue.add(Delivery(topic, now, None, lost_since(interest.position, now)))
+
+    def _forget(self, session: Session, topic: str) -> None:
+        if session.interests.pop(topic, None) is not None:
+            del self._topics[topic].sessions[session]
+
+    def _end(self, session: Session) -> None:
+        session.is_open = False
+        session.has_news.set()
+        for topic in list(session.interests):
+            self._forget(session, topic)
+        session.queue.clear()
+        if self._sessions.get(session.node_id) is session:
+            del self._sessions[session.node_id]
+
+    async def _send(self, session: Session) -> None:
+        """Sends the session's deliveries, one message at a time, until one is not accepted."""
+        while session.is_open:
+            deliveries = session.queue.take(MAX_COMBINED_BYTES, DELIVERIES_AT_A_TIME)
+            if deliveries:
+                if not await self._deliver(session, deliveries):
+                    break
+                continue
+            session.has_news.clear()
+            try:
+                async with asyncio.timeout(SESSION_MS / 1_000):
+                    await session.has_news.wait()
+            except TimeoutError:
+                if self._clock.now_ms() - session.renewed_at >= SESSION_MS:
+                    break
+        self._end(session)
+
+    async def _deliver(self, session: Session, deliveries: Sequence[Delivery]) -> bool:
+        if session.node_id == self._peers.node_id:
+            return self._deliver_here(session.number, deliveries)
+        try:
+            return await self._transport.deliver(
+                session.node_id, session.number, deliveries, timeout_ms=DELIVERY_MS
+            )
+        except PeerUnreachable:
+            return False
+
+    def _note_stray(self, topic: str) -> None:
+        numbering = self._topics[topic]
+        if numbering.sequence > numbering.told and not self._is_first(topic):
+            self._strays[topic] = None
+            self._has_strays.set()
+
+    def _is_first(self, topic: str) -> bool:
+        owners = self._peers.view.owners(topic)
+        return bool(owners) and owners[0] == self._peers.node_id
+
+    async def _keep_handing_back(self) -> None:
+        while True:
+            await self._has_strays.wait()
+            self._has_strays.clear()
+            for node_id, topics in self._strays_by_owner():
+                if not await self._hand_back(node_id, topics):
+                    self._has_strays.set()
+            if self._has_strays.is_set():
+                await asyncio.sleep(RETRY_SECONDS)
+
+    def _strays_by_owner(self) -> Iterator[tuple[str, list[str]]]:
+        by_owner: dict[str, list[str]] = {}
+        for topic in list(self._strays):
+            owners = self._peers.view.owners(topic)
+            if topic not in self._topics or not owners or owners[0] == self._peers.node_id:
+                del self._strays[topic]
+            else:
+                by_owner.setdefault(owners[0], []).append(topic)
+        for node_id, topics in by_owner.items():
+            for start in range(0, len(topics), MAX_BATCH):
+                yield node_id, topics[start : start + MAX_BATCH]
+
+    async def _hand_back(self, node_id: str, topics: list[str]) -> bool:
+        positions = [(topic, self._topics[topic].position) for topic in topics if topic in self._topics]
+        if not positions:
+            return True
+        try:
+            await self._transport.hand_back(node_id, positions, timeout_ms=1_000)
+        except (PeerUnreachable, WrongOwner):
+            return False
+        for topic, position in positions:
+            numbering = self._topics.get(topic)
+            if numbering is None or numbering.epoch != position.epoch:
+                continue
+            numbering.told = position.sequence
+            if numbering.sequence == position.sequence:
+                self._strays.pop(topic, None)
+                if not numbering.sessions and not self._owns(topic):
+                    del self._topics[topic]
+        return True

@@ -1,0 +1,323 @@
+"""This node's subscribers. For all of them it has one subscription to each topic, at the topic's owner."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from itertools import islice
+
+from cacheservice.clock import Clock
+from cacheservice.limits import MAX_BATCH
+from cacheservice.node.budgets import UNRESTRICTED
+from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.pubsub.backlog import (
+    NO_POSITION,
+    Delivery,
+    DeliveryQueue,
+    MessagePosition,
+    WaitingBytes,
+    lost_since,
+)
+from cacheservice.node.pubsub.transport import Interest
+
+RENEW_MS = 1_000
+"""Interval at which an owner is asked whether it still knows this node's subscriptions."""
+RETRY_MS = 100
+
+SubscribeThere = Callable[..., Awaitable[list[str] | None]]
+
+
+class Subscriber:
+    """One caller's subscription to a topic, which fills its `queue`.
+
+    The first delivery says from which position on it is told of messages: a gap if some were lost since the
+    last one in `seen`, else neither message nor gap.
+    """
+
+    def __init__(self, topic: str, seen: Sequence[MessagePosition], queue: DeliveryQueue) -> None:
+        """`seen` has the last message that the caller knows of each epoch, the latest epoch last."""
+        self.topic = topic
+        self.queue = queue
+        self._has_begun = False
+        self._seen = dict(seen)
+        self._last = seen[-1] if seen else NO_POSITION
+
+    def begin(self, now: MessagePosition) -> None:
+        """Must be called with the position from which on the caller will be told everything."""
+        self._has_begun = True
+        lost = lost_since(self._last, now)
+        if lost is None and now.epoch == self._last.epoch:
+            now = max(now, self._last)
+        self.queue.add(Delivery(self.topic, now, None, lost))
+
+    def tell(self, delivery: Delivery) -> None:
+        now = delivery.position
+        # Another node may have told the caller more than this one had heard when it came here.
+        known = self._seen.get(now.epoch, 0)
+        if not self._has_begun:
+            self.begin(now)
+        elif delivery.value is None:
+            self.queue.add(delivery._replace(position=max(now, MessagePosition(now.epoch, known))))
+        elif now.sequence > known:
+            self.queue.add(delivery)
+
+
+class Feed:
+    """A topic with subscribers on this node."""
+
+    def __init__(self, topic: str) -> None:
+        self.topic = topic
+        self.subscribers: dict[Subscriber, None] = {}
+        self.link: Link | None = None
+        self.position = NO_POSITION
+        """The last that this node was told."""
+        self.begins = True
+        """Whether the owner has to say what was lost since."""
+        self.is_live = False
+        """Whether the owner has said so."""
+
+
+class Link:
+    """The subscriptions at one owner, which together are a session."""
+
+    def __init__(self, owner: str, session: int) -> None:
+        self.owner = owner
+        self.session = session
+        self.feeds: dict[str, Feed] = {}
+        self.changed: dict[str, None] = {}
+        """Topics of which the owner does not know the latest."""
+        self.has_changed = asyncio.Event()
+        self.is_up = False
+        """Whether the owner has answered the last time."""
+
+    def change(self, topic: str) -> None:
+        self.changed[topic] = None
+        self.has_changed.set()
+
+
+class Subscriptions:
+    """Keeps each topic with subscribers subscribed, at the first owner that can be reached."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        clock: Clock,
+        memory: WaitingBytes,
+        subscribe: SubscribeThere,
+        spawn: Callable[..., object],
+        first_session: int,
+    ) -> None:
+        """`subscribe` is that of TopicTransport, for this node too."""
+        self._peers = peers
+        self._clock = clock
+        self._memory = memory
+        self._subscribe = subscribe
+        self._spawn = spawn
+        self._last_session = first_session
+        self._feeds: dict[str, Feed] = {}
+        self._links: dict[str, Link] = {}
+        self._away: dict[Feed, None] = {}
+        """Topics that are not subscribed at their first owner."""
+        self.count = 0
+        """Number of subscribers."""
+
+    def start(self) -> None:
+        """Must be called before the first `add`, and whenever the background work starts anew."""
+        self._links.clear()
+        for feed in self._feeds.values():
+            feed.link = None
+            self._place(feed)
+        self._spawn(self._keep_returning())
+
+    def add(
+        self,
+        topic: str,
+        seen: Sequence[MessagePosition],
+        on_news: Callable[[], object],
+        account: str = UNRESTRICTED,
+    ) -> Subscriber:
+        """Adds a subscriber, whose queue is charged to the account. Call `remove` in any case."""
+        subscriber = Subscriber(topic, seen, DeliveryQueue(on_news, self._memory, account))
+        self.count += 1
+        feed = self._feeds.get(topic)
+        if feed is None:
+            feed = self._feeds[topic] = Feed(topic)
+        feed.subscribers[subscriber] = None
+        if feed.link is None:
+            self._place(feed)
+        else:
+            feed.link.change(topic)
+        if feed.is_live:
+            subscriber.begin(feed.position)
+        return subscriber
+
+    def remove(self, subscriber: Subscriber) -> None:
+        self.count -= 1
+        feed = self._feeds[subscriber.topic]
+        del feed.subscribers[subscriber]
+        subscriber.queue.clear()
+        if feed.subscribers:
+            if feed.link is not None:
+                feed.link.change(feed.topic)
+        else:
+            del self._feeds[feed.topic]
+            self._away.pop(feed, None)
+            self._unlink(feed)
+
+    def take(self, session: int, deliveries: Sequence[Delivery]) -> bool:
+        """Passes on what an owner tells. Returns False if it is not, or no longer, subscribed there."""
+        link = next((link for link in self._links.values() if link.session == session), None)
+        if link is None:
+            return False
+        for delivery in deliveries:
+            feed = link.feeds.get(delivery.topic)
+            # A message that was on its way before is among those of which the owner says that they are lost.
+            if feed is not None and (feed.is_live or delivery.value is None):
+                feed.position = delivery.position
+                feed.is_live = True
+                for subscriber in feed.subscribers:
+                    subscriber.tell(delivery)
+        return True
+
+    def ring_changed(self) -> None:
+        for feed in self._feeds.values():
+            self._place(feed)
+
+    def _place(self, feed: Feed) -> None:
+        """Moves the topic to its first owner that can be reached."""
+        owners = self._peers.view.owners(feed.topic)
+        if not owners:
+            return
+        owner = owners[0]
+        if feed.link is None or feed.link.owner != owner:
+            owner = next(filter(self._is_reachable, owners), owner)
+        self._move(feed, owner)
+
+    def _is_reachable(self, node_id: str) -> bool:
+        return node_id == self._peers.node_id or not self._peers.is_avoided(node_id)
+
+    def _move(self, feed: Feed, owner: str) -> None:
+        if self._peers.view.owners(feed.topic)[0] == owner:
+            self._away.pop(feed, None)
+        else:
+            self._away[feed] = None
+        if feed.link is not None and feed.link.owner == owner:
+            return
+        self._unlink(feed)
+        link = self._links.get(owner)
+        if link is None:
+            link = self._links[owner] = Link(owner, self._next_session())
+            self._spawn(self._keep(link))
+        feed.link = link
+        feed.begins = True
+        link.feeds[feed.topic] = feed
+        link.change(feed.topic)
+
+    def _unlink(self, feed: Feed) -> None:
+        feed.is_live = False
+        link, feed.link = feed.link, None
+        if link is not None:
+            del link.feeds[feed.topic]
+            link.change(feed.topic)
+
+    def _next_session(self) -> int:
+        self._last_session += 1
+        return self._last_session
+
+    async def _keep(self, link: Link) -> None:
+        """Keeps the session at the owner open as long as this node needs it."""
+        is_new = True
+        while link.feeds or link.changed:
+            if is_new:
+                link.session = self._next_session()
+                link.changed = dict.fromkeys(link.feeds)
+                for feed in link.feeds.values():
+                    feed.begins, feed.is_live = True, False
+            link.has_changed.clear()
+            topics = list(islice(link.changed, MAX_BATCH))
+            for topic in topics:
+                del link.changed[topic]
+            began = self._clock.now_ms()
+            try:
+                refused = await self._subscribe(
+                    link.owner, link.session, list(self._interests(link, topics)), is_new=is_new
+                )
+            except PeerUnreachable as failure:
+                self._peers.failed(failure, self._clock.now_ms() - began)
+                is_new, link.is_up = True, False
+                self._leave(link)
+                await asyncio.sleep(RETRY_MS / 1_000)
+                continue
+            is_new, link.is_up = refused is None, True
+            if refused:
+                await asyncio.sleep(RETRY_MS / 1_000)
+                self._try_again(link, refused)
+            if not is_new and not link.changed:
+                await self._wait(link)
+        if self._links.get(link.owner) is link:
+            del self._links[link.owner]
+
+    def _interests(self, link: Link, topics: Collection[str]) -> Iterator[Interest]:
+        for topic in topics:
+            feed = link.feeds.get(topic)
+            if feed is None:
+                yield Interest(topic, 0, False, NO_POSITION)
+            else:
+                yield Interest(topic, len(feed.subscribers), feed.begins, feed.position)
+                feed.begins = False
+
+    def _leave(self, link: Link) -> None:
+        """Moves the topics of an owner that does not answer to the next one."""
+        for feed in list(link.feeds.values()):
+            feed.is_live = False
+            owners = self._peers.view.owners(feed.topic)
+            other = next((o for o in owners if o != link.owner and self._is_reachable(o)), None)
+            if other is not None:
+                self._move(feed, other)
+        link.changed.clear()
+
+    def _try_again(self, link: Link, refused: Sequence[str]) -> None:
+        """Subscribes again to topics that the node says it does not own: its ring may be another one."""
+        for topic in refused:
+            feed = link.feeds.get(topic)
+            if feed is not None:
+                feed.begins, feed.is_live = True, False
+                link.change(topic)
+                self._place(feed)
+
+    async def _wait(self, link: Link) -> None:
+        try:
+            async with asyncio.timeout(RENEW_MS / 1_000):
+                await link.has_changed.wait()
+        except TimeoutError:
+            return
+
+    async def _keep_returning(self) -> None:
+        """Moves topics back to their first owner when it answers again."""
+        while True:
+            await asyncio.sleep(RENEW_MS / 1_000)
+            away: dict[str, list[Feed]] = {}
+            for feed in self._away:
+                for owner in self._peers.view.owners(feed.topic)[:1]:
+                    away.setdefault(owner, []).append(feed)
+            for owner, feeds in away.items():
+                if not await self._answers(owner):
+                    continue
+                for feed in feeds:
+                    if feed in self._away and owner in self._peers.view.owners(feed.topic):
+                        self._move(feed, owner)
+
+    async def _answers(self, owner: str) -> bool:
+        link = self._links.get(owner)
+        if owner == self._peers.node_id or (link is not None and link.is_up):
+            return True
+        if self._peers.is_avoided(owner):
+            return False
+        try:
+            await self._subscribe(owner, 0, (), is_new=False)
+        except PeerUnreachable as failure:
+            self._peers.failed(failure, RENEW_MS)
+            return False
+        self._peers.answered(owner)
+        return True

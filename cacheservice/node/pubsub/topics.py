@@ -1,0 +1,158 @@
+"""Publishes messages and subscribes to them, on whichever node their topic is numbered."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from random import Random
+from typing import Any
+
+from cacheservice.clock import Clock
+from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, WrongOwner, shown
+from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
+from cacheservice.node.cluster.peers import Peers, attempt_ms
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.pubsub.backlog import MessagePosition, WaitingBytes
+from cacheservice.node.pubsub.owner import TopicOwner
+from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
+from cacheservice.node.pubsub.transport import Interest, TopicTransport
+
+SUBSCRIBER_BYTES = 8 * 1024
+"""Approximate size of a subscriber with its stream, and the least that it is charged."""
+MAX_SUBSCRIBER_BYTES = 10_000 * SUBSCRIBER_BYTES
+POSITION_BYTES = 200
+"""Approximate size of a position that a subscriber has seen."""
+SUBSCRIBE_MS = 1_000
+WRONG_OWNER_PAUSE_MS = 50
+
+
+class Topics:
+    """The topics of a cluster, as one of its nodes sees them.
+
+    A topic is numbered by its first owner on the ring, or by the next one while that does not answer. A node
+    with subscribers of a topic subscribes there once for all of them.
+
+    A message reaches each subscriber at most once, because nothing is sent again. Subscribers are told of a
+    gap whenever the owner changes, or could not tell them something. See `TopicOwner` for messages that
+    another node has numbered meanwhile.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        transport: TopicTransport,
+        clock: Clock,
+        random: Random,
+        min_members: int = 1,
+        forward_timeout_ms: int = 1_000,
+        budgets: Budgets | None = None,
+    ) -> None:
+        self._peers = peers
+        self._transport = transport
+        self._clock = clock
+        self._forward_timeout_ms = forward_timeout_ms
+        self._tasks: asyncio.TaskGroup | None = None
+        self._ring = peers.view.ring
+        budgets = budgets or Budgets()
+        self._subscribers = budgets.add("subscribers", MAX_SUBSCRIBER_BYTES)
+        self.memory = memory = WaitingBytes(budgets)
+        self.subscriptions = Subscriptions(
+            peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
+        )
+        self.owner = TopicOwner(
+            peers, transport, clock, random, memory, min_members, self.subscriptions.take, self._spawn
+        )
+
+    async def run(self) -> None:
+        """Does the work in the background; never returns. If it fails, it can be called again."""
+        try:
+            async with asyncio.TaskGroup() as self._tasks:
+                self.owner.start()
+                self.subscriptions.start()
+                await asyncio.Event().wait()
+        finally:
+            self._tasks = None
+
+    def ring_changed(self) -> None:
+        """Must be called after each change of the view."""
+        before, self._ring = self._ring, self._peers.view.ring
+        if self._tasks is not None and self._ring is not before:
+            self.owner.ring_changed()
+            self.subscriptions.ring_changed()
+
+    async def publish(self, topic: str, value: bytes, timeout_ms: int) -> int:
+        """Sends a message to all subscribers. Returns the number of those that it is on its way to.
+
+        Raises OutcomeUnknown if the owner did not answer, so that subscribers may or may not get it.
+        """
+        deadline = self._clock.now_ms() + timeout_ms
+        unreachable: set[str] = set()
+        while True:
+            owner = self._owner(topic, unreachable)
+            try:
+                if owner == self._peers.node_id:
+                    return self.owner.publish(topic, value)
+                left = attempt_ms(deadline - self._clock.now_ms(), self._forward_timeout_ms, len(value))
+                count = await self._transport.publish(owner, topic, value, timeout_ms=left)
+                self._peers.answered(owner)
+                return count
+            except PeerUnreachable as failure:
+                self._peers.failed(failure, left)
+                if failure.maybe_done:
+                    why = f"{failure}; subscribers may or may not get the message"
+                    raise OutcomeUnknown(why, node=owner) from None
+                unreachable.add(owner)
+            except WrongOwner:
+                # The rings of the two nodes differ for a moment.
+                if self._clock.now_ms() + WRONG_OWNER_PAUSE_MS >= deadline:
+                    raise
+                await asyncio.sleep(WRONG_OWNER_PAUSE_MS / 1_000)
+
+    @contextmanager
+    def subscribed(
+        self,
+        topic: str,
+        seen: Sequence[MessagePosition],
+        on_news: Callable[[], object],
+        account: str = UNRESTRICTED,
+    ) -> Iterator[Subscriber]:
+        """Provides a subscriber, whose queue is filled while the context is active; see Subscriber.
+
+        Raises Overloaded if the account has no room for it.
+        """
+        request_bytes = 3 * text_bytes(topic) + POSITION_BYTES * len(seen)
+        with self._subscribers.taken(
+            account, max(SUBSCRIBER_BYTES, SUBSCRIBER_BYTES * 7 // 8 + request_bytes)
+        ):
+            subscriber = self.subscriptions.add(topic, seen, on_news, account)
+            try:
+                yield subscriber
+            finally:
+                self.subscriptions.remove(subscriber)
+
+    def _owner(self, topic: str, unreachable: set[str]) -> str:
+        """Returns the first owner that may answer."""
+        owners = [owner for owner in self._peers.view.owners(topic) if owner not in unreachable]
+        if not owners:
+            raise NoOwnerReachable(f"no node that owns the topic {shown(topic)} could be reached")
+        for owner in owners:
+            if owner == self._peers.node_id or not self._peers.is_avoided(owner):
+                return owner
+        return owners[0]
+
+    async def _subscribe(
+        self, owner: str, session: int, interests: Sequence[Interest], *, is_new: bool
+    ) -> list[str] | None:
+        if owner == self._peers.node_id:
+            return self.owner.subscribe(owner, session, interests, is_new=is_new)
+        return await self._transport.subscribe(
+            owner, session, interests, is_new=is_new, timeout_ms=SUBSCRIBE_MS
+        )
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Does the work in the background; or not at all before `run`, which begins all of it anew."""
+        if self._tasks is None:
+            work.close()
+        else:
+            self._tasks.create_task(work)

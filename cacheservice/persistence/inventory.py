@@ -1,0 +1,376 @@
+"""Sorts the files in a node's folder: which it may restore, which it may remove, and which it must not touch.
+
+A node removes a file only if it wrote the file itself, a later snapshot has replaced it, and it can still be
+read. Everything here blocks, and belongs in a worker thread.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import stat
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from threading import Lock
+from typing import Final, NamedTuple
+
+from cacheservice.files import create_private, sync_folder
+from cacheservice.persistence.file import FIRST_LINE, SnapshotReader, UnusableSnapshot
+from cacheservice.persistence.journal_file import EmptyJournal, JournalReader
+
+_log = logging.getLogger(__name__)
+
+COMPLETE: Final = ".snapshot"
+JOURNAL: Final = ".journal"
+UNFINISHED: Final = ".unfinished"
+GAP: Final = ".gap"
+LOCK: Final = "lock"
+COMPANIONS: Final = "companions.json"
+OUTLIVED: Final = "outlived.json"
+PROBE: Final = f"probe{UNFINISHED}"
+DIGITS: Final = 15
+
+_NUMBERED: Final = re.compile(rf"([0-9]{{{DIGITS},}})\.(?:snapshot|journal|unfinished|gap)")
+_MARKER: Final = re.compile(rf"oldest-([0-9]{{{DIGITS},}})")
+_TEMPORARY: Final = (f"{COMPANIONS}{UNFINISHED}", f"{OUTLIVED}{UNFINISHED}", PROBE)
+_LOST_AND_FOUND: Final = "lost+found"
+"""Is at the top of each ext4 volume, and belongs to root."""
+_MAX_NAMED: Final = 20
+_NOT_WRITTEN_HERE: Final = "this node did not write it here"
+
+
+class UnusableFiles(OSError):
+    """The node must not start, because of its folder or of files in it. The message says what to do."""
+
+
+class _Origin(NamedTuple):
+    cluster_id: str
+    node_id: str
+    is_renamed: bool = False
+    """Whether the node wrote the file under another name."""
+
+
+class Inventory:
+    """The snapshots and journals in a node's folder.
+
+    An empty file `oldest-NUMBER` has the number of the node's oldest file. A file with a lower number was
+    put there by somebody else, even if it is a copy of one that the node once wrote. So was a snapshot
+    whose name is not the one in its closing record.
+    """
+
+    def __init__(self, path: Path, cluster_id: str, node_id: str, *, skips_unusable: bool = False) -> None:
+        """Reads the beginning and end of each file, and changes nothing.
+
+        Raises UnusableFiles for files that cannot be used and that no later snapshot has replaced, unless it
+        `skips_unusable`; and OSError if the folder cannot be listed.
+        """
+        self.passed_over: dict[Path, str] = {}
+        """Files that are never removed, with the reason."""
+        self._path = path
+        self._origin = _Origin(cluster_id, node_id)
+        self._skips_unusable = skips_unusable
+        self._restorable: set[Path] = set()
+        self._removable: set[Path] = set()
+        self._verified: set[Path] = set()
+        """Removable files that this process has written, or has read completely."""
+        self._leftovers: list[Path] = []
+        """Unfinished files of a process that was killed."""
+        self._marker: Path | None = None
+        self._oldest = 0
+        self._removing = Lock()
+        self._survey(sorted(path.iterdir()))
+
+    def restorable(self, suffix: str) -> list[Path]:
+        """Returns the snapshots or journals that may be restored, the earliest first."""
+        return _ordered(self._restorable, suffix)
+
+    def removable(self, suffix: str) -> list[Path]:
+        """Returns the node's own snapshots or journals, the earliest first."""
+        return _ordered(self._removable, suffix)
+
+    def next_number(self) -> int:
+        """Returns the lowest number for a new file. Raises OSError."""
+        numbers = [number_of(path) + 1 for path in self._path.iterdir() if _NUMBERED.fullmatch(path.name)]
+        return max([self._oldest, *numbers])
+
+    def gaps(self) -> list[Path]:
+        """Returns the files that mark gaps in the journal. Raises OSError."""
+        found = (path for path in self._path.iterdir() if path.suffix == GAP)
+        return [path for path in found if _NUMBERED.fullmatch(path.name) and _is_empty(path)]
+
+    def take_over(self) -> None:
+        """Removes unfinished files, makes the others private, and logs the files that are passed over."""
+        for path in self._leftovers:
+            path.unlink(missing_ok=True)
+        for path in (self._path, *self._removable):
+            _make_private(path)
+        self._mark()
+        restored = self.restorable(COMPLETE)[-1:]
+        since = number_of(restored[0]) if restored else 0
+        by_reason: dict[tuple[str, str], list[Path]] = {}
+        for path, reason in self.passed_over.items():
+            is_needed = path in self._restorable and number_of(path) >= since
+            is_replaced = path in self._restorable and not is_needed
+            why = f"{reason}, and {restored[0].name} is later (docs/backup.md)" if is_replaced else reason
+            by_reason.setdefault(("reading" if is_needed else "passing over", why), []).append(path)
+        for (action, reason), paths in by_reason.items():
+            _log.warning("%s %s, which will not be removed: %s", action, named(paths), reason)
+        if earlier := [path for path in self.removable(COMPLETE) if path not in restored]:
+            _log.info("keeping %s in reserve: %s is later", named(earlier), restored[0].name)
+
+    def add(self, path: Path) -> None:
+        """Records a file that this process has written."""
+        with self._removing:
+            # A journal to which nothing was added has removed itself.
+            for journal in self.removable(JOURNAL)[-2:]:
+                with suppress(OSError):
+                    if _is_missing(journal):
+                        self._forget(journal)
+            for files in (self._verified, self._removable, self._restorable):
+                files.add(path)
+            self._mark()
+
+    def verified(self, path: Path) -> None:
+        """Records that the whole file has been read, and is sound."""
+        self._verified.add(path)
+
+    def keep(self, path: Path, reason: str) -> None:
+        """Makes sure that the file is not removed, and logs why."""
+        self._removable.discard(path)
+        self.passed_over[path] = reason
+        _log.warning("%s will not be removed: %s", path, reason)
+
+    def reject(self, path: Path, error: Exception, *, is_partly_sound: bool = False) -> None:
+        """Keeps a file that the node needs and cannot use, if it may go on. Else raises UnusableFiles."""
+        if not self._skips_unusable:
+            raise refusal({path: reason_of(error)}) from None
+        if not is_partly_sound:
+            self._restorable.discard(path)
+        lacking = "the damaged part" if is_partly_sound else "it"
+        self.keep(path, f"{reason_of(error)}; the node starts without {lacking}")
+
+    def remove_before(self, number: int, suffixes: Collection[str] = (COMPLETE, JOURNAL)) -> None:
+        """Removes the node's own files with lower numbers, if it can read them. Raises OSError."""
+        with self._removing:
+            old = [path for each in suffixes for path in self.removable(each) if number_of(path) < number]
+            if old:
+                # The name of the snapshot that replaces them must be on the disk first.
+                sync_folder(self._path)
+            for path in old:
+                if self._may_remove(path):
+                    path.unlink(missing_ok=True)
+                    self._forget(path)
+            self._mark()
+
+    def _survey(self, paths: list[Path]) -> None:
+        markers = [path for path in paths if _MARKER.fullmatch(path.name) and _is_empty(path)]
+        self._marker = max(markers, key=number_of, default=None)
+        self._leftovers += [path for path in markers if path != self._marker]
+        origins: dict[Path, _Origin] = {}
+        unusable: dict[Path, str] = {}
+        for path in paths:
+            if path in markers or path.name in (LOCK, COMPANIONS, OUTLIVED, _LOST_AND_FOUND):
+                continue
+            if _is_leftover(path):
+                self._leftovers.append(path)
+            elif _NUMBERED.fullmatch(path.name) and path.suffix in (COMPLETE, JOURNAL):
+                try:
+                    origins[path] = self._origin_of(path)
+                except EmptyJournal as error:
+                    self.passed_over[path] = str(error)
+                except (UnusableSnapshot, OSError) as error:
+                    unusable[path] = reason_of(error)
+            elif not (_NUMBERED.fullmatch(path.name) and path.suffix == GAP and _is_empty(path)):
+                self.passed_over[path] = f"a node reads only NUMBER{COMPLETE} and NUMBER{JOURNAL}"
+        if self._marker is not None and number_of(self._marker):
+            self._oldest = number_of(self._marker)
+        elif self._marker is not None or self._path / COMPANIONS not in paths:
+            # No node has written a file here: the marker is 0, or not even an earlier version, which wrote no
+            # marker, has served from this folder.
+            self._oldest = max((number_of(path) + 1 for path in origins), default=0)
+        self._classify(origins, unusable)
+        since = max(map(number_of, self.restorable(COMPLETE)), default=0)
+        needed = {path: reason for path, reason in unusable.items() if number_of(path) >= since}
+        if needed and not self._skips_unusable:
+            raise refusal(needed)
+        self.passed_over |= unusable
+
+    def _classify(self, origins: dict[Path, _Origin], unusable: dict[Path, str]) -> None:
+        """Files of another node count if they are earlier than all of this one's: the folder was renamed."""
+        own = [number_of(path) for path, origin in origins.items() if origin == self._origin]
+        for path, origin in origins.items():
+            if origin.node_id != self._origin.node_id:
+                reason = f"it is of the node {origin.node_id!r}"
+                if own and number_of(path) >= min(own):
+                    unusable[path] = reason
+                    continue
+                self.passed_over[path] = reason
+            elif origin.is_renamed or path.is_symlink() or number_of(path) < self._oldest:
+                self.passed_over[path] = _NOT_WRITTEN_HERE
+            else:
+                self._removable.add(path)
+            self._restorable.add(path)
+
+    def _origin_of(self, path: Path, *, verifies: bool = False) -> _Origin:
+        """Returns who wrote the file. Raises UnusableSnapshot, also for another cluster's, and OSError."""
+        if not stat.S_ISREG(path.stat().st_mode):
+            raise UnusableSnapshot("it is not a regular file")
+        if path.suffix == JOURNAL:
+            journal = JournalReader(path)
+            origin = _Origin(journal.opening.cluster_id, journal.opening.node_id)
+            if verifies and (damage := journal.damage() or journal.damaged_end()):
+                raise UnusableSnapshot(damage)
+        else:
+            with closing(SnapshotReader(path)) as snapshot:
+                record = snapshot.record
+                origin = _Origin(record.cluster_id, record.node_id, record.name not in ("", path.stem))
+                if verifies:
+                    snapshot.verify()
+        if origin.cluster_id != self._origin.cluster_id:
+            raise UnusableSnapshot(
+                f"it is of the cluster {origin.cluster_id!r}, but cluster_id is {self._origin.cluster_id!r}"
+            )
+        return origin
+
+    def _may_remove(self, path: Path) -> bool:
+        """Reads the file once more: it may have been replaced or damaged since the node started."""
+        try:
+            if (
+                path.is_symlink()
+                or self._origin_of(path, verifies=path not in self._verified) != self._origin
+            ):
+                raise UnusableSnapshot(_NOT_WRITTEN_HERE)
+        except FileNotFoundError:
+            self._forget(path)
+        except UnusableSnapshot as error:
+            self.keep(path, str(error))
+        except OSError as error:
+            _log.warning("%s is not removed for now: %s", path, reason_of(error))
+        else:
+            return True
+        return False
+
+    def _forget(self, path: Path) -> None:
+        for files in (self._restorable, self._removable, self._verified):
+            files.discard(path)
+        self._oldest = max(self._oldest, number_of(path) + 1)
+
+    def _mark(self) -> None:
+        """Updates the marker if the disk allows it. One that lags behind makes no own file a foreign one."""
+        self._oldest = min(map(number_of, list(self._removable)), default=self._oldest)
+        marker = self._path / f"oldest-{self._oldest:0{DIGITS}}"
+        with suppress(OSError):
+            if marker != self._marker and _is_missing(marker):
+                if self._marker is None or _is_missing(self._marker):
+                    create_private(marker).close()
+                else:
+                    self._marker.rename(marker)
+                self._marker = marker
+
+
+def number_of(path: Path) -> int:
+    """Returns the number in the name of a snapshot, a journal or a marker."""
+    return int(path.stem.rpartition("-")[2])
+
+
+def reason_of(error: Exception) -> str:
+    """Describes why a file cannot be used, without its name."""
+    return f"it cannot be read ({error.strerror or error})" if isinstance(error, OSError) else str(error)
+
+
+def refusal(reasons: Mapping[Path, str] | Mapping[str, str]) -> UnusableFiles:
+    """Returns the error for files that a node needs and cannot use."""
+    return UnusableFiles(
+        "the node does not start, because it would lack the contents of "
+        f"{named(f'{path}: {reason}' for path, reason in reasons.items())}. These files are unchanged. "
+        f"Correct the cause (such as the rights of user {os.geteuid()}, cluster_id, or the version of "
+        "cacheservice). To do without these files, move them out of the folder, or start once with "
+        "--skip-unusable-files true (docs/snapshots.md#files-that-a-node-cannot-use)"
+    )
+
+
+def named(items: Iterable[object]) -> str:
+    """Lists the first items, and counts the others."""
+    names = [str(item) for item in items]
+    more = f" and {len(names) - _MAX_NAMED:,} more" if len(names) > _MAX_NAMED else ""
+    return "; ".join(names[:_MAX_NAMED]) + more
+
+
+def warn_of_other_folders(data_dir: Path, in_use: Collection[str]) -> int:
+    """Logs the snapshots and journals in `data_dir` that are not of the nodes `in_use`.
+
+    Returns the number of such files and folders.
+    """
+    try:
+        others = [path for path in sorted(data_dir.iterdir()) if path.name not in (*in_use, _LOST_AND_FOUND)]
+    except OSError as error:
+        _log.warning("%s may have files of other nodes: %s", data_dir, reason_of(error))
+        return 0
+    found = [path for path in others if _may_have_entries(path)]
+    if found:
+        _log.warning(
+            "passing over %s: a node restores only the folder that is named after its node_id. If node_id, "
+            "the address or the number of workers has changed, docs/backup.md says how to get these entries",
+            named(found),
+        )
+    return len(found)
+
+
+def _may_have_entries(path: Path) -> bool:
+    try:
+        return any(
+            each.suffix in (COMPLETE, JOURNAL) for each in (path.iterdir() if path.is_dir() else [path])
+        )
+    except OSError:
+        return True
+
+
+def _ordered(paths: set[Path], suffix: str) -> list[Path]:
+    # Another thread may change the set meanwhile.
+    return sorted((path for path in list(paths) if path.suffix == suffix), key=number_of)
+
+
+def _is_missing(path: Path) -> bool:
+    """Unlike `exists`, it raises OSError if that is not known."""
+    try:
+        path.lstat()
+    except FileNotFoundError:
+        return True
+    return False
+
+
+def _is_empty(path: Path) -> bool:
+    try:
+        status = path.lstat()
+    except FileNotFoundError:
+        return False
+    return stat.S_ISREG(status.st_mode) and not status.st_size
+
+
+def _is_leftover(path: Path) -> bool:
+    """Whether a process was killed while it wrote the file, so that nobody relies on its contents."""
+    is_numbered = _NUMBERED.fullmatch(path.name) is not None
+    with suppress(OSError):
+        if not stat.S_ISREG(path.lstat().st_mode):
+            return False
+        if is_numbered and path.suffix == UNFINISHED:
+            with path.open("rb") as file:
+                # After a power cut, zeros may stand for data that had not reached the disk.
+                return FIRST_LINE.startswith(file.read(len(FIRST_LINE)).rstrip(b"\0"))
+        return path.name in _TEMPORARY or (is_numbered and path.suffix == JOURNAL and _is_empty(path))
+    return False
+
+
+def _make_private(path: Path) -> None:
+    """Takes all rights from the group and from others.
+
+    Earlier versions gave them some, and so does Kubernetes when it mounts a volume with fsGroup.
+    """
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & 0o077:
+        try:
+            path.chmod(mode & ~0o077)
+        except OSError as error:
+            _log.warning("%s stays open to other users (mode %o): %s", path, mode, error.strerror)

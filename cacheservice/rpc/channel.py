@@ -1,0 +1,63 @@
+"""Connections to nodes, in plaintext or with TLS, and functions that call the methods of their services."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import quote
+
+from google.protobuf.descriptor import FileDescriptor
+from google.protobuf.message_factory import GetMessageClass
+
+from cacheservice.certificates import Certificates
+from cacheservice.rpc.http2.channel import Channel
+from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.memory_budget import MemoryBudget
+
+
+def node_connector(
+    max_message_bytes: int,
+    certificates: Certificates | None,
+    buffers: MemoryBudget | None = None,
+    host: str = "",
+    accepts: Callable[[tuple[str, ...]], bool] | None = None,
+    more_headers: Callable[[], bytes] = bytes,
+) -> Connector:
+    """Returns a connector to nodes. Each TLS connection uses the certificates current at that time.
+
+    The node's certificate must contain the `server_name` of these, or else `host`, or else the name in the
+    node's address. `accepts` can refuse it by all its names. Nodes count what this program reads under the
+    name in the variable OTEL_SERVICE_NAME, if there is one.
+    """
+    program = quote(os.environ.get("OTEL_SERVICE_NAME", ""))
+    if certificates is None:
+        return Connector(max_message_bytes, buffers=buffers, user_agent=program, more_headers=more_headers)
+    name = certificates.server_name or host
+    return Connector(
+        max_message_bytes,
+        certificates.client_context,
+        name,
+        buffers,
+        certificates.authorization,
+        accepts,
+        program,
+        more_headers,
+    )
+
+
+def stub(channel: Channel, file: FileDescriptor, service: str) -> Any:
+    """Returns an object with a function for each method of a service in the proto file.
+
+    It can be used like the stub that grpcio generates for the service, and has its types.
+    """
+    described = file.services_by_name[service]
+    functions = SimpleNamespace()
+    for method in described.methods:
+        if not method.client_streaming:
+            kind = channel.unary_stream if method.server_streaming else channel.unary_unary
+            request, response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+            path = f"/{described.full_name}/{method.name}"
+            setattr(functions, method.name, kind(path, request.SerializeToString, response.FromString))
+    return functions

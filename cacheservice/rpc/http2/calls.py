@@ -1,0 +1,188 @@
+"""Calls in progress, as their callers see them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from cacheservice.futures import shield_quietly
+from cacheservice.rpc.http2.headers import (
+    CANCELLED,
+    DEADLINE_EXCEEDED,
+    INTERNAL,
+    OK,
+    UNAVAILABLE,
+    UNKNOWN,
+    CallStatus,
+    is_answer,
+    status_of,
+    timeout_header,
+)
+from cacheservice.rpc.http2.protocol import Http2Protocol
+from cacheservice.rpc.http2.receiver import End
+
+_OF_PROXIES: Final = (CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE)
+"""Statuses that a proxy may also answer with if it has lost the server."""
+
+
+class CallFailed(Exception):
+    """The call ended with a status other than OK, or without a status.
+
+    `maybe_done`: whether the server may have processed the call.
+    """
+
+    def __init__(self, status: CallStatus, *, maybe_done: bool = True) -> None:
+        super().__init__(status.message)
+        self.status = status
+        self.maybe_done = maybe_done
+
+
+class ConnectFailed(CallFailed):
+    """The connection could not be established; nothing was sent."""
+
+    def __init__(self, why: str, code: int = UNAVAILABLE) -> None:
+        super().__init__(CallStatus(code, why), maybe_done=False)
+
+    @classmethod
+    def late(cls, target: str, timeout: float) -> ConnectFailed:
+        return cls(f"failed to connect to {target}: no answer within {timeout:.1f} s", DEADLINE_EXCEEDED)
+
+
+def failure_of(end: End) -> CallFailed | None:
+    """Returns the reason why a call has failed; None if it has not."""
+    status = status_of(end)
+    return None if status.code == OK else CallFailed(status, maybe_done=not end.was_refused)
+
+
+class UnaryCall:
+    """A call with one request, in progress until `answer` is done. Its caller must close it.
+
+    `answer` raises CallFailed if there is none, also after `timeout` seconds.
+    """
+
+    def __init__(self, protocol: Http2Protocol, head: bytes, request: bytes, timeout: float | None) -> None:
+        loop = asyncio.get_running_loop()
+        self.answer: asyncio.Future[bytes] = loop.create_future()
+        self._message: bytes | None = None
+        self._protocol = protocol
+        self._timer: asyncio.TimerHandle | None = None
+        if timeout is not None:
+            head += timeout_header(timeout)
+            self._timer = loop.call_later(timeout, self._expire)
+        self._stream = protocol.connection.open(head, self, request)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._stream.cancel()
+
+    def headers_received(self, headers: dict[str, str]) -> None:
+        if not is_answer(headers):
+            # The server at this port does not speak gRPC, so what follows is not a message.
+            self.stream_ended(End(headers))
+
+    def message_received(self, message: bytes) -> None:
+        self._message = message
+
+    def sending_ended(self) -> None:
+        """Does nothing: `stream_ended` follows for a client."""
+
+    def stream_ended(self, end: End) -> None:
+        if self.answer.done():
+            return
+        failure = failure_of(end)
+        if failure is not None:
+            self.answer.set_exception(failure)
+        elif self._message is None:
+            self.answer.set_exception(CallFailed(CallStatus(INTERNAL, "an answer without a message")))
+        else:
+            self.answer.set_result(self._message)
+
+    def writable(self) -> None:
+        """Does nothing: there is no other message to send."""
+
+    def _expire(self) -> None:
+        if not self.answer.done():
+            self.answer.set_exception(CallFailed(CallStatus(DEADLINE_EXCEEDED, "no answer in time")))
+            self._protocol.probe()
+
+
+class ClientCall:
+    """A call that receives several messages. It also sends several, unless it is created with a `request`.
+
+    The caller must close it, or cancel it if the connection is needed for others.
+    """
+
+    def __init__(
+        self,
+        protocol: Http2Protocol,
+        head: bytes,
+        on_message: Callable[[bytes], None],
+        on_writable: Callable[[], None],
+        request: bytes | None = None,
+    ) -> None:
+        self._protocol = protocol
+        self.message_received = on_message
+        self.writable = on_writable
+        self._is_accepted = False
+        """Whether the server has begun to answer."""
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when the server has ended the call; raises CallFailed unless its status is OK."""
+        self.stream = protocol.connection.open(head, self, request)
+        """Sends messages, and receives them."""
+
+    def finished(self) -> asyncio.Future[None]:
+        """Returns `ended` for a caller that may stop waiting."""
+        return shield_quietly(self.ended)
+
+    def cancel(self) -> None:
+        """Ends the call if it is still open; nothing more is received."""
+        self.message_received = _ignore
+        self.writable = _no_longer
+        self.stream.cancel()
+        self._finish(CallFailed(CallStatus(UNAVAILABLE, "the stream was closed")))
+
+    def probe(self, seconds: float) -> None:
+        """Checks the connection because an answer is late. The call ends if the peer is silent so long."""
+        self._protocol.probe(seconds)
+
+    def close(self) -> asyncio.Future[None]:
+        """Ends the call and the connection; returns a future that is done when the socket is closed."""
+        self.cancel()
+        self._protocol.abort()
+        return asyncio.shield(self._protocol.closed)
+
+    def headers_received(self, headers: dict[str, str]) -> None:
+        if not is_answer(headers):
+            # The server at this port does not speak gRPC, so what follows is not a message.
+            self._finish(failure_of(End(headers)))
+            self.cancel()
+        self._is_accepted = True
+
+    def sending_ended(self) -> None:
+        """Does nothing: `stream_ended` follows for a client."""
+
+    def stream_ended(self, end: End) -> None:
+        failure = failure_of(end)
+        if failure is not None and not self._is_accepted and failure.status.code not in _OF_PROXIES:
+            # The server has read no message, for instance because it does not know the caller.
+            failure.maybe_done = False
+        self._finish(failure)
+
+    def _finish(self, failure: CallFailed | None) -> None:
+        if self.ended.done():
+            return
+        if failure is None:
+            self.ended.set_result(None)
+        else:
+            self.ended.set_exception(failure)
+            self.ended.exception()  # Marks it as retrieved: perhaps nobody awaits it.
+
+
+def _ignore(_: bytes) -> None:
+    """Ignores messages that arrive after the stream was closed."""
+
+
+def _no_longer() -> None:
+    """Ignores that a closed stream could send again."""

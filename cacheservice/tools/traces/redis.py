@@ -1,0 +1,203 @@
+"""What `redis-cli MONITOR` prints, of Redis and Valkey alike."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Iterator, Sequence
+from zlib import crc32
+
+from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.tools.traces.request import Ignored, LogFormat, NotARequest, Request, by_lines, has_only
+
+_LINE = re.compile(r'OK$|\d+\.\d{6} \[\d+ [^"]+\] "')
+_ARGUMENT = re.compile(r'"((?:[^"\\]+|\\.)*)"')
+_SIZES = 1 << 22
+_POSITIVE = re.compile(r"[1-9][0-9]{0,18}")
+
+
+def _names(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
+
+_READS = _names("""
+    BITCOUNT BITFIELD_RO BITPOS GEODIST GEOHASH GEOPOS GEOSEARCH GET GETBIT GETEX GETRANGE HEXISTS HGET
+    HGETALL HKEYS HLEN HMGET HRANDFIELD HSCAN HSTRLEN HVALS JSON.GET LINDEX LLEN LPOS LRANGE SCARD SISMEMBER
+    SMEMBERS SMISMEMBER SORT_RO SRANDMEMBER SSCAN STRLEN SUBSTR XLEN XRANGE XREVRANGE ZCARD ZCOUNT ZLEXCOUNT
+    ZMSCORE ZRANDMEMBER ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZRANK ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE
+    ZREVRANK ZSCAN ZSCORE
+""")
+_CHANGES = _names("""
+    APPEND BITFIELD DECR DECRBY GEOADD HDEL HINCRBY HINCRBYFLOAT HMSET HSET HSETNX INCR INCRBY INCRBYFLOAT
+    JSON.SET LINSERT LPOP LPUSH LPUSHX LREM LSET LTRIM PFADD RPOP RPUSH RPUSHX SADD SETBIT SETRANGE SPOP SREM
+    XADD XDEL XTRIM ZADD ZINCRBY ZPOPMAX ZPOPMIN ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE
+""")
+"""Writes that do not tell the size of the whole value."""
+_WITHOUT_EFFECT = _names("""
+    ACL ASKING AUTH BGREWRITEAOF BGSAVE CLIENT CLUSTER COMMAND CONFIG DBSIZE DISCARD ECHO EVAL EVALSHA
+    EVALSHA_RO EVAL_RO EXEC EXPIRETIME FCALL FCALL_RO FUNCTION HELLO INFO KEYS LASTSAVE LATENCY MEMORY MODULE
+    MONITOR MULTI OBJECT PEXPIRETIME PING PSUBSCRIBE PTTL PUBLISH PUBSUB PUNSUBSCRIBE QUIT RANDOMKEY READONLY
+    READWRITE REPLCONF RESET ROLE SAVE SCAN SCRIPT SELECT SLOWLOG SPUBLISH SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE
+    TIME TTL TYPE UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH
+""")
+"""Commands that neither read nor change values. The commands of a script have lines of their own."""
+_CONDITIONS = _names("NX XX IFEQ IFNE IFDEQ IFDNE")
+_EXPIRIES = _names("EX PX EXAT PXAT")
+_COMPARISONS = _names("IFEQ IFNE IFDEQ IFDNE")
+_SET_OPTIONS = (_EXPIRIES | {"KEEPTTL"}, _COMPARISONS | {"NX", "XX"}, _names("GET"))
+"""Those in a group exclude each other."""
+
+
+class _Rejected(Exception):
+    """The server has answered this command with an error. It logs commands whatever becomes of them."""
+
+
+class _Sizes:
+    """The last sizes that were written, for reads, which do not tell them.
+
+    Keys may share a place: among millions of keys, some get the size of another one.
+    """
+
+    def __init__(self) -> None:
+        self._sizes = array("I", bytes(4 * _SIZES))
+        """Each is one more than the size; 0 stands for an unknown one."""
+
+    def of(self, key: str) -> int | None:
+        size = self._sizes[crc32(key.encode()) % _SIZES]
+        return size - 1 if size else None
+
+    def learn(self, key: str, size: int) -> int:
+        self._sizes[crc32(key.encode()) % _SIZES] = size + 1
+        return size
+
+
+def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
+    sizes = _Sizes()
+    first_database = None
+    for line in lines:
+        if not line.endswith("\n"):
+            break  # Whoever recorded the log has stopped in the middle of a line.
+        time, _, rest = line.partition(" ")
+        client, found, command = rest.rstrip("\n").partition('] "')
+        if not (found and command.endswith('"')):
+            if line == "OK\n":
+                continue
+            raise NotARequest(line)
+        # Quotes within an argument are escaped, but its last one may stand before a space.
+        is_plain = '\\" "' not in command
+        arguments = command[:-1].split('" "') if is_plain else _ARGUMENT.findall(f'"{command}')
+        name = arguments[0].upper()
+        if name in _WITHOUT_EFFECT:
+            continue
+        database = client.partition(" ")[0]
+        first_database = first_database or database
+        if database != first_database:
+            yield Ignored("the database of commands in other databases than the first")
+        try:
+            requests = _performed(name, arguments[1:], float(time), sizes)
+            yield from _ignored_parts(name, arguments[1:]) if requests else [Ignored(_shown(name))]
+            yield from requests
+        except _Rejected:
+            yield Ignored("commands that the server has rejected")
+        except (IndexError, ValueError):
+            raise NotARequest(line) from None
+
+
+def _shown(name: str) -> str:
+    return name if re.fullmatch(r"[\w.-]{1,40}", name) else "others"
+
+
+def _ignored_parts(name: str, arguments: Sequence[str]) -> Iterator[Ignored]:
+    """Yields what the requests of a command lack of its effect."""
+    options = {option.upper() for option in arguments[2:]} if name == "SET" else set()
+    if name in ("SETNX", "MSETNX") or options & _CONDITIONS:
+        yield Ignored(f"the condition of {name}")
+    if "KEEPTTL" in options or (name == "GETEX" and arguments[1:]):
+        yield Ignored(f"the time to live of {'SET KEEPTTL' if options else name}")
+    if name in ("GETDEL", "GETSET") or "GET" in options:
+        yield Ignored(f"the read of {name}")
+
+
+def _performed(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) -> list[Request]:
+    """Returns the command's requests; none if it is not simulated. Raises _Rejected."""
+    if not arguments:
+        return []
+    if name in _READS:
+        key = _key(arguments[0])
+        return [Request(key, sizes.of(key), 0.0, "get", time)]
+    if name in _CHANGES:
+        key = _key(arguments[0])
+        return [Request(key, sizes.of(key), 0.0, "set", time)]
+    match name:
+        case "SET" | "SETNX" | "GETSET":
+            written, ttl = _pairs(arguments[:2]), _ttl(arguments[2:], time)
+        case "SETEX" | "PSETEX":
+            written = _pairs([arguments[0], *arguments[2:]])
+            ttl = _seconds("EX" if name == "SETEX" else "PX", arguments[1], time)
+        case "MSET" | "MSETNX":
+            written, ttl = _pairs(arguments), 0.0
+        case "MGET" | "PFCOUNT" | "SDIFF" | "SINTER" | "SUNION":
+            return [Request(key, sizes.of(key), 0.0, "get", time) for key in map(_key, arguments)]
+        case "DEL" | "UNLINK" | "GETDEL":
+            return [Request(_key(argument), None, 0.0, "delete", time) for argument in arguments]
+        case _:
+            return []
+    ttl = min(max(ttl, 0.0), MAX_TTL_SECONDS)
+    return [
+        Request(key, sizes.learn(key, _size(value)), ttl, "set", time)
+        for key, value in ((_key(key), value) for key, value in written)
+    ]
+
+
+def _pairs(arguments: Sequence[str]) -> list[tuple[str, str]]:
+    """Returns the keys with their values."""
+    if len(arguments) % 2:
+        raise _Rejected
+    return list(zip(arguments[::2], arguments[1::2], strict=True))
+
+
+def _ttl(options: Sequence[str], time: float) -> float:
+    """Returns the time to live in seconds that the options of SET give; 0 if they do not."""
+    ttl, given, left = 0.0, set[str](), iter(options)
+    for option in map(str.upper, left):
+        group = next((group for group in _SET_OPTIONS if option in group), None)
+        if group is None or (given & group) - {option}:
+            raise _Rejected
+        given.add(option)
+        if option in _EXPIRIES:
+            ttl = _seconds(option, next(left, ""), time)
+        elif option in _COMPARISONS and next(left, None) is None:
+            raise _Rejected
+    return ttl
+
+
+def _seconds(option: str, number: str, time: float) -> float:
+    """Returns the time to live that one of _EXPIRIES gives."""
+    if not _POSITIVE.fullmatch(number):
+        raise _Rejected
+    seconds = int(number) / (1_000 if option.startswith("P") else 1)
+    return seconds - time if option.endswith("AT") else seconds
+
+
+def _key(argument: str) -> str:
+    if "\\" not in argument:
+        return argument
+    return _unescaped(argument).encode("latin-1").decode(errors="backslashreplace")
+
+
+def _size(argument: str) -> int:
+    return len(_unescaped(argument) if "\\" in argument else argument)
+
+
+def _unescaped(argument: str) -> str:
+    """Returns the argument with a character for each byte."""
+    return argument.encode().decode("unicode_escape")
+
+
+REDIS = LogFormat(
+    "redis",
+    "redis-cli MONITOR, for Redis and Valkey",
+    'time [database client] "command" "key"...',
+    has_only(_LINE),
+    by_lines(_requests),
+)

@@ -1,0 +1,16 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.patient_node import NO_DEATHS
+
+
+@pytest.fixture(autouse=True)
+def _commands_connect_patiently(patient_connections: None) -> None:
+    """Each command makes new connections."""
+
+
+@pytest.fixture
+def no_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A PatientCluster that starts now keeps silent nodes in its ring. So answers keep lacking them."""
+    monkeypatch.setenv(NO_DEATHS, "1")

@@ -1,0 +1,244 @@
+"""backup and restore, between real clusters of different sizes."""
+
+from __future__ import annotations
+
+import io
+import json
+import resource
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner, Result
+
+from cacheservice.cli.main import app
+from cacheservice.client import Outcome, SyncClient
+from cacheservice.clock import SystemClock
+from cacheservice.tools.backups.file import (
+    BackupPage,
+    BackupReader,
+    BackupWriter,
+    Header,
+    UnusableBackup,
+    created,
+)
+from cacheservice.tools.importers.packing import packed_hash
+from cacheservice.v1 import cache_pb2 as pb
+from tests.e2e.patient_node import NO_DEATHS
+from tests.e2e.processes import ClusterProcesses, PatientCluster
+from tests.resource_limits import limited
+
+VALUES = {f"key:{number}": b"%d" % number for number in range(2_500)}
+ENTRIES = len(VALUES) + 6
+
+
+def invoke(*arguments: object, cluster: ClusterProcesses | None = None, stdin: bytes = b"") -> Result:
+    target = ["--target", cluster.nodes[0].address] if cluster else []
+    return CliRunner().invoke(app, [*map(str, arguments), *target], stdin, catch_exceptions=False)
+
+
+def restored(path: Path, cluster: ClusterProcesses, *flags: str, code: int = 0) -> dict[str, Any]:
+    done = invoke("restore", path, "--json", *flags, cluster=cluster)
+    assert done.exit_code == code, done.output
+    figures: dict[str, Any] = json.loads(done.stdout)
+    return figures
+
+
+def backup_of(*pages: BackupPage) -> bytes:
+    file = io.BytesIO()
+    writer = BackupWriter(file, Header(cluster_id="shop", prefix="", began_ms=1))
+    for page in pages:
+        writer.add(page)
+    writer.finish()
+    return file.getvalue()
+
+
+@pytest.fixture(scope="module")
+def of_three(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Result]:
+    """A backup of three nodes, and the attempt to replace it once one of them was gone."""
+    folder = tmp_path_factory.mktemp("three")
+    path = folder / "backups" / "shop.backup"
+    path.parent.mkdir()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(NO_DEATHS, "1")
+        cluster = PatientCluster(folder, 3)
+    try:
+        with SyncClient(cluster.addresses, timeout=30) as cache:
+            cache.set_many(VALUES)
+            cache.set("user:1", b"Ada", ttl=600, stale=60, tags=["org:7"])
+            cache.incr("visits", 5)
+            cache.sorted_set("feed").add({"a": 2, "b": 1}, ttl=600, tags=["org:7"])
+            cache.hash("cart").set({"book": b"1"})
+            cache.list("jobs").push(b"1", b"2")
+            cache.unsorted_set("seen").add("x", "y")
+        done = invoke("backup", path, cluster=cluster)
+        assert done.exit_code == 0, done.output
+        cluster.nodes[2].kill()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("cacheservice.tools.backups.backup.SETTLE_SECONDS", 0)
+            failed = invoke("backup", path, "--overwrite", cluster=cluster)
+    finally:
+        cluster.kill()
+    return path, failed
+
+
+@pytest.fixture(scope="module")
+def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
+    cluster = PatientCluster(
+        tmp_path_factory.mktemp("one"), 1, "--max-memory", "16MiB", "--max-value-bytes", "1MiB"
+    )
+    yield cluster
+    cluster.kill()
+
+
+@pytest.fixture
+def cache(single: ClusterProcesses) -> Iterator[SyncClient]:
+    with SyncClient(single.addresses, timeout=30) as client:
+        client.delete_many([entry.key for entry in client.scan()])
+        yield client
+
+
+def assert_has_everything(cache: SyncClient) -> None:
+    assert cache.get_many(list(VALUES)) == VALUES
+    assert cache.incr("visits") == 6
+    assert cache.sorted_set("feed").scores("a", "b") == {"a": 2, "b": 1}
+    assert cache.hash("cart").all() == {"book": b"1"}
+    assert cache.list("jobs").range() == [b"1", b"2"]
+    assert cache.unsorted_set("seen").members() == {"x", "y"}
+    found = {entry.key: entry for entry in cache.scan()}
+    assert len(found) == ENTRIES
+    assert {key for key, entry in found.items() if entry.ttl} == {"user:1", "feed"}
+    assert all(300 < found[key].ttl < 600 and found[key].tags == ("org:7",) for key in ("user:1", "feed"))
+    assert found["user:1"].stale == 60
+
+
+def test_three_nodes_go_into_one(
+    of_three: tuple[Path, Result], single: ClusterProcesses, cache: SyncClient
+) -> None:
+    assert restored(of_three[0], single)["restored"] == ENTRIES
+    assert_has_everything(cache)
+
+
+def test_three_nodes_go_into_two(of_three: tuple[Path, Result], tmp_path: Path) -> None:
+    cluster = PatientCluster(tmp_path, 2)
+    try:
+        assert restored(of_three[0], cluster)["restored"] == ENTRIES
+        assert all(len(node.held(list(VALUES)[:1_000])) == 1_000 for node in cluster.nodes)
+        with SyncClient(cluster.addresses, timeout=30) as cache:
+            assert_has_everything(cache)
+    finally:
+        cluster.kill()
+
+
+def test_a_backup_without_a_node_fails_and_leaves_the_earlier_one(of_three: tuple[Path, Result]) -> None:
+    path, failed = of_three
+    assert failed.exit_code == 1
+    assert "no backup was made" in failed.stderr
+    assert "n3" in failed.stderr
+    assert list(path.parent.iterdir()) == [path]
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert f"is complete: {ENTRIES:,} entries" in invoke("restore", path, "--check").stdout
+
+
+def test_newer_values_are_replaced_only_on_request(
+    of_three: tuple[Path, Result], single: ClusterProcesses, cache: SyncClient
+) -> None:
+    cache.set("user:1", b"Grace")
+    cache.hash("cart").set({"pen": b"1"})
+    assert (
+        "2 not restored: the cluster has these keys" in invoke("restore", of_three[0], cluster=single).stdout
+    )
+    assert (cache.get("user:1"), cache.hash("cart").all()) == (b"Grace", {"pen": b"1"})
+    assert restored(of_three[0], single, "--overwrite", "--prefix", "user:")["restored"] == 1
+    assert (cache.get("user:1"), cache.hash("cart").all()) == (b"Ada", {"pen": b"1"})
+
+
+def test_times_to_live_have_gone_on(single: ClusterProcesses, cache: SyncClient, tmp_path: Path) -> None:
+    entries = [
+        pb.EntryInfo(key="dead", value=b"1", ttl_seconds=900, stale_seconds=50),
+        pb.EntryInfo(key="dead too", value=b"1", expired_seconds=500, stale_seconds=1_200),
+        pb.EntryInfo(key="stale", value=b"1", ttl_seconds=900, stale_seconds=700),
+        pb.EntryInfo(key="absent", absent=True, ttl_seconds=1_600),
+    ]
+    (path := tmp_path / "old").write_bytes(
+        backup_of(BackupPage(SystemClock().wall_ms() - 1_000_000, entries))
+    )
+    assert restored(path, single).items() >= {"restored": 2, "expired": 2}.items()
+    found = {entry.key: entry for entry in cache.scan()}
+    assert cache.lookup("stale").outcome is Outcome.STALE
+    assert 300 < found["stale"].stale <= 600
+    assert 300 < found["absent"].ttl <= 600
+    assert found["absent"].absent
+
+
+def test_entries_that_a_smaller_cluster_lacks_are_counted(
+    single: ClusterProcesses, cache: SyncClient, tmp_path: Path
+) -> None:
+    path, value = tmp_path / "large", Random(1).randbytes(500_000)
+    path.write_bytes(
+        backup_of(BackupPage(0, [pb.EntryInfo(key="huge", value=value * 3), pb.EntryInfo(key="tiny")]))
+    )
+    figures = restored(path, single, code=1)
+    assert (figures["restored"], list(figures["missing"].values())) == (1, [{"count": 1, "example": "huge"}])
+    assert [entry.key for entry in cache.scan()] == ["tiny"]
+    path.write_bytes(backup_of(BackupPage(0, [pb.EntryInfo(key=f"{key}", value=value) for key in range(50)])))
+    assert restored(path, single, code=1)["evicted"] > 0
+
+
+def test_a_backup_goes_through_pipes_and_a_cut_one_writes_nothing(
+    single: ClusterProcesses, cache: SyncClient
+) -> None:
+    cache.set_many({"a:1": b"1", "b:1": b"1"})
+    content = invoke("backup", "-", "--prefix", "a:", cluster=single).stdout_bytes
+    cache.delete_many(["a:1", "b:1"])
+    cut = invoke("restore", "-", cluster=single, stdin=content[:-1])
+    assert (cut.exit_code, list(cache.scan())) == (1, [])
+    assert "incomplete" in cut.stderr
+    assert invoke("restore", "-", cluster=single, stdin=content).exit_code == 0
+    assert [entry.key for entry in cache.scan()] == ["a:1"]
+
+
+def test_an_existing_file_is_replaced_only_on_request_by_a_complete_one(
+    single: ClusterProcesses, tmp_path: Path
+) -> None:
+    (path := tmp_path / "shop").write_bytes(b"earlier")
+    assert invoke("backup", path, cluster=single).exit_code == 2
+    with limited(resource.RLIMIT_FSIZE, 30):
+        full = invoke("backup", path, "--overwrite", cluster=single)
+    assert (full.exit_code, "File too large" in full.stderr) == (1, True)
+    with pytest.raises(FileExistsError), created(path, overwrite=False) as file:
+        file.write(b"of a command that began when the name was free")
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"earlier"]
+    assert invoke("backup", path, "--overwrite", cluster=single).exit_code == 0
+    assert invoke("restore", path, "--check").exit_code == 0
+
+
+def test_no_part_of_a_backup_and_no_changed_one_is_accepted() -> None:
+    pages = [BackupPage(5, [pb.EntryInfo(key=key, value=b"1")]) for key in "ab"]
+    whole = backup_of(*pages)
+    assert [(page.wall_ms, list(page.entries)) for page in BackupReader(io.BytesIO(whole)).pages()] == pages
+    parts = [whole[:start] + whole[end:] for end in range(len(whole) + 1) for start in range(end)]
+    changed = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
+    for content in (*parts, *changed, whole + whole):
+        with pytest.raises(UnusableBackup):
+            BackupReader(io.BytesIO(content))
+
+
+def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_nothing(
+    single: ClusterProcesses, cache: SyncClient, tmp_path: Path
+) -> None:
+    hashes = {"expired": [(b"old", b"1", 2_000)], "partly": [(b"old", b"1", 2_000), (b"kept", b"1", 0)]}
+    entries = [
+        pb.EntryInfo(key=key, value=packed_hash(fields, 1_000), collection="hash")
+        for key, fields in hashes.items()
+    ]
+    path = tmp_path / "hashes.backup"
+    path.write_bytes(backup_of(BackupPage(1_000, entries)))
+    cache.hash("expired").set({"new": b"2"})
+    figures = restored(path, single, "--overwrite")
+    assert (figures["restored"], figures["expired"]) == (1, 1)
+    assert cache.hash("expired").all() == {"new": b"2"}
+    assert cache.hash("partly").all() == {"kept": b"1"}

@@ -1,0 +1,418 @@
+"""copy, between two clusters of real nodes to which programs write meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from typer.testing import CliRunner
+
+from cacheservice.cli.main import app
+from cacheservice.client import Client, Outcome, SyncClient
+from cacheservice.tools.importers.copier import Copier
+from cacheservice.tools.importers.resume_file import ResumeFile
+from cacheservice.tools.importers.tally import KeyTally
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import collections_pb2
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.e2e.processes import ClusterProcesses, PatientCluster, wait_until
+
+Clusters = tuple[ClusterProcesses, ClusterProcesses]
+Meddle = Callable[[], Awaitable[Any]]
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clusters]:
+    """An old cluster of two nodes, and a new one, whose nodes have the same names."""
+    old = PatientCluster(tmp_path_factory.mktemp("old"), 2)
+    new = PatientCluster(tmp_path_factory.mktemp("new"), 2)
+    yield old, new
+    assert old.stop() + new.stop() == [0] * 4
+
+
+@pytest.fixture
+def old(clusters: Clusters) -> Iterator[SyncClient]:
+    with SyncClient(clusters[0].addresses, timeout=10) as cache:
+        cache.delete_many([entry.key for entry in cache.scan()])
+        yield cache
+
+
+@pytest.fixture
+def new(clusters: Clusters) -> Iterator[SyncClient]:
+    with SyncClient(clusters[1].addresses, timeout=10) as cache:
+        cache.delete_many([entry.key for entry in cache.scan()])
+        yield cache
+
+
+@pytest.fixture
+def flags(clusters: Clusters) -> list[str]:
+    old, new = clusters
+    return ["copy", "--from", old.addresses[0], "--to", ",".join(new.addresses)]
+
+
+def copy(flags: list[str], *more: str) -> dict[str, Any]:
+    done = CliRunner().invoke(app, [*flags, *more, "--json"])
+    assert (done.exit_code, done.stderr) == (0, ""), done.output
+    figures: dict[str, Any] = json.loads(done.stdout)
+    return figures
+
+
+def test_entries_come_with_all_that_belongs_to_them(
+    old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
+) -> None:
+    old.set("plain", b"1")
+    old.set("user:1", b"Ada", ttl=600, stale=60, tags=["org:7"])
+    old.set("large", bytes(3_000_000), ttl=600)
+    old.incr("visits", 5)
+    with grpc.insecure_channel(clusters[0].addresses[0]) as channel:
+        stub = CacheServiceStub(channel)
+        stub.Set(pb.SetRequest(key="absent", absent=True, ttl_seconds=600))
+        stub.Set(pb.SetRequest(key="old", value=b"2", ttl_seconds=0.001, stale_seconds=600, load_seconds=3))
+    figures = copy(flags)
+    assert figures.pop("seconds") > 0
+    assert figures == {"copied": 6, "kept": 0, "missing": {}, "unreachable": []}
+    found = {entry.key: entry for entry in new.scan(values=True)}
+    assert {key: entry.value for key, entry in found.items()} == {
+        "plain": b"1",
+        "user:1": b"Ada",
+        "large": bytes(3_000_000),
+        "visits": b"5",
+        "absent": None,
+        "old": b"2",
+    }
+    assert found["plain"].ttl == found["visits"].ttl == 0
+    assert 500 < found["user:1"].ttl < 600
+    assert (found["user:1"].stale, found["user:1"].tags) == (60, ("org:7",))
+    assert found["absent"].absent
+    assert new.lookup("old").outcome is Outcome.STALE
+    assert (500 < found["old"].stale < 600, found["old"].load) == (True, 3)
+    assert new.invalidate_tag("org:7").removed == 1
+
+
+def test_collections_are_copied_too(
+    old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
+) -> None:
+    range_of_feed = collections_pb2.SortedSetRangeRequest(key="feed")
+    with grpc.insecure_channel(clusters[0].addresses[0]) as channel:
+        stub = CollectionServiceStub(channel)
+        members = [
+            collections_pb2.ScoredMember(member=f"post{number}", score=number) for number in range(100)
+        ]
+        terms = collections_pb2.CollectionTerms(ttl_seconds=600, tags=["t"], request_id=b"1")
+        stub.SortedSetAdd(collections_pb2.SortedSetAddRequest(key="feed", members=members, terms=terms))
+        held = stub.SortedSetRange(range_of_feed)
+    old.set("kept", b"1")
+    with grpc.insecure_channel(clusters[1].addresses[0]) as channel:
+        stub = CollectionServiceStub(channel)
+        stub.ListPush(collections_pb2.ListPushRequest(key="kept", elements=[b"a"]))
+        assert [copy(flags)["copied"], copy(flags)["kept"]] == [1, 2]
+        copied = stub.SortedSetRange(range_of_feed)
+    assert (copied.members, copied.scores) == (held.members, held.scores)
+    found = {entry.key: entry for entry in new.scan(values=True)}
+    assert {key: entry.collection for key, entry in found.items()} == {"feed": "sorted_set", "kept": "list"}
+    assert (500 < found["feed"].ttl < 600, found["feed"].tags) == (True, ("t",))
+
+
+def test_many_entries_and_only_those_with_the_prefix(
+    old: SyncClient, new: SyncClient, flags: list[str]
+) -> None:
+    old.set_many({f"item:{number}": b"%d" % number for number in range(5_000)})
+    old.set_many({f"other:{number}": b"" for number in range(100)})
+    figures = copy(flags, "--prefix", "item:")
+    # On a busy machine, some may be written again because the answer was late.
+    assert figures["copied"] + figures["kept"] == 5_000
+    assert {entry.key: entry.value for entry in new.scan(values=True)} == {
+        f"item:{number}": b"%d" % number for number in range(5_000)
+    }
+
+
+def test_the_newer_entry_wins(old: SyncClient, new: SyncClient, flags: list[str]) -> None:
+    old.set_many({"a": b"old", "b": b"old", "c": b"old"})
+    new.set("b", b"new")
+    assert copy(flags)["copied"] == 2
+    assert new.get_many([*"abc"]) == {"a": b"old", "b": b"new", "c": b"old"}
+    old.set("a", b"newer")
+    new.set("c", b"newer")
+    figures = copy(flags)
+    assert (figures["copied"], figures["kept"]) == (1, 2)
+    assert new.get_many([*"abc"]) == {"a": b"newer", "b": b"new", "c": b"newer"}
+
+
+def test_the_newer_collection_wins(
+    old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
+) -> None:
+    def push(cluster: ClusterProcesses, key: str, element: bytes) -> None:
+        with grpc.insecure_channel(cluster.addresses[0]) as channel:
+            request = collections_pb2.ListPushRequest(key=key, elements=[element])
+            CollectionServiceStub(channel).ListPush(request, timeout=10)
+
+    def elements(key: str) -> list[bytes]:
+        with grpc.insecure_channel(clusters[1].addresses[0]) as channel:
+            request = collections_pb2.ListRangeRequest(key=key)
+            return list(CollectionServiceStub(channel).ListRange(request, timeout=10).elements)
+
+    for key in ("changed", "replaced", "both", "same"):
+        push(clusters[0], key, b"first")
+    assert copy(flags)["copied"] == 4
+    push(clusters[0], "changed", b"second")
+    old.set("replaced", b"plain")
+    push(clusters[0], "both", b"second")
+    push(clusters[1], "both", b"third")
+    # That gives it a new version, but does not make it younger.
+    assert new.touch("changed", 600)
+
+    def has_arrived() -> bool:
+        # If a call takes longer than the time between two writes, the one in the new cluster stays.
+        copy(flags)
+        plain = {entry.key: entry.value for entry in new.scan(values=True) if entry.value}
+        return len(elements("changed")) == 2 and plain == {"replaced": b"plain"}
+
+    wait_until(has_arrived, "the copy")
+    assert copy(flags)["kept"] == 4
+    found = [sorted(elements(key)) for key in ("changed", "both", "same")]
+    assert found == [[b"first", b"second"], [b"first", b"third"], [b"first"]]
+
+
+def test_a_later_copy_knows_nothing_of_deletions(old: SyncClient, new: SyncClient, flags: list[str]) -> None:
+    """So docs/upgrades.md asks to delete in both clusters."""
+    old.set_many(dict.fromkeys(("in old", "in new", "in both"), b"v"))
+    copy(flags)
+    old.delete_many(["in old", "in both"])
+    new.delete_many(["in new", "in both"])
+    copy(flags)
+    assert {entry.key for entry in new.scan()} == {"in old", "in new"}
+
+
+@pytest.mark.usefixtures("new")
+def test_the_result_for_people(old: SyncClient, flags: list[str]) -> None:
+    old.set("a", b"1")
+    done = CliRunner().invoke(app, [*flags, "--rate", "1000"])
+    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.stdout.startswith("copied 1 entry in ")
+
+
+class Meddling(Client):
+    """A client of the old cluster that calls a function before each page with values, or after it."""
+
+    def __init__(self, target: str, *, before: Meddle | None = None, after: Meddle | None = None) -> None:
+        super().__init__(target, timeout=10)
+        self.before, self.after = before, after
+
+    async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
+        if request.include_values and self.before:
+            await self.before()
+        page = await super().scan_page(request)
+        if request.include_values and self.after:
+            await self.after()
+        return page
+
+
+@pytest.fixture
+async def target(new: SyncClient, clusters: Clusters) -> AsyncIterator[Client]:
+    assert not list(new.scan())
+    async with Client(clusters[1].addresses, timeout=10) as client:
+        yield client
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("what", ["set", "delete", "invalidate_prefix", "incr"])
+async def test_what_happens_in_the_target_meanwhile_is_not_undone(
+    old: SyncClient,
+    target: Client,
+    clusters: Clusters,
+    when: str,
+    what: str,
+) -> None:
+    """After the lease was taken: before the old cluster is read, or after that."""
+    old.set("a:1", b"7")
+
+    async def meddle() -> None:
+        await getattr(target, what)("a:1", *([b"new"] if what == "set" else []))
+
+    async with Meddling(clusters[0].addresses[0], **{when: meddle}) as source:
+        copier = Copier(source, target)
+        await copier.run()
+    assert (copier.tally.imported, copier.tally.kept) == (0, 1)
+    expected = {"set": b"new", "incr": b"1"}.get(what)
+    assert await target.get("a:1") == expected
+
+
+async def test_what_changes_in_the_source_meanwhile_is_copied_again(
+    old: SyncClient, target: Client, clusters: Clusters
+) -> None:
+    old.set_many({"a": b"1", "b": b"1"})
+    changes = iter([b"2", b"3"])
+
+    async def change() -> None:
+        if value := next(changes, None):
+            await source.set("a", value)
+
+    source = Meddling(clusters[0].addresses[0], after=change)
+    async with source:
+        copier = Copier(source, target)
+        await copier.run()
+    assert (copier.tally.imported, copier.tally.kept) == (2, 0)
+    assert await target.get_many([*"ab"]) == {"a": b"3", "b": b"1"}
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+async def test_new_entries_in_the_source_do_not_push_others_out_of_the_copy(
+    old: SyncClient, target: Client, clusters: Clusters, when: str
+) -> None:
+    """After a page was listed: before its values are read, or before it is checked for changes."""
+    keys = [f"item:{number}" for number in range(20)]
+    old.set_many(dict.fromkeys([*keys, "deleted"], b"1"))
+    changes = [dict.fromkeys([*keys, *(f"new:{number}" for number in range(200))], b"2")]
+
+    async def change() -> None:
+        if changes:
+            await source.set_many(changes.pop())
+            await source.delete("deleted")
+
+    source = Meddling(clusters[0].addresses[0], **{when: change})
+    async with source:
+        await Copier(source, target).run()
+    assert await target.get_many(keys) == dict.fromkeys(keys, b"2")
+
+
+async def test_users_of_the_target_wait_for_the_copy_instead_of_loading(
+    old: SyncClient, target: Client, clusters: Clusters
+) -> None:
+    old.set("a", b"copied")
+    reading: list[asyncio.Task[Any]] = []
+
+    async def load(_: str) -> bytes:
+        raise AssertionError("the copy has the lease")
+
+    async def read() -> None:
+        reading.append(asyncio.create_task(target.get_or_load("a", load)))
+        await asyncio.sleep(0.1)
+
+    async with Meddling(clusters[0].addresses[0], before=read) as source:
+        await Copier(source, target).run()
+    assert await reading[0] == b"copied"
+
+
+async def test_a_load_in_the_target_that_is_given_up_leaves_no_gap(
+    old: SyncClient, target: Client, clusters: Clusters
+) -> None:
+    old.set("a", b"copied")
+    async with grpc.aio.insecure_channel(clusters[1].addresses[0]) as channel:
+        stub = CacheServiceStub(channel)
+        lease = await stub.Get(pb.GetRequest(key="a", lease=pb.LeaseOptions()))
+        assert lease.lease_token
+
+        async def give_up() -> None:
+            await stub.ReleaseLease(pb.ReleaseLeaseRequest(key="a", lease_token=lease.lease_token))
+
+        async with Meddling(clusters[0].addresses[0], after=give_up) as source:
+            copier = Copier(source, target)
+            await copier.run()
+    assert copier.tally.imported == 1
+    assert await target.get("a") == b"copied"
+
+
+@pytest.mark.slow
+def test_a_node_of_the_target_dies_meanwhile(old: SyncClient, flags: list[str], tmp_path: Path) -> None:
+    keys = [f"item:{number}" for number in range(20_000)]
+    old.set_many(dict.fromkeys(keys, b"v"))
+    target = PatientCluster(tmp_path, 3)
+    try:
+        with SyncClient(target.addresses, timeout=10) as new:
+            command = [sys.executable, "-m", "cacheservice", *flags[:3], "--to", ",".join(target.addresses)]
+            running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+            wait_until(lambda: any(True for _ in new.scan()), "the copy has begun")
+            target.nodes[1].kill()
+            _, err = running.communicate(timeout=100)
+            assert (running.returncode, err) == (0, b"")
+            assert len(new.get_many(keys)) == 20_000
+    finally:
+        target.kill()
+
+
+def test_it_goes_on_where_it_was_stopped(
+    old: SyncClient, new: SyncClient, flags: list[str], tmp_path: Path
+) -> None:
+    old.set_many({f"item:{number}": b"v" for number in range(3_000)})
+    file = tmp_path / "copy.json"
+    command = [sys.executable, "-m", "cacheservice", *flags, "--json", "--resume", str(file)]
+    first = subprocess.Popen([*command, "--rate", "200"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    wait_until(lambda: any(True for _ in new.scan()), "the copy has begun")
+    first.send_signal(signal.SIGTERM)
+    out, err = first.communicate()
+    assert (first.returncode, err) == (1, b"error: stopped before the end: run it again to go on\n")
+    begun = json.loads(out)["copied"]
+    assert 0 < begun < 3_000
+    assert len(list(new.scan())) == begun
+    figures = copy(flags, "--resume", str(file))
+    # If the answer to a write was late, the copy has repeated that, and found its own entries.
+    assert figures["copied"] + figures["kept"] == 3_000
+    assert len(list(new.scan())) == 3_000
+    assert not file.exists()
+
+
+def test_a_file_of_another_copy_is_refused(flags: list[str], tmp_path: Path) -> None:
+    file = tmp_path / "copy.json"
+    ResumeFile(file, ["a", "b", ""]).write({"page_token": ""}, KeyTally())
+    done = CliRunner().invoke(app, [*flags, "--resume", str(file)])
+    assert (done.exit_code, done.stdout) == (2, "")
+    assert "other options" in done.stderr
+    file.write_text("[]")
+    assert (
+        "was not written by this command" in CliRunner().invoke(app, [*flags, "--resume", str(file)]).stderr
+    )
+
+
+def test_the_option_with_a_wrong_address_is_named(flags: list[str]) -> None:
+    done = CliRunner().invoke(app, [*flags[:3], "--to", "localhost"])
+    assert (done.exit_code, done.stderr) == (2, "error: --to: 'localhost' is not HOST:PORT\n")
+
+
+def test_a_cluster_is_not_copied_to_itself(flags: list[str]) -> None:
+    done = CliRunner().invoke(app, ["copy", "--from", flags[2], "--to", flags[2]])
+    assert (done.exit_code, done.stderr) == (2, "error: --from and --to are the same cluster\n")
+
+
+@pytest.mark.parametrize("missing", [0, 1])
+def test_without_a_node_there_is_none(flags: list[str], missing: int) -> None:
+    addresses = [flags[2], flags[2]]
+    addresses[missing] = "127.0.0.1:1"
+    done = CliRunner().invoke(app, ["copy", "--from", addresses[0], "--to", addresses[1]])
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert "UNAVAILABLE" in done.stderr
+    assert "with --from or --to." in done.stderr
+
+
+def test_what_the_target_cannot_take_is_named(old: SyncClient, flags: list[str], tmp_path: Path) -> None:
+    old.set_many({"small": b"v", "large": bytes(20_000)})
+    small = PatientCluster(tmp_path, 1, "--max-value-bytes", "10000")
+    try:
+        done = CliRunner().invoke(app, [*flags[:3], "--to", small.addresses[0]])
+        assert done.exit_code == 1
+        assert done.stdout.startswith("copied 1 entry in ")
+        assert "1 not copied, such as large: value must be" in done.stderr
+    finally:
+        small.stop()
+
+
+@pytest.mark.usefixtures("no_deaths")
+def test_a_source_that_lacks_a_node_is_no_success(flags: list[str], tmp_path: Path) -> None:
+    source = PatientCluster(tmp_path, 2)
+    try:
+        with SyncClient(source.addresses, timeout=10) as cache:
+            cache.set_many({f"item:{number}": b"v" for number in range(50)})
+        source.nodes[0].signal(signal.SIGSTOP)
+        done = CliRunner().invoke(app, ["copy", "--from", source.nodes[1].address, *flags[3:]])
+        assert done.exit_code == 1
+        assert "n1 could not be reached" in done.stderr
+    finally:
+        source.kill()

@@ -1,0 +1,88 @@
+"""The exit codes in docs/commands.md. What an incomplete result returns is tested with each command."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from cacheservice.cli.main import app
+from tests.documents import ROOT
+from tests.e2e.processes import ClusterProcesses
+from tests.e2e.test_docs import COMMANDS
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
+    cluster = ClusterProcesses(tmp_path_factory.mktemp("cli"), 1)
+    yield ("--target", cluster.addresses[0])
+    assert cluster.stop() == [0]
+
+
+def test_the_table_has_all_commands() -> None:
+    _, _, table = (ROOT / "docs" / "commands.md").read_text().partition("## Exit codes\n")
+    cells = re.findall(r"^\| (`.+?) \|", table.partition("\n## ")[0], re.MULTILINE)
+    assert {name.split()[0] for cell in cells for name in re.findall(r"`([^`]+)`", cell)} == set(COMMANDS)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["get", "missing"],
+        ["delete", "missing"],
+        ["touch", "missing", "9"],
+        ["set", "missing", "v", "--if-present"],
+        ["members"],
+        ["ring"],
+        ["scan"],
+        ["stats"],
+        ["hotkeys"],
+        ["bigkeys"],
+        ["invalidate", "--prefix", "none"],
+        ["flush", "--cluster-id", "cacheservice"],
+    ],
+    ids=" ".join,
+)
+def test_a_miss_is_a_result_too(target: tuple[str, str], command: list[str]) -> None:
+    assert CliRunner().invoke(app, [*command, *target]).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(["get", "k"], ["set", "k", "v"], ["delete", "k"], ["touch", "k", "9"], ["incr", "k"]),
+        *(
+            ["members"],
+            ["members", "--watch"],
+            ["ring"],
+            ["scan"],
+            ["stats"],
+            ["hotkeys"],
+            ["bigkeys"],
+            ["watch"],
+            ["top"],
+        ),
+        *(["invalidate", "--tag", "t"], ["flush", "--cluster-id", "c"], ["drain"], ["snapshot"], ["bench"]),
+        ["import", "redis://127.0.0.1:1"],
+        ["mirror", "redis://127.0.0.1:1"],
+    ],
+    ids=" ".join,
+)
+def test_without_a_node_there_is_none(command: list[str]) -> None:
+    done = CliRunner().invoke(app, [*command, "--target", "127.0.0.1:1"])
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert "UNAVAILABLE" in done.stderr
+
+
+def test_nodes_that_refuse_give_their_reason_once(tmp_path: Path) -> None:
+    cluster = ClusterProcesses(tmp_path, 2)
+    try:
+        done = CliRunner().invoke(app, ["snapshot", "--target", cluster.addresses[0]])
+    finally:
+        cluster.stop()
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.stderr.startswith("error: no node gave a result: ")
+    assert done.stderr.count("it has no data_dir") == 1

@@ -1,0 +1,204 @@
+"""What `serve` checks before it starts a node: names of variables, and whether there is enough memory."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from pydantic import ByteSize
+
+from cacheservice.cli.memory_limit import (
+    KERNEL_FACTOR,
+    MemoryTooSmall,
+    container_limit,
+    fitting_memory,
+    process_bytes,
+    with_memory,
+)
+from cacheservice.cli.variables import unknown_variables
+from cacheservice.server.config import MiB, Settings
+
+GiB = 1024 * MiB
+GROUPS = Path("/sys/fs/cgroup")
+
+
+def serve(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Runs a node whose port is taken, or that does not get so far."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("CACHESERVICE_")}
+    return subprocess.run(
+        [sys.executable, "-m", "cacheservice", "serve", *arguments],
+        env={**environment, **variables},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+
+
+@pytest.mark.parametrize(
+    ("variable", "meant"),
+    [
+        ("CACHESERVICE_MAX_MEMROY", "CACHESERVICE_MAX_MEMORY"),
+        ("CACHESERVICE_MAXMEMORY", "CACHESERVICE_MAX_MEMORY"),
+        ("CACHESERVICE_SEED", "CACHESERVICE_SEEDS"),
+        ("cacheservice_replication", ""),
+        ("CACHESERVICE_IMAGE", ""),
+        ("CACHESERVICE_PORT", ""),
+    ],
+)
+def test_variables_that_are_no_settings_are_found(variable: str, meant: str) -> None:
+    known = variable.upper() == "CACHESERVICE_REPLICATION"
+    assert unknown_variables({variable: "7"}) == ({} if known else {variable: meant})
+
+
+@pytest.mark.parametrize("source", ["flag", "variable", "file"])
+def test_host_is_refused_with_both_settings_that_may_be_meant(tmp_path: Path, source: str) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text('host = "0.0.0.0"')
+    arguments = {"flag": ["--host", "0.0.0.0"], "variable": [], "file": ["--config", str(file)]}[source]
+    done = serve(*arguments, CACHESERVICE_HOST="0.0.0.0" if source == "variable" else "")
+    assert done.returncode == 2
+    assert "--listen" in done.stderr
+    assert "--failure-domain" in done.stderr
+
+
+def test_variables_that_kubernetes_adds_for_services_are_not_meant() -> None:
+    """As a pod without `enableServiceLinks: false` finds them, for two Services."""
+    added = {
+        "CACHESERVICE_SERVICE_HOST": "10.96.0.7",
+        "CACHESERVICE_SERVICE_PORT": "7700",
+        "CACHESERVICE_SERVICE_PORT_GRPC": "7700",
+        "CACHESERVICE_PORT": "tcp://10.96.0.7:7700",
+        "CACHESERVICE_PORT_7700_TCP": "tcp://10.96.0.7:7700",
+        "CACHESERVICE_PORT_7700_TCP_PROTO": "tcp",
+        "CACHESERVICE_PORT_7700_TCP_PORT": "7700",
+        "CACHESERVICE_PORT_7700_TCP_ADDR": "10.96.0.7",
+        "CACHESERVICE_HOST_SERVICE_HOST": "10.96.0.8",
+        "CACHESERVICE_HOST_PORT": "tcp://10.96.0.8:80",
+    }
+    assert unknown_variables({**added, "CACHESERVICE_TARGET": "cache:7700", "PATH": "/bin"}) == {}
+    names = {name.removeprefix("CACHESERVICE_").lower() for name in added}
+    assert names.isdisjoint(Settings.model_fields)
+
+
+def test_a_misspelt_variable_stops_the_start_and_another_one_is_told_of() -> None:
+    refused = serve(CACHESERVICE_MAX_MEMROY="1GiB")
+    assert (refused.returncode, refused.stderr) == (
+        2,
+        "error: CACHESERVICE_MAX_MEMROY is no setting, CACHESERVICE_MAX_MEMORY is\n",
+    )
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        told = serve(
+            "--listen",
+            f"127.0.0.1:{taken.getsockname()[1]}",
+            CACHESERVICE_IMAGE="cache:1",
+            CACHESERVICE_NODE_ID="n1",
+        )
+    assert told.returncode == 1
+    assert " WARNING n1 cacheservice.cli.serve: CACHESERVICE_IMAGE is no setting, and" in told.stderr
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "limit"),
+    [
+        ("0::/\n", {"memory.max": "1073741824\n"}, GiB),
+        ("0::/\n", {"memory.max": "max\n"}, None),
+        ("0::/a.slice/b.service\n", {"a.slice/memory.max": "7", "a.slice/b.service/memory.max": "9"}, 7),
+        ("0::/../elsewhere\n", {"memory.max": "9"}, 9),
+        ("5:cpu:/x\n4:memory:/docker/1\n0::/\n", {"memory/memory.limit_in_bytes": "512"}, 512),
+        ("4:cpu,memory:/\n", {"memory/memory.limit_in_bytes": "9223372036854771712\n"}, None),
+        ("1:name=systemd:/\n", {}, None),
+    ],
+)
+def test_the_limit_of_a_container(
+    tmp_path: Path, groups: str, files: dict[str, str], limit: int | None
+) -> None:
+    for name, content in {
+        "proc/self/cgroup": groups,
+        **{f"sys/fs/cgroup/{n}": c for n, c in files.items()},
+    }.items():
+        file = tmp_path / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(content)
+    assert container_limit(tmp_path) == limit
+
+
+def test_where_there_are_no_control_groups_there_is_no_limit(tmp_path: Path) -> None:
+    assert container_limit(tmp_path) is None
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("buffers", [None, 100 * MiB])
+@pytest.mark.parametrize("limit", [GiB, 1536 * MiB, 16 * GiB])
+def test_by_default_the_container_is_used_and_its_limit_holds(
+    limit: int, buffers: int | None, workers: int
+) -> None:
+    asked = Settings(workers=workers, max_buffer_memory=buffers and ByteSize(buffers))
+    chosen, warning = with_memory(asked, limit, 64 * GiB)
+    assert warning == ""
+    needed = process_bytes(chosen) * KERNEL_FACTOR
+    assert limit - 3 * MiB < needed <= limit
+
+
+def test_without_a_limit_the_default_stays() -> None:
+    assert with_memory(Settings(), None, 64 * GiB) == (Settings(), "")
+
+
+def test_a_container_without_room_for_entries_is_refused() -> None:
+    with pytest.raises(MemoryTooSmall, match=r"limit \(100 MiB\) must be at least 143 MiB"):
+        with_memory(Settings(), 100 * MiB, 64 * GiB)
+    chosen, _ = with_memory(Settings(), 143 * MiB, 64 * GiB)
+    assert chosen.max_memory >= MiB
+
+
+def test_more_than_there_is_is_refused_and_hardly_enough_is_told_of() -> None:
+    asked = Settings(max_memory=ByteSize(GiB))
+    with pytest.raises(
+        MemoryTooSmall, match=r"1,024 MiB\) must be less than the container's memory limit, which is 1,0"
+    ):
+        with_memory(asked, GiB, 64 * GiB)
+    with pytest.raises(MemoryTooSmall, match="the machine's memory, which is 512 MiB"):
+        with_memory(asked, None, 512 * MiB)
+    same, warning = with_memory(asked, 1200 * MiB, 64 * GiB)
+    assert same == asked
+    enough = fitting_memory(asked, 1200 * MiB)
+    assert warning.endswith(f"is 1,200 MiB, which is enough for max_memory {enough // MiB} MiB")
+    assert with_memory(Settings(max_memory=ByteSize(enough)), 1200 * MiB, 64 * GiB)[1] == ""
+    assert with_memory(asked, 1536 * MiB, 64 * GiB) == (asked, "")
+
+
+@pytest.fixture
+def container() -> Iterator[Path]:
+    """A control group of this machine with a limit of 1 GiB."""
+    for folder, name in ((GROUPS / "memory", "memory.limit_in_bytes"), (GROUPS, "memory.max")):
+        group = folder / f"cacheservice-test-{os.getpid()}"
+        try:
+            group.mkdir()
+        except OSError:
+            continue
+        if (group / name).exists():
+            (group / name).write_text(f"{GiB}")
+            yield group
+            group.rmdir()
+            return
+        group.rmdir()
+    pytest.skip("needs the right to make control groups")
+
+
+def test_a_node_in_a_real_container_sees_its_limit(container: Path) -> None:
+    """In a shell that enters the group and becomes the node."""
+    command = [sys.executable, "-m", "cacheservice", "serve", "--max-memory", "1GiB"]
+    done = subprocess.run(
+        ["sh", "-c", f'echo $$ > {container}/cgroup.procs && exec "$@"', "sh", *command],
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert (done.returncode, done.stderr) == (
+        2,
+        "error: max_memory (1,024 MiB) must be less than the container's memory limit, which is 1,024 MiB\n",
+    )

@@ -1,0 +1,64 @@
+"""The schema of the Helm chart's values: written by hand, but for `settings`, which are those of a node."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from cacheservice.server.config import Settings
+
+FILE = Path(__file__).resolve().parents[3] / "deploy/helm/cacheservice/values.schema.json"
+CHOSEN_BY_CHART = frozenset(
+    {
+        *(
+            "node_id",
+            "cluster_id",
+            "listen",
+            "advertise",
+            "seeds",
+            "health_listen",
+            "http_listen",
+            "failure_domain",
+            "zone",
+            "ordinal",
+        ),
+        *("tls_cert", "tls_key", "tls_ca", "tls_server_name", "access_file", "max_memory", "data_dir"),
+    }
+)
+"""Settings that follow from the pod, or from other values."""
+_NOT_IN_PODS = frozenset({"config", "workers"})
+_KEPT = ("type", "enum", "pattern", "anyOf", "additionalProperties", "items", "properties")
+_BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "minLength", "maxLength")
+
+
+def chart_schema() -> dict[str, Any]:
+    """The file's content as it should be."""
+    schema: dict[str, Any] = json.loads(FILE.read_text())
+    settings = Settings.model_json_schema()
+    schema["properties"]["settings"]["properties"] = {
+        name: _plain(field, settings["$defs"])
+        for name, field in settings["properties"].items()
+        if name not in CHOSEN_BY_CHART | _NOT_IN_PODS
+    }
+    # The container's memory follows from both, so the templates have to understand them.
+    schema["properties"]["settings"]["properties"]["max_buffer_memory"] = schema["properties"]["maxMemory"]
+    return schema
+
+
+def _plain(schema: Any, definitions: dict[str, Any]) -> Any:
+    """Without references, and without what only describes."""
+    if isinstance(schema, list):
+        return [_plain(each, definitions) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if "$ref" in schema:
+        return _plain(definitions[schema["$ref"].rpartition("/")[2]], definitions)
+    found = {key: _plain(schema[key], definitions) for key in (*_KEPT, *_BOUNDS) if key in schema}
+    if "properties" in schema:
+        found["properties"] = {name: _plain(each, definitions) for name, each in schema["properties"].items()}
+    return found
+
+
+def write() -> None:
+    FILE.write_text(json.dumps(chart_schema(), indent=2) + "\n")

@@ -1,0 +1,128 @@
+"""Renders the manifests and the Helm chart, and finds out what a pod of them would be told."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import yaml
+from pydantic import ByteSize, TypeAdapter
+
+from cacheservice.server.config import Settings
+
+DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
+DOCKERFILE = DEPLOY.parent / "Dockerfile"
+K8S = DEPLOY / "k8s"
+CHART = DEPLOY / "helm" / "cacheservice"
+
+_VERSION = ("--kube-version", "1.34.0")
+"""Of the cluster that Helm should imagine; built with `go install` it does not know one."""
+
+Object = dict[str, Any]
+Tool = Callable[[str], str]
+
+
+def kustomized(tool: Tool, folder: Path) -> list[Object]:
+    done = subprocess.run([tool("kustomize"), "build", str(folder)], capture_output=True, check=True)
+    return list(yaml.safe_load_all(done.stdout))
+
+
+def overlaid(tool: Tool, folder: Path, *components: Path, lines: str = "") -> list[Object]:
+    """Renders an overlay of the production one, which it writes into the folder, with these further lines."""
+    base, *others = (
+        os.path.relpath(to, folder.resolve()) for to in (K8S / "overlays/production", *components)
+    )
+    (folder / "kustomization.yaml").write_text(f"{lines}resources: [{base}]\ncomponents: {others}\n")
+    return kustomized(tool, folder)
+
+
+def with_prefix(tool: Tool, folder: Path, name: str, *components: Path) -> list[Object]:
+    """A second installation in a namespace, as docs/kubernetes.md describes it."""
+    label = f"{{pairs: {{app.kubernetes.io/instance: {name}}}, includeSelectors: true}}"
+    return overlaid(tool, folder, *components, lines=f"namePrefix: {name}-\nlabels: [{label}]\n")
+
+
+def charted(tool: Tool, *arguments: str, release: str = "cacheservice", chart: Path = CHART) -> list[Object]:
+    """Renders the chart as for an installation in the namespace "shop"."""
+    done = helm(tool, "template", release, str(chart), "--namespace", "shop", *_VERSION, *arguments)
+    assert done.returncode == 0, done.stderr
+    return [found for found in yaml.safe_load_all(done.stdout) if found]
+
+
+def helm(tool: Tool, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([tool("helm"), *arguments], capture_output=True, text=True, timeout=60)
+
+
+def of_kind(objects: Sequence[Object], kind: str) -> list[Object]:
+    return [found for found in objects if found["kind"] == kind]
+
+
+def rules(objects: Sequence[Object], direction: str, name: str = "") -> list[Object]:
+    """Those for "ingress" or "egress" of all network policies, or of the one with that name."""
+    policies = [each for each in of_kind(objects, "NetworkPolicy") if name in ("", each["metadata"]["name"])]
+    assert policies or not name, f"there is no policy {name}"
+    return [rule for policy in policies for rule in policy["spec"].get(direction, [])]
+
+
+def the_pod(objects: Sequence[Object]) -> tuple[Object, Object]:
+    """The template of the pods, and its container."""
+    [stateful_set] = of_kind(objects, "StatefulSet")
+    template = stateful_set["spec"]["template"]
+    [container] = template["spec"]["containers"]
+    return template, container
+
+
+def variables(objects: Sequence[Object], **facts: str) -> dict[str, str]:
+    """What the container of a pod finds in its environment, with these facts of the pod by their field."""
+    [config] = of_kind(objects, "ConfigMap")
+    [stateful_set] = of_kind(objects, "StatefulSet")
+    template, container = the_pod(objects)
+    assert container["envFrom"] == [{"configMapRef": {"name": config["metadata"]["name"]}}]
+    facts = {
+        "metadata.name": f"{stateful_set['metadata']['name']}-0",
+        "metadata.namespace": "shop",
+        "spec.nodeName": "node-1",
+        "status.podIP": "10.0.0.1",
+        **facts,
+    }
+    for kind in ("annotations", "labels"):
+        facts |= {f"metadata.{kind}['{key}']": value for key, value in template["metadata"][kind].items()}
+    found: dict[str, str] = {}
+    for item in container["env"]:
+        if "value" in item:
+            # Of what stands before it in the list, and not of the ConfigMap.
+            value = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], item["value"])
+        else:
+            value = facts.get(item["valueFrom"]["fieldRef"]["fieldPath"], "")
+        found[item["name"]] = value
+    return {**config["data"], **found}
+
+
+def image_variables() -> dict[str, str]:
+    """What the image sets for every container, but for the path of its programs."""
+    _, _, image = DOCKERFILE.read_text().rpartition("\nFROM ")
+    return dict(re.findall(r"^(?:ENV|   ) (?!PATH)(\w+)=(\S+)", image, re.MULTILINE))
+
+
+def memory_limit(objects: Sequence[Object]) -> int:
+    """Of the container, in bytes."""
+    limit = the_pod(objects)[1]["resources"]["limits"]["memory"]
+    return int(TypeAdapter(ByteSize).validate_python(f"{limit}B"))
+
+
+def settings(objects: Sequence[Object], **facts: str) -> Settings:
+    """Those that a pod comes to, without TLS, for which it needs the files; fails where a variable is none of
+    them, or its value is none for it."""
+    prefix = "CACHESERVICE_"
+    chosen: dict[str, Any] = {
+        name.removeprefix(prefix).lower(): value
+        for name, value in variables(objects, **facts).items()
+        if name.startswith(prefix)
+        and value
+        and not name.startswith((f"{prefix}TLS_", f"{prefix}ACCESS_FILE"))
+    }
+    return Settings(**chosen)

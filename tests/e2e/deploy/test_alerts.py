@@ -1,0 +1,151 @@
+"""Prometheus evaluates the alerts for an hour of made-up samples, one a minute."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import yaml
+
+from tests.e2e.deploy.rendering import DEPLOY, Object
+from tests.programs import installed
+
+FILE = DEPLOY / "monitoring" / "alerts.yaml"
+ALERTS = {rule["alert"] for rule in yaml.safe_load(FILE.read_text())["groups"][0]["rules"]}
+DAY = 86_400
+GONE = "1x10 stale"
+"""The series `up` of a pod that is deleted after ten minutes."""
+UPTIME = "process_uptime_seconds"
+JUST_STARTED = "10+60x60"
+ERRORS = 'cacheservice_log_messages_total{cacheservice_log_level="error"}'
+EXPIRY = 'cacheservice_certificate_expiry_time_seconds{cacheservice_file="tls_ca"}'
+SNAPSHOT = "cacheservice_snapshot_time_seconds"
+SCHEDULED = {"cacheservice_snapshot_interval_seconds": "300x60"}
+WANTED = 'kube_statefulset_replicas{statefulset="blue-cacheservice"}'
+READY = 'kube_statefulset_status_replicas_ready{statefulset="blue-cacheservice"}'
+
+
+class Scenario(NamedTuple):
+    series: Mapping[str, str]
+    """Values in promtool's notation. Without other labels, a series is of the instance "0", which is up."""
+    fired: str = ""
+    """All alerts that fire at some time, without their prefix."""
+
+
+def up(*values: str) -> dict[str, str]:
+    return {f'up{{instance="{number}"}}': each for number, each in enumerate(values)}
+
+
+def members(*alive: int) -> dict[str, str]:
+    name = 'cacheservice_cluster_members{{instance="{}", cacheservice_member_state="alive"}}'
+    return {name.format(number): f"{count}x60" for number, count in enumerate(alive)}
+
+
+SCENARIOS = {
+    "one node is down": Scenario(up("1x60", "1x60", "0x60"), "NodeDown"),
+    "two nodes are down": Scenario(up("1x60", "1x9 0x50", "1x9 0x50"), "NodeDown NodesDown"),
+    "two of three pods are gone": Scenario(up("1x60", GONE, GONE), "NodesGone"),
+    "all pods are gone": Scenario(up(GONE, GONE, GONE), "AllNodesDown"),
+    "the only node is down": Scenario(up("1x9 0x50"), "NodeDown AllNodesDown"),
+    "scaled from five to three": Scenario(up("1x60", "1x60", "1x60", GONE, GONE)),
+    "a rolling update": Scenario(up(GONE, "1x15 stale", "1x20 stale", "_x12 1x48", "_x17 1x43", "_x22 1x38")),
+    "a pod cannot be scheduled": Scenario({WANTED: "3x60", READY: "3x9 2x50"}, "PodsMissing"),
+    "pods are replaced slowly": Scenario({WANTED: "3x60", READY: "3 2x10 " * 5}),
+    "below min_members": Scenario({"cacheservice_cluster_members_missing": "0x9 1x50"}, "TooFewMembers"),
+    "one failure domain": Scenario({"cacheservice_replicas_missing": "1x60"}, "ReplicasMissing"),
+    "a cluster forms": Scenario({"cacheservice_cluster_members_missing": "2 1 0x58"}),
+    "not ready": Scenario({"cacheservice_node_ready": "0x60"}, "NotReady"),
+    "a partition": Scenario(members(1, 2), "ClusterDisagrees"),
+    "overload": Scenario({"cacheservice_request_refused_total": "0+1x60"}, "RefusesRequests"),
+    "too little CPU": Scenario(
+        {
+            'cacheservice_event_loop_delay_seconds_bucket{le="0.25"}': "0+540x60",
+            'cacheservice_event_loop_delay_seconds_bucket{le="+Inf"}': "0+600x60",
+        },
+        "EventLoopLate",
+    ),
+    "slow replicas": Scenario({"cacheservice_replication_failures_total": "0+120x60"}, "ReplicationFails"),
+    "the database fails": Scenario({"cacheservice_load_failed_total": "0+120x60"}, "LoadsFail"),
+    "a wrong clock": Scenario({"cacheservice_clock_jumps_total": "0x28 1 1"}, "ClockWrong"),
+    "the journal fails": Scenario({"cacheservice_journal_failing": "1x60"}, "JournalFails"),
+    "the journal fails between scrapes": Scenario(
+        {"cacheservice_journal_failing": "0x60", "cacheservice_journal_lost_total": "0x9 7x50"},
+        "JournalLosesChanges",
+    ),
+    "the journal fails before the first scrape": Scenario(
+        {"cacheservice_journal_lost_total": "7x60", UPTIME: JUST_STARTED}, "JournalLosesChanges"
+    ),
+    "a snapshot fails": Scenario({"cacheservice_snapshot_failed_total": "0x9 1x50"}, "SnapshotsFail"),
+    "a snapshot fails before the first scrape": Scenario(
+        {"cacheservice_snapshot_failed_total": "1x60", "cacheservice_snapshot_written_total": "0x60"},
+        "SnapshotsFail",
+    ),
+    "snapshots stop": Scenario({**SCHEDULED, SNAPSHOT: "1x60", UPTIME: JUST_STARTED}, "SnapshotOld"),
+    "no snapshot is ever written": Scenario(
+        {**SCHEDULED, SNAPSHOT: "0x60", UPTIME: JUST_STARTED}, "SnapshotOld"
+    ),
+    "each process crashes before its first snapshot": Scenario(
+        {
+            SNAPSHOT: "1 1 1 stale " * 15,
+            UPTIME: "10 70 130 stale " * 15,
+            "cacheservice_snapshot_interval_seconds": "300 300 300 stale " * 15,
+        },
+        "SnapshotOld RestartsOften",
+    ),
+    "snapshots are off": Scenario(
+        {"cacheservice_snapshot_interval_seconds": "0x60", SNAPSHOT: "0x60", UPTIME: JUST_STARTED}
+    ),
+    "a first start": Scenario({**SCHEDULED, SNAPSHOT: "0x5 300+60x55", UPTIME: JUST_STARTED}),
+    "a start after a long pause": Scenario(
+        {**SCHEDULED, SNAPSHOT: "1 stale _x28 1x5 2100+60x24", UPTIME: "900 stale _x28 10+60x30"}
+    ),
+    "hourly snapshots": Scenario(
+        {"cacheservice_snapshot_interval_seconds": "3600x60", SNAPSHOT: "1x60", UPTIME: JUST_STARTED}
+    ),
+    "a file cannot be reloaded": Scenario({"cacheservice_reload_failing": "0x9 1x50"}, "ReloadFails"),
+    "the key is replaced after its certificate": Scenario({"cacheservice_reload_failing": "0x9 1 0x49"}),
+    "a month of validity": Scenario({EXPIRY: f"{30 * DAY}x60"}),
+    "a week of validity": Scenario({EXPIRY: f"{7 * DAY}x60"}, "CertificateExpiresSoon"),
+    "an expired CA": Scenario({EXPIRY: "1x60"}, "CertificateExpiresSoon CertificateExpires"),
+    "an error": Scenario({ERRORS: "0x29 1x30"}, "LogsErrors"),
+    "an error at the start": Scenario({ERRORS: "1x60", UPTIME: JUST_STARTED}, "LogsErrors"),
+    "an error long ago": Scenario({ERRORS: "1x60", UPTIME: f"{DAY}+60x60"}),
+}
+
+
+def labelled(series: str) -> str:
+    name, _, labels = series.removesuffix("}").partition("{")
+    instance = "" if "instance=" in labels else 'instance="0", '
+    return f'{name}{{job="cacheservice", {instance}{labels}}}'
+
+
+def for_promtool(name: str) -> Object:
+    series, fired = SCENARIOS[name]
+    samples = [
+        {"series": labelled(each), "values": values.strip()}
+        for each, values in {**up("1x60"), **series}.items()
+    ]
+    expected = {
+        # The comment names the scenario in promtool's report.
+        "expr": f'group by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[1h])) # {name}',
+        "eval_time": "59m",
+        "exp_samples": [
+            {"labels": f'{{alertname="Cacheservice{alert}"}}', "value": 1} for alert in fired.split()
+        ],
+    }
+    return {"interval": "1m", "input_series": samples, "promql_expr_test": [expected]}
+
+
+def test_exactly_the_expected_alerts_fire(tmp_path: Path) -> None:
+    file = tmp_path / "test.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(FILE)], "tests": list(map(for_promtool, SCENARIOS))}))
+    subprocess.run([installed("promtool", "prometheus"), "test", "rules", file], check=True)
+
+
+def test_each_alert_has_a_scenario_and_is_explained() -> None:
+    assert {f"Cacheservice{alert}" for each in SCENARIOS.values() for alert in each.fired.split()} == ALERTS
+    document = (DEPLOY.parent / "docs" / "monitoring.md").read_text()
+    assert set(re.findall(r"^\| `(Cacheservice\w+)`", document, re.MULTILINE)) == ALERTS

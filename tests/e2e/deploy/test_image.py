@@ -1,0 +1,60 @@
+"""What the image is made with."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from itertools import chain
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+from cacheservice.server.config import Settings
+from cacheservice.setting_names import ENV_PREFIX
+from tests.e2e.deploy.rendering import DOCKERFILE, image_variables
+
+ROOT = Path(__file__).resolve().parents[3]
+PINNED = dict(re.findall(r"^([\w.-]+)==([\w.]+)", (ROOT / "deploy/image/requirements.txt").read_text(), re.M))
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+
+
+def test_the_pinned_versions_are_those_that_the_project_takes() -> None:
+    """Else run `make lock`."""
+    for dependency in map(Requirement, PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["import"]):
+        assert PINNED[dependency.name] in dependency.specifier, dependency
+
+
+def test_the_sdk_and_its_exporters_can_only_be_of_one_release() -> None:
+    """Others install and run together without a warning; see findings/otel-prometheus-pairing.sh."""
+    needed = map(Requirement, chain(PROJECT["dependencies"], *EXTRAS.values()))
+    parts = ("opentelemetry-sdk", "opentelemetry-exporter")
+    [(release,)] = {tuple(each.specifier) for each in needed if each.name.startswith(parts)}
+    assert re.fullmatch(r"~=\d+\.\d+\.\d+", str(release))
+    assert "opentelemetry-exporter-prometheus" not in PINNED
+
+
+def test_alone_the_image_listens_where_a_published_port_leads() -> None:
+    variables = image_variables().items()
+    names = {name.removeprefix(ENV_PREFIX).lower(): value for name, value in variables if ENV_PREFIX in name}
+    [port] = re.findall(r"EXPOSE (\d+)", DOCKERFILE.read_text())
+    chosen = Settings(**names)  # type: ignore[arg-type]
+    assert chosen.listen == f"[::]:{port}"
+
+
+def test_the_image_has_bytecode_of_the_standard_library_and_of_all_packages(tmp_path: Path) -> None:
+    """Runs the image's command on two small folders that stand for these."""
+    last_stage = DOCKERFILE.read_text().replace("\\\n", "").rpartition("\nFROM ")[2]
+    while_writable = last_stage.rpartition("\nCOPY ")[2].partition("\nUSER ")[0]
+    [command] = re.findall(r"^RUN (.*compileall.*)", while_writable, re.M)
+    packages = [tmp_path / name / "package" for name in ("stdlib", "venv")]
+    for package in packages:
+        package.mkdir(parents=True)
+        (package / "module.py").touch()
+    command = command.replace('sysconfig.get_path("stdlib")', '"stdlib"').replace("/opt/venv", "venv")
+    path = str(Path(sys.executable).parent)
+    subprocess.run(["/bin/sh", "-c", command], cwd=tmp_path, env={"PATH": path}, check=True, timeout=60)
+    for package in packages:
+        assert (package / f"__pycache__/module.{sys.implementation.cache_tag}.pyc").exists()

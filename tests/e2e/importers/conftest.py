@@ -1,0 +1,23 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cacheservice import SyncClient
+from tests.e2e.importers.servers import RedisProcess
+from tests.e2e.processes import NodeProcess, emptied_client
+
+
+@pytest.fixture
+def cache(node: NodeProcess) -> Iterator[SyncClient]:
+    """A service that uses the node. Each file has a `node` with the settings that it needs."""
+    yield from emptied_client(node)
+
+
+@pytest.fixture(params=["redis-server", "valkey-server"])
+def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisProcess]:
+    made = RedisProcess(tmp_path, request.param)
+    yield made
+    made.stop()

@@ -1,0 +1,75 @@
+"""What servers, sources and clusters have, in one form that can be compared."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from cacheservice import SyncClient
+from cacheservice.node.collections.checks import check
+from cacheservice.node.collections.form import HASH, LIST, SET
+from cacheservice.node.collections.hashes import NEVER, PackedHash
+from cacheservice.node.collections.lists import PackedList
+from cacheservice.node.collections.sets import PackedSet
+from cacheservice.node.collections.sorted_sets import PackedSortedSet
+from cacheservice.tools.importers.source import SourceValue
+from cacheservice.v1 import cache_pb2 as pb
+
+Contents = bytes | list[bytes] | set[bytes] | dict[bytes, bytes] | dict[bytes, float]
+
+
+def unpacked(value: bytes) -> Contents:
+    check(value)
+    if value[0] == HASH:
+        return {name: held for name, (held, _) in PackedHash(value, now=0).items()}
+    if value[0] == LIST:
+        return PackedList(value).elements()
+    if value[0] == SET:
+        return set(PackedSet(value).page())
+    return dict(zip(*PackedSortedSet(value).by_rank(), strict=True))
+
+
+def field_times(value: bytes) -> dict[bytes, int]:
+    """When those fields of a hash expire that do."""
+    return {name: time for name, (_, time) in PackedHash(value, now=0).items() if time != NEVER}
+
+
+def collections_among(values: Mapping[bytes, SourceValue]) -> dict[bytes, Contents]:
+    return {key: unpacked(found.value) for key, found in values.items() if found.is_collection}
+
+
+def packed_in(cache: SyncClient) -> dict[bytes, pb.EntryInfo]:
+    """All entries, with their values as the nodes have them."""
+    entries: dict[bytes, pb.EntryInfo] = {}
+    request = pb.ScanRequest(include_values=True, page_size=1_000)
+    while True:
+        page = cache._run(lambda client: client.scan_page(request))
+        entries |= {entry.key.encode(): entry for entry in page.entries}
+        if not page.next_page_token:
+            return entries
+        request.page_token = page.next_page_token
+
+
+def in_cluster(cache: SyncClient) -> dict[bytes, Contents]:
+    entries = packed_in(cache).items()
+    return {key: unpacked(entry.value) if entry.collection else entry.value for key, entry in entries}
+
+
+def in_server(client: Any) -> dict[bytes, Contents]:
+    """The strings and collections, as the commands of their types read them."""
+    keys = client.keys()
+    pipeline = client.pipeline(transaction=False)
+    for key in keys:
+        pipeline.type(key)
+    reads = {
+        b"string": pipeline.get,
+        b"hash": pipeline.hgetall,
+        b"list": lambda key: pipeline.lrange(key, 0, -1),
+        b"set": pipeline.smembers,
+        b"zset": lambda key: pipeline.zrange(key, 0, -1, withscores=True),
+    }
+    kinds = {key: kind for key, kind in zip(keys, pipeline.execute(), strict=True) if kind in reads}
+    for key, kind in kinds.items():
+        reads[kind](key)
+    found = zip(kinds, pipeline.execute(), strict=True)
+    return {key: dict(each) if kinds[key] == b"zset" else each for key, each in found if each is not None}

@@ -1,0 +1,158 @@
+"""What the documents show is what happens: samples run, and commands, files and links exist."""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+from collections.abc import Callable, Iterator
+from configparser import ConfigParser
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import typer
+import yaml
+
+from cacheservice import SyncClient
+from cacheservice.cli.main import app
+from cacheservice.server.config import Settings
+from tests.documents import PORTS, ROOT, Block, Reader, blocks_of
+from tests.e2e.processes import DEADLINE_SECONDS, free_port
+
+PAGES = [
+    *(
+        ROOT / name
+        for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")
+    ),
+    *sorted((ROOT / "docs").glob("*.md")),
+]
+LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "text"}
+RUN = {"python", "sh", "console"}
+BLOCKS = {page: blocks_of(page) for page in PAGES}
+COMMANDS: dict[str, Any] = typer.main.get_command(app).commands  # type: ignore[attr-defined]
+TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+
+
+def samples(page: Path) -> list[Block]:
+    return [block for block in BLOCKS[page] if (block.language in RUN or block.file) and not block.not_run]
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    """The first of three nodes, as `make run` starts them, for pages that take those for granted."""
+    port = free_port(PORTS)
+    reader = Reader(tmp_path_factory.mktemp("nodes"), port)
+    reader.run(Block("the nodes", 0, "sh", "background", "make run\n"))
+    yield port
+    reader.close()
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if samples(page)], ids=lambda page: page.name)
+def test_samples_run_in_their_order(
+    page: Path, tmp_path: Path, tool: Callable[[str], str], request: pytest.FixtureRequest
+) -> None:
+    blocks = samples(page)
+    if any("grpcurl " in command for block in blocks for command in block.commands):
+        tool("grpcurl")
+    starts_nodes = any(block.mark == "background" for block in blocks)
+    reader = Reader(tmp_path, free_port(PORTS) if starts_nodes else request.getfixturevalue("port"))
+    try:
+        for block in blocks:
+            reader.run(block)
+    finally:
+        reader.close()
+        if not starts_nodes:
+            empty(request.getfixturevalue("port"))
+
+
+def empty(port: int) -> None:
+    with SyncClient(f"127.0.0.1:{port}", timeout=DEADLINE_SECONDS) as cache:
+        cache.delete_many([entry.key for entry in cache.scan()])
+
+
+@each_page
+def test_every_block_says_what_it_is(page: Path) -> None:
+    assert page.read_text().count("\n```") == 2 * len(BLOCKS[page])
+    for block in BLOCKS[page]:
+        assert block.language in LANGUAGES, block
+
+
+@each_page
+def test_what_is_not_run_is_right_as_far_as_that_can_be_told(page: Path) -> None:
+    for block in BLOCKS[page]:
+        if block.language == "python":
+            compile(block.code, str(block), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        elif block.language == "ini":
+            ConfigParser(strict=False, interpolation=None).read_string(block.code)
+        elif block.language == "yaml":
+            for found in yaml.safe_load_all(block.code):
+                if isinstance(found, dict) and found.get("apiVersion") in ("v1", "apps/v1", "policy/v1"):
+                    kubernetes_validate.validate(found, "1.37", strict=True)
+
+
+@each_page
+def test_settings_are_taken_by_a_node(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in Settings.model_fields:
+        monkeypatch.delenv(f"CACHESERVICE_{name.upper()}", raising=False)
+    file = tmp_path / "node.toml"
+    for block in BLOCKS[page]:
+        if block.language == "toml" and not block.file:
+            file.write_text(block.code)
+            Settings(config=file)
+
+
+@each_page
+def test_commands_exist(page: Path) -> None:
+    """Those in the text, too."""
+    text = page.read_text()
+    commands = [command for block in BLOCKS[page] for command in block.commands]
+    commands += re.findall(r"(?<!`)`([^`\n]+)`(?!`)", text)
+    for command in commands:
+        for name in re.findall(r"\bmake ([a-z][a-z-]+)", command):
+            assert name in TARGETS, command
+        for name in re.findall(r"(?:python -m benchmarks |make bench NAME=)(\w+)", command):
+            assert list(ROOT.glob(f"benchmarks/*/{name}.py")), command
+        for name in re.findall(r"kubectl apply -k (\S+)", command):
+            assert (ROOT / name / "kustomization.yaml").exists(), command
+        for name, test in re.findall(r"pytest \"?(tests/[\w/.]+)(?:::(\w+))?", command):
+            assert f"def {test}" in (ROOT / name).read_text(), command
+        for arguments in re.findall(r"(?:^|[\s/])cacheservice ([a-z]+(?: [^|;&>]*)?)", command):
+            check_usage(arguments)
+
+
+def check_usage(arguments: str) -> None:
+    name, *given = shlex.split(arguments, comments=True)
+    assert name in COMMANDS, arguments
+    known = {option for parameter in COMMANDS[name].params for option in parameter.opts}
+    assert {word.partition("=")[0] for word in given if word.startswith("--")} <= known, arguments
+
+
+@each_page
+def test_links_lead_somewhere(page: Path) -> None:
+    for target in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
+        path, _, heading = target.partition("#")
+        file = (page.parent / path) if path else page
+        assert file.exists(), target
+        if heading:
+            titles = re.findall(r"^#+ (.+)$", file.read_text(), re.MULTILINE)
+            assert heading in {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}, (
+                target
+            )
+
+
+@each_page
+def test_names_stand_in_the_files_that_are_said_to_have_them(page: Path) -> None:
+    text = " ".join(page.read_text().split())
+    for name, target in re.findall(r"`(\w+)`[^`|.]* in \[[^\]]+\]\(([^)#]+\.(?:py|proto))\)", text):
+        assert re.search(rf"\b{name}\b", (page.parent / target).read_text()), f"{name} in {target}"
+
+
+def test_the_function_in_go_is_the_one_that_is_tested() -> None:
+    document = (ROOT / "docs" / "leases-in-other-languages.md").read_text()
+    code = (ROOT / "tests" / "integration" / "go_client" / "get_or_load.go").read_text()
+    assert document.count("```go\n") == 1
+    assert f"```go\n{code}```\n" in document

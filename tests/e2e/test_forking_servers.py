@@ -1,0 +1,100 @@
+"""No thread of the client is alive when a server forks its workers, or else there is a warning."""
+
+from __future__ import annotations
+
+import os
+import sys
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from cacheservice import SyncClient
+from tests.e2e.processes import ClusterProcesses
+from tests.e2e.test_sync_client import run
+
+THREADS_AT_A_FORK = """
+import os, sys, threading
+
+# Hooks run in reverse order, so this one comes after the client's.
+at_fork = []
+os.register_at_fork(before=lambda: at_fork.append(threading.active_count()))
+
+from dogpile.cache import make_region
+from cacheservice import Client, NearCache, SyncClient
+from cacheservice.contrib.django import CacheServiceCache
+
+targets = sys.argv[1:]
+Client(targets)
+cache = SyncClient(targets, timeout=10, near_cache=NearCache())
+django = CacheServiceCache(targets, {"OPTIONS": {"timeout": 10}})
+region = make_region().configure("cacheservice", arguments={"targets": targets, "timeout": 9})
+cache.cached("threads:{number}")(lambda number: b"v")
+assert threading.active_count() == 1
+assert sys.platform != "linux" or len(os.listdir("/proc/self/task")) == 1
+
+cache.get_or_load("threads:a", lambda _: b"v", ttl=60)
+django.set("threads", 1)
+region.get_or_create("threads", lambda: 1)
+with cache.write_behind(lambda _: None, ttl=60) as behind:
+    behind.set("threads:b", b"v")
+assert threading.active_count() > 1
+if not os.fork():
+    os._exit(0)
+os.wait()
+print(at_fork)
+"""
+
+UNCLOSED_QUEUE = """
+import atexit, os, sys, threading
+from cacheservice import SyncClient
+
+cache = SyncClient(sys.argv[1:], timeout=10)
+may_save = threading.Event()
+behind = cache.write_behind(lambda values: may_save.wait() and print(*values, flush=True), max_batch=1)
+behind.set("unclosed:a", b"pending")
+behind.set("unclosed:b", b"pending")
+cache.delete("unclosed:b")
+if not os.fork():
+    # The child's copy of the queue is never written, so it must neither be read nor be waited for.
+    sys.exit(cache.get_or_load("unclosed:b", lambda _: b"row", ttl=60) != b"row")
+assert os.wait()[1] == 0
+atexit.register(may_save.set)
+"""
+
+
+def test_threads_begin_with_the_first_call_and_end_before_a_fork(shared_cluster: ClusterProcesses) -> None:
+    pytest.importorskip("django")
+    pytest.importorskip("dogpile.cache")
+    ended = run(THREADS_AT_A_FORK, *shared_cluster.addresses)
+    assert (ended.stdout, ended.stderr) == ("[1]\n", "")
+
+
+def test_only_the_parent_writes_an_open_queue_when_it_ends(shared_cluster: ClusterProcesses) -> None:
+    ended = run(UNCLOSED_QUEUE, *shared_cluster.addresses)
+    assert (ended.stdout, ended.stderr) == ("unclosed:a\nunclosed:b\n", "")
+
+
+@pytest.mark.parametrize(
+    ("worker", "options", "is_unsafe"),
+    [
+        (0, {}, True),
+        (0, {"py-call-osafterfork": True}, True),
+        (0, {"py-call-uwsgi-fork-hooks": b"false"}, True),
+        (0, {"py-call-uwsgi-fork-hooks": b"true"}, False),
+        (1, {"lazy-apps": True}, False),
+    ],
+)
+def test_a_thread_in_the_master_of_uwsgi_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch,
+    recwarn: pytest.WarningsRecorder,
+    worker: int,
+    options: dict[str, Any],
+    is_unsafe: bool,
+) -> None:
+    uwsgi = SimpleNamespace(worker_id=lambda: worker, mule_id=int, masterpid=os.getpid, opt=options)
+    monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
+    with SyncClient("127.0.0.1:1") as cache:
+        assert not recwarn
+        cache.call(lambda client: client.delete_many([]))
+    assert any("py-call-uwsgi-fork-hooks" in str(each.message) for each in recwarn) == is_unsafe

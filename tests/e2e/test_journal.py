@@ -1,0 +1,65 @@
+"""Real nodes with a journal whose volumes are lost or small. test_kills.py kills one at any moment."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from cacheservice.client import SyncClient
+from cacheservice.errors import NotOnDisk
+from tests.e2e.processes import NodeProcess, PatientCluster, wait_until
+
+
+def test_a_cluster_whose_nodes_and_one_volume_are_lost_has_everything(tmp_path: Path) -> None:
+    values = {f"cart:{number}": str(number).encode() for number in range(2_000)}
+    flags = ("--data-dir", str(tmp_path / "data"), "--journal", "write")
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    cluster = PatientCluster(tmp_path / "first", 3, *flags)
+    try:
+        with SyncClient(cluster.addresses, timeout=30) as client:
+            client.set_many(dict.fromkeys(values, b"old"))
+            client.set_many(values)
+            assert client.delete("cart:0")
+    finally:
+        cluster.kill()
+    shutil.rmtree(tmp_path / "data" / "n2")
+    cluster = PatientCluster(tmp_path / "second", 3, *flags)
+    try:
+        with SyncClient(cluster.addresses, timeout=30) as client:
+            found = client.get_many(list(values))
+    finally:
+        cluster.kill()
+    assert found == {key: value for key, value in values.items() if key != "cart:0"}
+
+
+def test_a_volume_never_fills_up_with_what_only_another_snapshot_could_replace(tmp_path: Path) -> None:
+    """It has four times max_memory, and values that cannot be compressed fill both."""
+    if os.geteuid() or subprocess.run(("unshare", "--mount", "true"), check=False).returncode:
+        pytest.skip("a small volume can only be mounted by root")
+    random = Random(1)
+    volume = ("unshare", "--mount", "sh", "-ec", 'mount -t tmpfs -o size=64m tmpfs "$0"; exec "$@"', "/mnt")
+    flags = ("--data-dir", "/mnt", "--journal", "write", "--max-memory", "16MiB")
+    node = NodeProcess(tmp_path, "n1", *flags, prefix=volume)
+    try:
+        with SyncClient(node.address, timeout=30) as client:
+            for _ in range(150):
+                some = {f"cart:{random.randrange(1_000)}": random.randbytes(20_000) for _ in range(50)}
+                wait_until(partial(is_written, client, some), "the disk takes writes again")
+    finally:
+        node.kill()
+
+
+def is_written(client: SyncClient, some: Mapping[str, bytes]) -> bool:
+    try:
+        client.set_many(some)
+    except NotOnDisk:
+        return False
+    return True

@@ -1,0 +1,79 @@
+"""Nodes have their own HTTP/2, so other implementations of it and of gRPC each make a call."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from cacheservice import SyncClient
+from cacheservice.v1 import cache_pb2 as pb
+from tests.e2e.processes import ClusterProcesses
+from tests.e2e.test_ts_client import ROOT, run
+
+KEY, VALUE = "other-clients:user", "Ada"
+SERVICE = "cacheservice.v1.CacheService"
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def address(shared_cluster: ClusterProcesses) -> str:
+    """That of a node in a cluster that has the key."""
+    with SyncClient(shared_cluster.addresses[0], timeout=30) as cache:
+        cache.set(KEY, VALUE.encode())
+    return shared_cluster.addresses[0]
+
+
+def stored(address: str) -> bytes | None:
+    """Load generators do not show responses, so they write a value, which this reads."""
+    with SyncClient(address, timeout=30) as cache:
+        return cache.get(KEY)
+
+
+def program(name: str) -> str:
+    found = shutil.which(name) or shutil.which(name, path=ROOT / ".tools")
+    if found is None:
+        pytest.skip(f"{name} is not installed")
+    return found
+
+
+def test_grpc_java(address: str, tmp_path: Path) -> None:
+    java, maven = program("java"), program("mvn")
+    program("javac")  # A runtime alone cannot start a source file.
+    shutil.copytree(Path(__file__).with_name("java_client"), tmp_path, dirs_exist_ok=True)
+    fetch = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
+    run(tmp_path, maven, "--batch-mode", "--quiet", fetch)
+    assert run(tmp_path, java, "--class-path", "target/dependency/*", "Client.java", address, KEY) == VALUE
+
+
+def test_tonic(address: str, tmp_path: Path) -> None:
+    shutil.copytree(Path(__file__).with_name("rust_client"), tmp_path, dirs_exist_ok=True)
+    kept = str(ROOT / ".tools/rust_client")  # So that the libraries are built only once.
+    assert run(tmp_path, program("cargo"), "run", "--quiet", "--target-dir", kept, address, KEY) == VALUE
+
+
+def test_ghz(address: str, tmp_path: Path) -> None:
+    """ghz learns the messages by reflection."""
+    report = run(
+        tmp_path,
+        *(program("ghz"), "--insecure", "--total", "1", "--concurrency", "1", "--format", "json"),
+        *("--call", f"{SERVICE}.Set", "--data", json.dumps({"key": KEY, "value": "Qm9i"}), address),
+    )
+    assert json.loads(report)["statusCodeDistribution"] == {"OK": 1}
+    assert stored(address) == b"Bob"
+
+
+def test_h2load(address: str, tmp_path: Path) -> None:
+    request = pb.SetRequest(key=KEY, value=b"Bob").SerializeToString()
+    (tmp_path / "body").write_bytes(b"\0" + len(request).to_bytes(4) + request)
+    report = run(
+        tmp_path,
+        *(program("h2load"), "--requests", "1", "--data", "body"),
+        *("--header", "content-type: application/grpc", "--header", "te: trailers"),
+        f"http://{address}/{SERVICE}/Set",
+    )
+    assert "1 succeeded, 0 failed" in report
+    assert stored(address) == b"Bob"

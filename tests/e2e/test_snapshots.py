@@ -1,0 +1,78 @@
+"""Real clusters whose processes all end at once, and are started again."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from cacheservice.client import SyncClient
+from tests.e2e.processes import ClusterProcesses, NodeProcess, PatientCluster, free_port
+from tests.unit.server.persistence.lives import contents, fill
+
+VALUES = {f"key:{number}": f"{number}".encode() * 200 for number in range(5_000)}
+LEFT = {key: value for key, value in VALUES.items() if key != "key:0"}
+
+
+@contextmanager
+def started(folder: Path, *flags: str) -> Iterator[ClusterProcesses]:
+    """Three nodes, which are killed in the end."""
+    folder.mkdir()
+    cluster = PatientCluster(folder, 3, *flags)
+    try:
+        yield cluster
+    finally:
+        cluster.kill()
+
+
+@pytest.mark.parametrize("ends", ["stopped", "killed"])
+def test_a_cluster_that_was_gone_has_its_entries_again(tmp_path: Path, ends: str) -> None:
+    flags = ("--data-dir", str(tmp_path / "data"))
+    with started(tmp_path / "first", *flags) as cluster:
+        with SyncClient(cluster.addresses, timeout=30) as client:
+            client.set_many(VALUES)
+            assert client.delete("key:0")
+        if ends == "stopped":
+            assert cluster.stop() == [0, 0, 0]
+        else:
+            for node in cluster.nodes:
+                node.snapshot()
+    with started(tmp_path / "second", *flags) as cluster, SyncClient(cluster.addresses, timeout=30) as client:
+        found = client.get_many(list(VALUES))
+    assert {key: value for key, value in found.items() if value} == LEFT
+
+
+@pytest.mark.parametrize(
+    "fault", ["unwritable folder", pytest.param("damaged file of a worker", marks=pytest.mark.slow)]
+)
+def test_a_node_that_cannot_use_its_files_says_so_and_exits(tmp_path: Path, fault: str) -> None:
+    folder = tmp_path / "data" / ("n1-w0" if "worker" in fault else "n1")
+    asyncio.run(fill(folder.parent, node_id=folder.name))
+    flags = ["--data-dir", str(folder.parent)]
+    if "worker" in fault:
+        flags += ["--workers", "2"]
+        named = max(folder.glob("*.snapshot"))
+        with named.open("r+b") as file:
+            file.seek(60)
+            file.write(b"rot")
+    else:
+        named = folder
+        folder.chmod(0o500)
+    before = contents(folder)
+    # Root may write everywhere, unless it gives up that right.
+    prefix = ("setpriv", "--bounding-set=-dac_override") if os.geteuid() == 0 else ()
+    node = NodeProcess(tmp_path, "n1", *flags, listen=f"127.0.0.1:{free_port(2)}", prefix=prefix)
+    try:
+        assert node.wait() == 1
+    finally:
+        node.kill()
+        folder.chmod(0o700)
+    [error] = [line for line in node.log.read_text().splitlines() if line.startswith("error: ")]
+    assert "does not start" in error
+    assert str(named) in error
+    assert "Traceback" not in node.log.read_text()
+    assert contents(folder) == before

@@ -1,0 +1,65 @@
+"""Clients while Python shuts down, and among variables that are meant for others."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.processes import ClusterProcesses
+from tests.e2e.test_sync_client import run
+
+CONNECT = """
+import atexit, sys, threading
+from cacheservice import SyncClient
+
+cache = SyncClient(sys.argv[1:], timeout=10)
+cache.set("surroundings", b"done", ttl=60)
+"""
+CONNECT_AGAIN_AT_EXIT = """
+import atexit
+
+atexit.register(lambda: cache.get("surroundings"))
+"""
+IN_A_FINALIZER = """
+class Session:
+    def __del__(self, cache=cache, call=call):
+        try:
+            call("surroundings", b"late")
+        except RuntimeError as error:
+            cache.close()
+            print(error)
+
+session = Session()
+"""
+WRITE_AT_EXIT = """
+exiting = threading.Event()
+behind = cache.write_behind(lambda values: exiting.wait() and print(*values), ttl=60, max_batch=1)
+atexit.register(behind.close)
+atexit.register(exiting.set)
+for key in ("exit:a", "exit:b"):
+    behind.set(key, b"1")
+"""
+
+
+@pytest.mark.parametrize("before", ["", CONNECT_AGAIN_AT_EXIT], ids=["closed", "connected"])
+@pytest.mark.parametrize("call", ["cache.set", "cache.write_behind(print).set"])
+def test_a_call_after_the_end_of_all_threads_is_refused(
+    shared_cluster: ClusterProcesses, before: str, call: str
+) -> None:
+    done = run(f"{before}{CONNECT}call = {call}{IN_A_FINALIZER}", *shared_cluster.addresses)
+    assert "Python is shutting down" in done.stdout, done.stderr
+
+
+def test_what_is_pending_can_be_written_at_exit(shared_cluster: ClusterProcesses) -> None:
+    done = run(CONNECT + WRITE_AT_EXIT, *shared_cluster.addresses)
+    assert (done.stdout, done.stderr) == ("exit:a\nexit:b\n", "")
+
+
+def test_proxies_for_the_web_are_not_used(
+    shared_cluster: ClusterProcesses, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for case in (str.lower, str.upper):
+        monkeypatch.delenv(case("no_proxy"), raising=False)
+        for name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy"):
+            monkeypatch.setenv(case(name), "http://127.0.0.1:1")
+    done = run(CONNECT + "cache.invalidate_tag('surroundings')", *shared_cluster.addresses)
+    assert done.returncode == 0, done.stderr

@@ -1,0 +1,68 @@
+"""Clients in TypeScript and JavaScript, with the options that docs/api.md names for 64-bit fields."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.processes import ClusterProcesses
+from tests.programs import installed
+
+ROOT = Path(__file__).resolve().parents[2]
+PROTO = ROOT / "proto"
+OPTIONS = "outputServices=grpc-js,esModuleInterop=true"
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def build(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """Generates the stubs with these options of ts-proto, and compiles the program."""
+    installed("npm")
+    folder = tmp_path_factory.mktemp("ts") / "ts_client"
+    shutil.copytree(Path(__file__).with_name("ts_client"), folder)
+    run(folder, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
+
+    def built(options: str) -> Path:
+        run(
+            folder,
+            *(str(ROOT / ".venv-proto/bin/python"), "-m", "grpc_tools.protoc", "-I", str(PROTO)),
+            *("--plugin=node_modules/.bin/protoc-gen-ts_proto", "--ts_proto_out=."),
+            *(f"--ts_proto_opt={options}", "cacheservice/v1/cache.proto"),
+        )
+        compiler = ("node_modules/.bin/tsc", "--esModuleInterop", "--strict", "--skipLibCheck")
+        run(folder, *compiler, "--target", "es2022", "--module", "commonjs", "client.ts")
+        return folder
+
+    return built
+
+
+def run(folder: Path, *command: str) -> str:
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, f"{' '.join(command)}:\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_cluster: ClusterProcesses) -> None:
+    address = shared_cluster.addresses[0]
+    folder = build(f"{OPTIONS},forceLong=bigint")
+    written = json.loads(run(folder, "node", "client.js", address))
+    assert (written["value"], written["isSameVersion"]) == ("Ada", True)
+    assert int(written["ringEpoch"]) == shared_cluster.nodes[0].topology().ring_epoch
+    read = json.loads(run(folder, "node", "loaded.js", str(PROTO), address))
+    assert read == {"value": "Bob", "version": written["version"], "ringEpoch": written["ringEpoch"]}
+
+
+def test_without_the_option_no_answer_can_be_read(
+    build: Callable[[str], Path], shared_cluster: ClusterProcesses
+) -> None:
+    """If this fails, ts-proto has a better default, and docs/api.md can do without the option."""
+    command = ["node", "client.js", shared_cluster.addresses[0]]
+    done = subprocess.run(command, cwd=build(OPTIONS), capture_output=True, text=True, timeout=60)
+    assert done.returncode == 1
+    assert "larger than Number.MAX_SAFE_INTEGER" in done.stderr

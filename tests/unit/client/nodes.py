@@ -1,0 +1,132 @@
+"""Nodes for the tests of a client: real ones in this process, and scripted ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from typing import Any
+
+import grpc
+import pytest
+
+from cacheservice.client import Client
+from cacheservice.errors import CacheServiceError
+from cacheservice.server.app import NodeServer
+from cacheservice.server.config import Settings
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cache_pb2_grpc import add_CacheServiceServicer_to_server
+from cacheservice.v1.cluster_pb2 import DescribeRequest
+from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub, add_ClusterServiceServicer_to_server
+from cacheservice.wire import to_status
+from tests.unit.client.scripted import Answer, Script, ScriptedNode, Teller
+from tests.unit.server.serving import OF_TESTS
+from tests.waiting import until
+
+
+def hits(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+    """Finds every key, with itself as its value."""
+    keys = request.get.keys
+    values = [key.encode() for key in keys]
+    columns = pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * len(keys), values=values)
+    return pb.ExchangeResponse(get=columns)
+
+
+def refusing(error: CacheServiceError) -> Script:
+    return lambda _: pb.ExchangeResponse(refused=to_status(error))
+
+
+def silence(_: pb.ExchangeRequest) -> Answer:
+    return None
+
+
+Play = Callable[..., Awaitable[tuple[Any, str]]]
+Connect = Callable[..., Awaitable[Client]]
+
+
+@pytest.fixture(name="play")
+def play_fixture(stack: AsyncExitStack) -> Play:
+    """Starts a scripted node, which may be a teller too; the node and its address."""
+
+    async def start(script: Script, teller: Teller | None = None) -> tuple[ScriptedNode, str]:
+        server, servicer = grpc.aio.server(), ScriptedNode(script)  # type: ignore[abstract]
+        add_CacheServiceServicer_to_server(servicer, server)
+        if teller is not None:
+            add_ClusterServiceServicer_to_server(teller, server)
+        port = server.add_insecure_port("127.0.0.1:0")
+        await server.start()
+        stack.push_async_callback(server.stop, 0)
+        return servicer, f"127.0.0.1:{port}"
+
+    return start
+
+
+@pytest.fixture(name="connect")
+def connect_fixture(stack: AsyncExitStack) -> Connect:
+    async def open_client(targets: Sequence[str], timeout: float = 20, **options: Any) -> Client:
+        return await stack.enter_async_context(Client(targets, timeout=timeout, **options))
+
+    return open_client
+
+
+async def cluster(stack: AsyncExitStack, count: int, **settings: Any) -> list[NodeServer]:
+    servers: list[NodeServer] = []
+    seeds: tuple[str, ...] = ()
+    for number in range(count):
+        server = NodeServer(Settings(**{**OF_TESTS, "node_id": f"n{number}", "seeds": seeds, **settings}))
+        address = await server.start()
+        stack.push_async_callback(server.stop)
+        await server.join()
+        seeds = seeds or (address,)
+        servers.append(server)
+    await agreed(servers)
+    await warmed(*servers)
+    return servers
+
+
+async def agreed(servers: Sequence[NodeServer]) -> None:
+    """Waits until each of the servers knows all of them."""
+    for server in servers:
+        async with grpc.aio.insecure_channel(address_of(server)) as channel, asyncio.timeout(20):
+            stub = ClusterServiceStub(channel)
+            while len((await stub.Describe(DescribeRequest())).topology.members) != len(servers):
+                await asyncio.sleep(0.01)
+
+
+async def warmed(*servers: NodeServer) -> None:
+    """Waits until each has got from the others what it owns. Earlier ones warm again when one joins."""
+    for server in reversed(servers):
+        await server.until_ready()
+
+
+def address_of(server: NodeServer) -> str:
+    return f"127.0.0.1:{server.port}"
+
+
+async def routed_by(cache: Client, nodes: int) -> None:
+    """Waits until the client knows so many nodes."""
+    async with asyncio.timeout(20):
+        while len(cache.nodes.addresses) != nodes:
+            await cache.get("a")
+            await asyncio.sleep(0.01)
+
+
+async def connected(cache: Client) -> Client:
+    """Waits until there is a stream to each target, so that connecting is no part of a short timeout."""
+    router = cache._router()
+    router.stream("any")
+    await until(lambda: all(stream.is_open for stream in router._streams.values()))
+    return cache
+
+
+def timeout_for(script: Script) -> float:
+    """A timeout that is short only if the test has to wait for its end."""
+    return 1 if script is silence else 20
+
+
+def served(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+    """Does writes, and finds every key."""
+    if request.get.keys:
+        return hits(request)
+    ones = [1] * len(request.set.keys)
+    return pb.ExchangeResponse(set=pb.SetResultColumns(versions=ones, replicas=ones))

@@ -1,0 +1,94 @@
+"""A load balancer cuts a connection in the midst of a call: batches and unary calls fare alike."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+
+import pytest
+
+from cacheservice.address import split_address
+from cacheservice.client import Client
+from cacheservice.client.connection import MAX_ON_STREAM
+from cacheservice.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
+from tests.steady_time import SteadyTime
+from tests.unit.client.conftest import Connect
+from tests.unit.rpc.relay import Relay
+
+NAME = "what-is-cut"
+Call = Callable[[Client], Awaitable[object]]
+
+
+async def scan(cache: Client) -> None:
+    assert [entry async for entry in cache.scan(NAME)] == []
+
+
+async def subscribe(cache: Client) -> None:
+    async with cache.subscribe(NAME):
+        pass
+
+
+REPEATABLE: dict[str, Call] = {
+    "get": lambda cache: cache.get(NAME),
+    "large set": lambda cache: cache.set(NAME, bytes(MAX_ON_STREAM + 1)),
+    "invalidate_tag": lambda cache: cache.invalidate_tag(NAME),
+    "scan": scan,
+    "subscribe": subscribe,
+}
+ONCE: dict[str, Call] = {
+    "incr": lambda cache: cache.incr(NAME),
+    "publish": lambda cache: cache.publish(NAME, b"news"),
+}
+
+
+@pytest.fixture
+async def balancer(address: str, stack: AsyncExitStack) -> Relay:
+    relay = await Relay.start(split_address(address)[1], stack)
+    relay.cuts_at = NAME.encode()
+    return relay
+
+
+@pytest.mark.parametrize("method", REPEATABLE)
+async def test_what_may_be_repeated_is_repeated_once(balancer: Relay, connect: Connect, method: str) -> None:
+    cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy")
+    balancer.cuts = 3
+    with pytest.raises(Unavailable):
+        await REPEATABLE[method](cache)
+    assert balancer.cuts == 1
+    await REPEATABLE[method](cache)
+    assert balancer.cuts == 0
+
+
+@pytest.mark.parametrize("method", REPEATABLE)
+async def test_an_address_where_nobody_listens_does_not_use_up_the_repetition(
+    balancer: Relay, connect: Connect, method: str
+) -> None:
+    cache = await connect([f"127.0.0.1:{balancer.port}", "127.0.0.1:1"], routing="proxy")
+    for _ in range(2):  # Unary calls begin with each address in turn.
+        balancer.cuts = 1
+        await REPEATABLE[method](cache)
+        assert balancer.cuts == 0
+
+
+@pytest.mark.parametrize("method", ONCE)
+async def test_what_may_have_happened_is_not_repeated(balancer: Relay, connect: Connect, method: str) -> None:
+    cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy")
+    balancer.cuts = 1
+    with pytest.raises(OutcomeUnknown):
+        await ONCE[method](cache)
+
+
+async def test_a_subscription_that_gets_no_answer_leaves_its_connection(
+    balancer: Relay, connect: Connect, steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.rpc.http2.protocol.KEEPALIVE_SECONDS", 3_600)
+    cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy", timeout=20)
+    await subscribe(cache)
+    balancer.forget()
+    unanswered = asyncio.create_task(subscribe(cache))
+    await asyncio.sleep(0)
+    steady_time.advance(21)
+    with pytest.raises(DeadlineExceeded):
+        await unanswered
+    await subscribe(cache)

@@ -1,0 +1,96 @@
+"""A node removes elements of a list only if the response that has them can be sent."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import Any
+
+import grpc
+import pytest
+
+from cacheservice import Client
+from cacheservice.errors import AnswerTooLarge
+from cacheservice.rpc.http2 import stream
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import collections_pb2 as typed
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from cacheservice.wire import from_status
+from tests.unit.server.serving import address_of, channel_to, started, two_settled
+
+ELEMENT_BYTES = 400_000
+LIMITS: dict[str, Any] = {"max_value_bytes": 500_000, "max_message_bytes": 1_500_000, "replication_factor": 1}
+ELEMENTS = {f"queue:{number}": bytes([number]) * ELEMENT_BYTES for number in range(60)}
+
+
+async def filled(stack: AsyncExitStack, address: str, **options: Any) -> Client:
+    cache = await stack.enter_async_context(Client(address, timeout=30, **options))
+    for key, element in ELEMENTS.items():
+        await cache.list(key).push(element)
+    return cache
+
+
+@pytest.mark.parametrize("routing", ["proxy", "direct"])
+async def test_concurrent_pops_that_exceed_a_message_all_get_their_elements(routing: str) -> None:
+    async with AsyncExitStack() as stack:
+        first, _ = await two_settled(stack, **LIMITS)
+        cache = await filled(stack, address_of(first), routing=routing)
+        popped = await asyncio.gather(*(cache.list(key).pop() for key in ELEMENTS))
+        assert [each.elements for each in popped] == [[element] for element in ELEMENTS.values()]
+
+
+@pytest.mark.parametrize("tag", ["", "{a}", "{b}", "{c}"])
+async def test_a_batch_leaves_the_elements_that_do_not_fit_into_its_response(tag: str) -> None:
+    """With a hash tag, one node owns all keys: the called one, or the other."""
+    async with AsyncExitStack() as stack:
+        first, _ = await two_settled(stack, **LIMITS)
+        cache = await stack.enter_async_context(Client(address_of(first), timeout=30))
+        keys = [f"{tag}queue:{number}" for number in range(12)]
+        request = pb.ExchangeRequest()
+        for key in keys:
+            await cache.list(key).push(bytes(ELEMENT_BYTES))
+            add = request.operations.operations.add
+            add().collection.list_range.CopyFrom(typed.ListRangeRequest(key=key))
+            add().collection.list_pop.CopyFrom(typed.ListPopRequest(key=key))
+        stub = CacheServiceStub(await channel_to(stack, first))
+        [response] = [each async for each in stub.Exchange(iter([request]))]
+
+        assert response.ByteSize() <= LIMITS["max_message_bytes"]
+        assert {type(from_status(error.status)) for error in response.errors} == {AnswerTooLarge}
+        popped = [len(result.collection.list_pop.elements) for result in response.operations.results[1::2]]
+        assert any(popped)
+        assert [await cache.list(key).size() for key in keys] == [1 - count for count in popped]
+
+
+@pytest.mark.skipif(stream.__file__.endswith(".so"), reason="methods of compiled classes cannot be replaced")
+async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_removes_anything(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with AsyncExitStack() as stack:
+        stub = CollectionServiceStub(await channel_to(stack, await started(stack)))
+        await stub.ListPush(typed.ListPushRequest(key="queue", elements=[b"job"]))
+        has_room = iter([False, True])
+        monkeypatch.setattr(stream.Stream, "has_room_for", lambda *_: next(has_room, False))
+
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await stub.ListPop(typed.ListPopRequest(key="queue"))
+        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        # The memory runs out while this pop is in progress.
+        assert (await stub.ListPop(typed.ListPopRequest(key="queue"))).elements == [b"job"]
+
+
+async def test_many_small_pops_through_another_node_are_executed_in_one_batch_and_in_order() -> None:
+    async with AsyncExitStack() as stack:
+        first, second = await two_settled(stack, replication_factor=1)
+        key = next(key for key in ELEMENTS if second._node.is_first_owner(key))
+        jobs = [str(number).encode() for number in range(200)]
+        channel = await channel_to(stack, first)
+        await CollectionServiceStub(channel).ListPush(typed.ListPushRequest(key=key, elements=jobs))
+        request = pb.ExchangeRequest()
+        for _ in jobs:
+            pop = typed.ListPopRequest(key=key, at_front=True)
+            request.operations.operations.add().collection.list_pop.CopyFrom(pop)
+        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        popped = [list(result.collection.list_pop.elements) for result in response.operations.results]
+        assert popped == [[job] for job in jobs]

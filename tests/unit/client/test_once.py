@@ -1,0 +1,197 @@
+"""What must not be done twice: increments and conditional writes whose batch a node does not answer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from cacheservice.client import Client
+from cacheservice.errors import (
+    CacheServiceError,
+    DeadlineExceeded,
+    NoOwnerReachable,
+    NotReady,
+    OutcomeUnknown,
+    Unauthenticated,
+    Unavailable,
+)
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import to_status
+from tests.unit.client.nodes import (
+    Connect,
+    Play,
+    address_of,
+    cluster,
+    connect_fixture,  # noqa: F401
+    connected,
+    play_fixture,  # noqa: F401
+    refusing,
+    routed_by,
+    silence,
+    timeout_for,
+)
+from tests.unit.client.scripted import Answer, Script, ScriptedNode
+from tests.waiting import until
+
+Operation = Callable[[Client], Awaitable[object]]
+
+ONCE: dict[str, Operation] = {
+    "incr": lambda cache: cache.incr("k"),
+    "if_absent": lambda cache: cache.set("k", b"v", if_absent=True),
+    "if_version": lambda cache: cache.set("k", b"v", if_version=1),
+}
+REPEATABLE: dict[str, Operation] = {
+    "lookup": lambda cache: cache.lookup("k"),
+    "touch": lambda cache: cache.touch("k", 60),
+    "tags": lambda cache: cache.set("k", b"v", tags=["t"]),
+}
+RESULTS = {
+    "get": pb.KeyResult(get=pb.GetResponse(outcome=pb.GET_OUTCOME_HIT)),
+    "set": pb.KeyResult(set=pb.SetResponse(outcome=pb.SET_OUTCOME_STORED, version=1, replicas=1)),
+    "touch": pb.KeyResult(touch=pb.TouchResponse(outcome=pb.TOUCH_OUTCOME_TOUCHED)),
+    "increment": pb.KeyResult(increment=pb.IncrementResponse(value=1)),
+}
+
+
+def does(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+    """Says that it has done all operations."""
+    response = pb.ExchangeResponse()
+    for operation in request.operations.operations:
+        response.operations.results.append(RESULTS[str(operation.WhichOneof("operation"))])
+    return response
+
+
+def cut(_: pb.ExchangeRequest) -> Answer:
+    return Unavailable("cut")
+
+
+def failing(error: CacheServiceError) -> Script:
+    """Has this error for each operation."""
+
+    def fail(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+        response = pb.ExchangeResponse()
+        for row, _ in enumerate(request.operations.operations):
+            response.operations.results.add()
+            response.errors.add(index=row, status=to_status(error))
+        return response
+
+    return fail
+
+
+@pytest.fixture
+def two(play: Play, connect: Connect) -> Callable[[Script], Awaitable[tuple[Client, ScriptedNode, str]]]:
+    """A client of a node with this script, and of another one that does everything; which is given, too, with
+    the address of the first one."""
+
+    async def start(script: Script) -> tuple[Client, ScriptedNode, str]:
+        bad, bad_address = await play(script)
+        good, address = await play(does)
+        bad.takes_operations = good.takes_operations = True
+        cache = await connect([bad_address, address], timeout=timeout_for(script))
+        return await connected(cache), good, bad_address
+
+    return start
+
+
+@pytest.mark.parametrize("name", ONCE)
+@pytest.mark.parametrize(
+    ("script", "why"),
+    [
+        (silence, r"did not answer within .* s"),
+        (cut, "cut"),
+        (failing(Unavailable("lost")), "lost"),
+        (failing(DeadlineExceeded("late")), "late"),
+    ],
+    ids=["silence", "cut", "unavailable", "late"],
+)
+async def test_what_a_node_may_have_done_no_other_does(two: Any, name: str, script: Script, why: str) -> None:
+    cache, other, address = await two(script)
+    with pytest.raises(OutcomeUnknown, match=f"{address}.* {why}; the call may have been executed"):
+        await ONCE[name](cache)
+    assert not other.requests
+
+
+@pytest.mark.parametrize("name", [*ONCE, *REPEATABLE])
+@pytest.mark.parametrize(
+    "script",
+    [refusing(NotReady("not yet")), failing(NoOwnerReachable("lost")), failing(NotReady("not yet"))],
+    ids=["refused", "no owner", "not ready"],
+)
+async def test_what_a_node_has_certainly_not_done_another_one_does(
+    two: Any, name: str, script: Script
+) -> None:
+    cache, other, _ = await two(script)
+    assert await {**ONCE, **REPEATABLE}[name](cache)
+    assert len(other.requests) == 1
+
+
+@pytest.mark.parametrize("name", REPEATABLE)
+@pytest.mark.parametrize("script", [silence, cut], ids=["silence", "cut"])
+async def test_all_else_another_node_does_in_time(two: Any, name: str, script: Script) -> None:
+    cache, other, _ = await two(script)
+    assert await REPEATABLE[name](cache)
+    assert len(other.requests) == 1
+
+
+async def test_a_new_stream_for_new_credentials_waits_for_what_is_under_way(
+    play: Play, connect: Connect
+) -> None:
+    """The first request is answered only after the second one was refused."""
+    first: list[int] = []
+
+    def answer(request: pb.ExchangeRequest) -> Answer:
+        if request.HasField("operations"):
+            first.append(request.batch_id)
+            return None
+        if node.streams == 1 and len(first) == 1:
+            refused = to_status(Unauthenticated("an old token"))
+            done = pb.ExchangeResponse(batch_id=first[0])
+            done.operations.results.append(RESULTS["increment"])
+            first.clear()
+            return [pb.ExchangeResponse(batch_id=request.batch_id, refused=refused), done]
+        found = pb.ExchangeResponse()
+        found.get.outcomes.append(pb.GET_OUTCOME_HIT)
+        found.get.values.append(b"v")
+        return found
+
+    node, address = await play(answer)
+    node.takes_operations = True
+    cache = await connect([address])
+    count = asyncio.create_task(cache.incr("n"))
+    await until(lambda: first)
+    assert await cache.get("k") == b"v"
+    assert await count == 1
+
+
+async def test_nodes_of_an_earlier_version_get_single_calls(play: Play, connect: Connect) -> None:
+    """They take a batch of operations for one without content. Each stream tries that once."""
+    node, address = await play(silence)
+    cache = await connect([address])
+    counts = await asyncio.gather(*(cache.incr("n") for _ in range(10)))
+    assert sorted(counts) == list(range(1, 11))
+    for number in range(11, 20):
+        assert await cache.incr("n") == number
+    assert node.refused == 1
+
+
+async def test_a_node_that_stops_counts_nothing_twice(stack: AsyncExitStack, connect: Connect) -> None:
+    servers = await cluster(stack, 3, drain_seconds=20)
+    cache = await connect([address_of(server) for server in servers], timeout=20)
+    await routed_by(cache, 3)
+    stopped = asyncio.Event()
+
+    async def caller(number: int) -> None:
+        count = 0
+        while not stopped.is_set() or count % 10:
+            count += 1
+            assert await cache.incr(f"n{number}") == count
+
+    callers = [asyncio.create_task(caller(number)) for number in range(50)]
+    await asyncio.sleep(0)
+    await servers[2].stop()
+    stopped.set()
+    await asyncio.gather(*callers)

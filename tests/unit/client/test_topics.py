@@ -1,0 +1,142 @@
+"""Topics by way of both clients, at real nodes in this process."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from cacheservice import Client, JsonCodec, SyncClient, TopicGap, TopicMessage
+from cacheservice.client import Subscription
+from cacheservice.errors import InvalidArgument, Unavailable
+from tests.unit.client.nodes import Connect, address_of, cluster
+
+DEADLINE_SECONDS = 20
+
+
+async def following(subscription: Subscription[Any], count: int) -> list[Any]:
+    """The next items: values, and gaps as they are."""
+    items: list[Any] = []
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while len(items) < count:
+            item = await anext(subscription)
+            items.append(item.value if isinstance(item, TopicMessage) else item)
+    return items
+
+
+async def test_messages_of_any_value_reach_all_subscribers(stack: AsyncExitStack, connect: Connect) -> None:
+    addresses = [address_of(server) for server in await cluster(stack, 3)]
+    caches: list[Client[Any]] = [await connect(address, codec=JsonCodec()) for address in addresses]
+    assert await caches[0].publish("a", "nobody is there") == 0
+    async with caches[0].subscribe("a") as one, caches[1].subscribe("a") as other:
+        for number, cache in enumerate(caches):
+            assert await cache.publish("a", {"number": number}) == 2
+        for subscription in (one, other):
+            assert await following(subscription, 3) == [{"number": number} for number in range(3)]
+
+
+async def test_a_subscription_survives_its_node_and_tells_only_of_real_gaps(
+    stack: AsyncExitStack, connect: Connect
+) -> None:
+    servers = await cluster(stack, 3)
+    publisher = await connect([address_of(servers[2])], routing="proxy")
+    cache = await connect([address_of(server) for server in servers[:2]], routing="proxy")
+    # A topic that the last node numbers: it stays.
+    topic = next(f"t{i}" for i in range(100) if servers[2]._node.is_first_owner(f"t{i}"))
+    async with cache.subscribe(topic) as messages:
+        await publisher.publish(topic, b"1")
+        assert await following(messages, 1) == [b"1"]
+        at = next(server for server in servers if server._topics.topics.subscriptions.count)
+        waiting = asyncio.create_task(following(messages, 1))
+        await at.stop()
+        other = next(server for server in servers[:2] if server is not at)
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            while not other._topics.topics.subscriptions.count:
+                await asyncio.sleep(0.01)
+            while not await publisher.publish(topic, b"2"):
+                await asyncio.sleep(0.01)
+        [item] = await waiting
+        assert item == b"2" or isinstance(item, TopicGap)
+
+
+async def test_what_is_missed_while_nobody_reads_is_a_gap(stack: AsyncExitStack, connect: Connect) -> None:
+    [server] = await cluster(stack, 1)
+    cache = await connect([address_of(server)])
+    async with cache.subscribe("a") as messages:
+        await cache.publish("a", b"1")
+        assert await following(messages, 1) == [b"1"]
+        messages._call.cancel()
+        await cache.publish("a", b"2")
+        await cache.publish("a", b"3")
+        assert await following(messages, 1) == [TopicGap(2)]
+        await cache.publish("a", b"4")
+        assert await following(messages, 1) == [b"4"]
+
+
+async def test_a_message_that_cannot_be_decoded_is_a_gap(stack: AsyncExitStack, connect: Connect) -> None:
+    [server] = await cluster(stack, 1)
+    plain = await connect([address_of(server)])
+    cache: Client[Any] = await connect([address_of(server)], codec=JsonCodec())
+    async with cache.subscribe("a") as messages:
+        await plain.publish("a", b"{")
+        await cache.publish("a", 1)
+        assert await following(messages, 2) == [TopicGap(1), 1]
+
+
+async def test_errors(stack: AsyncExitStack, connect: Connect) -> None:
+    [server] = await cluster(stack, 1)
+    cache = await connect([address_of(server)])
+    with pytest.raises(InvalidArgument, match="topic must be"):
+        await cache.publish("", b"")
+    with pytest.raises(InvalidArgument, match="topic must be"):
+        async with cache.subscribe(""):
+            pass
+    async with cache.subscribe("a") as messages:
+        waiting = asyncio.create_task(following(messages, 1))
+        await asyncio.sleep(0)
+        await cache.close()
+        with pytest.raises(Unavailable, match="the client is closed"):
+            await waiting
+
+
+async def test_close_ends_an_iteration(stack: AsyncExitStack, connect: Connect) -> None:
+    [server] = await cluster(stack, 1)
+    cache = await connect([address_of(server)])
+    async with cache.subscribe("a") as messages:
+
+        async def read() -> list[Any]:
+            return [message async for message in messages]
+
+        reading = asyncio.create_task(read())
+        await asyncio.sleep(0)
+        messages.close()
+        assert await reading == []
+
+
+async def test_threads_subscribe_too(stack: AsyncExitStack) -> None:
+    [server] = await cluster(stack, 1)
+
+    def work() -> None:
+        with SyncClient(address_of(server), timeout=20) as cache, cache.subscribe("a") as messages:
+            assert cache.publish("a", b"1") == 1
+            assert next(messages) == TopicMessage(b"1")
+            cache.close()  # As before a fork.
+            cache.publish("a", b"2")
+            assert next(messages) == TopicGap(1)
+            cache.publish("a", b"3")
+            assert next(messages) == TopicMessage(b"3")
+
+    await asyncio.to_thread(work)
+
+
+async def test_another_thread_can_end_an_iteration(stack: AsyncExitStack) -> None:
+    [server] = await cluster(stack, 1)
+    with SyncClient(address_of(server), timeout=20) as cache:
+        messages = await asyncio.to_thread(cache.subscribe("a").__enter__)
+        reading = asyncio.create_task(asyncio.to_thread(list, messages))
+        await asyncio.to_thread(cache.publish, "a", b"1")
+        await asyncio.to_thread(messages.close)
+        assert set(await reading) <= {TopicMessage(b"1")}
+        await asyncio.to_thread(cache.close)

@@ -1,0 +1,33 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from cacheservice.contrib import shared_client
+from tests.e2e.processes import NodeProcess
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _connections() -> Iterator[None]:
+    """Ends the threads behind the adapters, which otherwise live as long as the process."""
+    yield
+    for shared in shared_client._clients.values():
+        shared.client.close()
+    # They remember failures, and would not log those of the next module.
+    shared_client._clients.clear()
+
+
+@pytest.fixture(scope="session")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The address of a node for tests that have keys of their own. Leases in `short` end soon."""
+    folder = tmp_path_factory.mktemp("node")
+    settings = folder / "node.toml"
+    settings.write_text("[namespaces.short]\nlease_seconds = 1\n")
+    process = NodeProcess(folder, "n1", "--config", str(settings))
+    yield process.address
+    assert process.stop() == 0
+
+
+NOBODY = "127.0.0.1:1"
+"""An address where nobody listens."""

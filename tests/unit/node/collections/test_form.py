@@ -1,0 +1,54 @@
+"""What opens as a collection, and what is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from cacheservice.errors import CollectionTooLarge, WrongKind
+from cacheservice.node.collections.form import FORM, check_size
+from cacheservice.node.collections.hashes import NEVER, PackedHash
+from cacheservice.node.collections.lists import PackedList
+from cacheservice.node.collections.sets import PackedSet
+from cacheservice.node.collections.sorted_sets import PackedSortedSet
+from tests.unit.node.collections.edits import made
+
+PACKED = {
+    "a sorted set": made(PackedSortedSet().add({b"a": 1.0})[0]),
+    "a hash": made(PackedHash(now=0).set({b"a": (b"", NEVER)})[0]),
+    "a list": made(PackedList().push_back([b"a"])),
+    "a set": made(PackedSet().add([b"a"])[0]),
+    "a plain value": b"some text of a client",
+    "a plain value ": b"x",
+}
+OPEN: dict[str, Callable[[bytes], Any]] = {
+    "a sorted set": PackedSortedSet,
+    "a hash": lambda packed: PackedHash(packed, now=0),
+    "a list": PackedList,
+    "a set": PackedSet,
+}
+
+
+@pytest.mark.parametrize("found", PACKED)
+@pytest.mark.parametrize("wanted", OPEN)
+def test_another_kind_is_refused_with_the_kind_found(found: str, wanted: str) -> None:
+    packed = PACKED[found]
+    if found == wanted:
+        assert OPEN[wanted](packed).size == 1
+    else:
+        with pytest.raises(WrongKind, match=f"^the key holds {found.strip()}, not {wanted}$"):
+            OPEN[wanted](packed)
+
+
+def test_a_later_form_is_refused() -> None:
+    packed = PACKED["a set"]
+    with pytest.raises(WrongKind, match=f"a set in form {FORM + 1}, but this node knows form {FORM}"):
+        PackedSet(packed[:1] + bytes([FORM + 1]) + packed[2:])
+
+
+def test_a_collection_has_a_bound_in_bytes() -> None:
+    check_size(4, 4)
+    with pytest.raises(CollectionTooLarge, match="5 bytes"):
+        check_size(5, 4)

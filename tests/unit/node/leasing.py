@@ -1,0 +1,53 @@
+"""A shard for the tests of leases."""
+
+from __future__ import annotations
+
+from random import Random
+
+from cacheservice.clock import ManualClock
+from cacheservice.node.operations import (
+    Get,
+    GetAnswer,
+    Operation,
+    Release,
+    ReleaseAnswer,
+    Result,
+    Set,
+    SetAnswer,
+)
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Store
+
+LEASE_MS, RETRY_MS = 3_000, 7_000
+POLICY = NamespacePolicy(lease_ms=LEASE_MS, retry_ms=RETRY_MS, absent_ttl_ms=400)
+
+
+class Fixture:
+    """The shard of one node, whose callers all would load."""
+
+    def __init__(self, policy: NamespacePolicy = POLICY) -> None:
+        self.clock = ManualClock()
+        store = Store(1 << 20)
+        self.shard = Shard("n1", store, self.clock, Namespaces(policy), Random(1))
+
+    def do(self, operation: Operation) -> Result:
+        return self.shard.apply(operation)[0]
+
+    def read(self, key: str = "a") -> GetAnswer:
+        return self.shard.get(Get(key, lease=True))
+
+    def token(self, key: str = "a") -> bytes:
+        lease = self.read(key).lease
+        assert lease is not None
+        return lease.token
+
+    def set(self, value: bytes = b"v", **fields: object) -> SetAnswer:
+        result = self.do(Set("a", value, **fields))  # type: ignore[arg-type]
+        assert isinstance(result, SetAnswer)
+        return result
+
+    def release(self, token: bytes, error: str = "") -> ReleaseAnswer:
+        result = self.do(Release("a", token, error))
+        assert isinstance(result, ReleaseAnswer)
+        return result

@@ -1,0 +1,91 @@
+"""One node's topics, in virtual time. Whole clusters are in tests/simulation/test_topics.py."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from cacheservice.node.pubsub import owner
+from cacheservice.node.pubsub.backlog import MessagePosition
+from cacheservice.node.pubsub.topics import Topics
+from tests.simulation.topics import TopicNode, TopicWorld
+from tests.simulation.virtual_time import run
+
+
+def on_one_node(work: Callable[[Topics], Awaitable[None]]) -> None:
+    async def story() -> None:
+        world = TopicWorld(1, 1)
+        await world.until_whole(30)
+        node = world.nodes["n1"]
+        assert isinstance(node, TopicNode)
+        assert node.topics is not None
+        await work(node.topics)
+        world.stop()
+
+    run(story())
+
+
+def test_topics_without_subscribers_are_forgotten_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(owner, "MAX_TOPICS", 10)
+
+    async def work(topics: Topics) -> None:
+        with topics.subscribed("a", (), lambda: None) as subscriber:
+            await asyncio.sleep(1)
+            for number in range(100):
+                assert await topics.publish(f"t{number}", b"", 1_000) == 0
+            assert len(topics.owner._topics) <= 10
+            assert await topics.publish("a", b"1", 1_000) == 1
+            await asyncio.sleep(1)
+            assert [delivery.value for delivery in subscriber.queue.take(1 << 20)] == [None, b"1"]
+
+    on_one_node(work)
+
+
+def test_who_comes_from_a_node_that_was_ahead_gets_nothing_twice() -> None:
+    async def work(topics: Topics) -> None:
+        with topics.subscribed("a", (), lambda: None) as first:
+            await asyncio.sleep(1)
+            [begin] = first.queue.take(1 << 20)
+            epoch = begin.position.epoch
+            seen = [MessagePosition(7, 3), MessagePosition(epoch, 2)]
+            with topics.subscribed("a", seen, lambda: None) as second:
+                for number in range(1, 4):
+                    await topics.publish("a", b"%d" % number, 1_000)
+                await asyncio.sleep(1)
+                assert [delivery.value for delivery in first.queue.take(1 << 20)] == [b"1", b"2", b"3"]
+                told = second.queue.take(1 << 20)
+                assert [(each.position.sequence, each.value, each.lost) for each in told] == [
+                    (2, None, None),
+                    (3, b"3", None),
+                ]
+
+    on_one_node(work)
+
+
+def test_background_work_that_failed_begins_anew() -> None:
+    """Subscribers stay, and nothing is lost silently."""
+
+    async def work(topics: Topics) -> None:
+        with topics.subscribed("a", (), lambda: None) as subscriber:
+            await asyncio.sleep(1)
+            await topics.publish("a", b"1", 1_000)
+            await asyncio.sleep(1)
+            assert topics._tasks is not None
+
+            async def fail() -> None:
+                raise ValueError("a bug")
+
+            topics._tasks.create_task(fail())
+            await asyncio.sleep(1)
+            assert await topics.publish("a", b"2", 1_000) <= 1
+            running = asyncio.create_task(topics.run())
+            await asyncio.sleep(1)
+            assert await topics.publish("a", b"3", 1_000) == 1
+            await asyncio.sleep(1)
+            told = subscriber.queue.take(1 << 20)
+            assert [each.value or each.lost for each in told] == [None, b"1", 1, b"3"]
+            running.cancel()
+
+    on_one_node(work)

@@ -1,0 +1,236 @@
+"""One application cannot take the shared memory of a node from another."""
+
+from __future__ import annotations
+
+import asyncio
+import tracemalloc
+from collections.abc import Callable
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.clock import ManualClock
+from cacheservice.errors import Overloaded
+from cacheservice.node.budgets import UNRESTRICTED, Accounts, BudgetedTable, Budgets
+from cacheservice.node.lease_waits import LeaseWaits
+from cacheservice.node.operations import TO_LOAD, Answer, Delete, Get, NotStored, Release, Set
+from cacheservice.node.pubsub.backlog import (
+    Delivery,
+    DeliveryQueue,
+    MessagePosition,
+    SessionQueue,
+    WaitingBytes,
+)
+from cacheservice.node.shard import events, leases, tombstones
+from cacheservice.node.shard.events import ChangeEvent, Events, Lost
+from cacheservice.node.shard.leases import Lease
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.store import Store
+from tests.waiting import until
+
+LIMIT = 200_000
+MANY = 1_000
+"""Number of rows of any kind that exceeds LIMIT."""
+
+
+@pytest.fixture
+def budgets() -> Budgets:
+    budgets = Budgets()
+    budgets.accounts = Accounts({"shop:": "shop", "greedy:": "greedy"})
+    return budgets
+
+
+@pytest.fixture
+def shard(budgets: Budgets, monkeypatch: pytest.MonkeyPatch) -> Shard:
+    monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", LIMIT)
+    monkeypatch.setattr(tombstones, "MAX_FENCE_BYTES", LIMIT)
+    monkeypatch.setattr(leases, "MAX_LEASE_BYTES", LIMIT)
+    monkeypatch.setattr(leases, "MAX_FAILURE_BYTES", LIMIT)
+    monkeypatch.setattr(events, "MAX_BACKLOG_BYTES", LIMIT)
+    return Shard("n1", Store(1 << 16), ManualClock(), Namespaces(), Random(1), budgets=budgets)
+
+
+def lease(shard: Shard, key: str) -> bytes:
+    given = shard.get(Get(key, lease=TO_LOAD)).lease
+    assert isinstance(given, Lease)
+    return given.token
+
+
+def fail(shard: Shard, key: str) -> None:
+    shard.apply(Release(key, lease(shard, key), key[::-1]))
+
+
+def invalidate(shard: Shard, pattern: str, kind: FenceKind = FenceKind.PREFIX) -> None:
+    shard.fence(Fence(kind, pattern, shard.reading()))
+
+
+def test_the_longest_prefix_decides_the_account() -> None:
+    accounts = Accounts({"a": "short", "ab:": "long"})
+    assert list(map(accounts.of, ("a", "ab", "ab:1", "b"))) == ["short", "short", "long", UNRESTRICTED]
+
+
+def test_each_application_leaves_room_for_the_next(budgets: Budgets) -> None:
+    budget = budgets.add("things", 1_600)
+    for account, room in (("first", 1_200), ("second", 300), (UNRESTRICTED, 100)):
+        with pytest.raises(Overloaded, match="for things"):
+            budget.take(account, room + 1)
+        budget.take(account, room)
+
+
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 9), st.integers(0, 40), st.booleans())))
+def test_a_table_evicts_only_from_accounts_above_an_equal_share(
+    steps: list[tuple[str, int, int, bool]],
+) -> None:
+    """Also while prefixes move to other accounts."""
+    budgets = Budgets()
+    table: BudgetedTable[str, tuple[str, int]] = BudgetedTable(budgets, "things", 90)
+    budget = budgets.by_resource["things"]
+    for prefix, number, size, is_swapped in steps:
+        budgets.accounts = Accounts(dict(zip("abc", "bca" if is_swapped else "abc", strict=True)))
+        key = f"{prefix}{number}"
+        if size:
+            table.put(key, (budgets.accounts.of(key), size), key, size)
+        else:
+            table.remove(key)
+        within = {key for key, (account, _) in table.rows.items() if budget.held[account] <= 30}
+        table.trim()
+        assert within <= table.rows.keys()
+        assert budget.total == sum(size for _, size in table.rows.values()) <= 90
+
+
+def test_a_deleted_value_stays_deleted_however_much_another_application_deletes(shard: Shard) -> None:
+    _, late_copy = shard.apply(Set("shop:1", b"old"))
+    shard.apply(Delete("shop:1"))
+    shard.delete_many([f"greedy:{number}" for number in range(MANY)])
+    assert late_copy is not None
+    shard.merge(late_copy)
+    assert len(shard.tombstones) < MANY
+    assert not shard.holds("shop:1")
+
+
+@pytest.mark.parametrize("kind", FenceKind)
+def test_fences_of_one_application_neither_displace_others_nor_void_their_loads(
+    shard: Shard, kind: FenceKind
+) -> None:
+    invalidate(shard, "shop:old", kind)
+    tokens = {key: lease(shard, key) for key in ("shop:1", "greedy:0:1")}
+    for number in range(MANY):
+        invalidate(shard, f"greedy:{number}:", kind)
+    assert shard.fences.above("shop:old", ["shop:old"])
+    assert shard.why_void("shop:1", tokens["shop:1"], ["shop:tag"]) is None
+    assert not shard.fences.above("greedy:0:1", ["greedy:0:"])
+    assert shard.why_void("greedy:0:1", tokens["greedy:0:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
+    if kind is FenceKind.TAG:
+        assert shard.why_void("shop:1", tokens["shop:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
+
+
+def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Shard) -> None:
+    token = lease(shard, "shop:1")
+    fail(shard, "shop:2")
+    for number in range(MANY):
+        lease(shard, f"greedy:{number}")
+        fail(shard, f"greedy:failed:{number}")
+    assert shard.leases.held < MANY
+    assert shard.leases.is_held_with("shop:1", token)
+    assert shard.get(Get("shop:2", lease=TO_LOAD)).load_failure is not None
+
+
+FILLS: dict[str, Callable[[Shard, str], object]] = {
+    "leases": lambda shard, key: shard.leases.take(key, shard.reading, 1_000),
+    "failed loads": lambda shard, key: shard.leases._note_failure(key, key[::-1], 0, 1_000),
+    "fences": invalidate,
+    "tombstones": lambda shard, key: shard.bury(key, shard.reading()),
+}
+
+
+@pytest.mark.parametrize("padding", ["", "x" * 1_000, "😀" + "x" * 1_000], ids=["short", "long", "wide"])
+@pytest.mark.parametrize("resource", FILLS)
+def test_the_memory_is_about_that_of_the_budget(shard: Shard, resource: str, padding: str) -> None:
+    tracemalloc.start()
+    for number in range(MANY):
+        FILLS[resource](shard, f"greedy:{number}:{padding}")
+    taken, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert 0.4 * LIMIT < taken < 1.5 * LIMIT  # Tuples from the free lists are not traced.
+
+
+async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budgets: Budgets) -> None:
+    async def never(_read: Get, _timeout_ms: int) -> Answer:
+        raise AssertionError(await asyncio.Event().wait())
+
+    waits = LeaseWaits(never, shard.leases, ManualClock(), 8, budgets)
+    keys = ["greedy:1"] * 8 + ["shop:1"]
+    tasks = [asyncio.create_task(waits.wait(Get(key, lease=TO_LOAD), 60_000, 60_000)) for key in keys]
+    await until(lambda: waits.waiting)
+    assert [task.done() for task in tasks] == [False] * 6 + [True] * 2 + [False]
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    assert not budgets.by_resource["lease waiters"].total
+
+
+def test_slow_watchers_lose_only_their_own_events(shard: Shard, budgets: Budgets) -> None:
+    source = Events("n1", shard, ManualClock(), lambda: 1)
+    slow = [source.backlog(lambda: None, "greedy") for _ in range(20)]
+    for number in range(MANY):
+        slow[number % 20].add(source.alive()._replace(what=ChangeEvent(None, "x" * 1_000, number)))
+    assert budgets.by_resource["watch events"].total <= LIMIT * 3 // 4
+    shop = source.backlog(lambda: None, "shop")
+    with source.watched(["shop:"], shop, "shop"):
+        shard.delete_many([f"shop:{number}" for number in range(20)])
+    assert [type(news.what) for news, _ in iter(shop.take, None)] == [ChangeEvent] * 20
+    assert type(next(iter(slow[0].take, None))[0].what) is Lost
+    for backlog in slow:
+        backlog.clear()
+    assert not budgets.by_resource["watch events"].total
+
+
+def test_an_event_for_many_watchers_is_charged_once(shard: Shard, budgets: Budgets) -> None:
+    source = Events("n1", shard, ManualClock(), lambda: 1)
+    backlogs, news = [source.backlog(lambda: None, "shop") for _ in range(100)], source.alive()
+    for backlog in backlogs:
+        backlog.add(news)
+    for backlog in backlogs[1:]:
+        backlog.take()
+    assert budgets.by_resource["watch events"].total == events.NEWS_BYTES + events.PLACE_BYTES
+
+
+def test_long_prefixes_and_relays_take_more_room(shard: Shard, budgets: Budgets) -> None:
+    source = Events("n1", shard, ManualClock(), lambda: 1)
+    with source.watched(["x" * 1_000] * 100, source.backlog(lambda: None), "greedy", relays=2):
+        assert budgets.by_resource["watchers"].held["greedy"] > 3 * 100 * 1_000
+
+
+def message(topic: str, number: int, size: int = 1_000) -> Delivery:
+    return Delivery(topic, MessagePosition(1, number), bytes(size))
+
+
+def test_slow_subscribers_lose_only_their_own_messages(budgets: Budgets) -> None:
+    memory = WaitingBytes(budgets, LIMIT)
+    slow = [DeliveryQueue(lambda: None, memory, "greedy") for _ in range(100)]
+    for number in range(MANY):
+        slow[number % 100].add(message("greedy:1", number))
+    shop = DeliveryQueue(lambda: None, memory, "shop")
+    shop.add(message("shop:1", 1, 10_000))
+    assert shop.take(LIMIT) == [message("shop:1", 1, 10_000)]
+
+
+def test_a_flood_for_another_node_neither_drops_nor_delays_other_messages(budgets: Budgets) -> None:
+    queue = SessionQueue(lambda: None, WaitingBytes(budgets, LIMIT))
+    for number in range(MANY):
+        queue.add(message("shop:1" if number == 500 else "greedy:1", number))
+    assert message("shop:1", 500) in queue.take(1, 1) + queue.take(1, 1)
+
+
+def test_messages_keep_their_order_when_their_topic_changes_its_account(budgets: Budgets) -> None:
+    queue = SessionQueue(lambda: None, WaitingBytes(budgets, LIMIT))
+    for number in range(4):
+        queue.add(message("shop:1", number))
+        budgets.accounts = Accounts({"shop:": f"account {number}"})
+        queue.add(message("shop:1", number))
+    numbers = [queue.take(1, 1)[0].position.sequence for _ in range(8)]
+    assert numbers == sorted(numbers)

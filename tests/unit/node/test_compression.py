@@ -1,0 +1,312 @@
+from __future__ import annotations
+
+import asyncio
+import json
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.clock import ManualClock
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.operations import (
+    Change,
+    Delete,
+    Get,
+    GetAnswer,
+    Increment,
+    Operation,
+    Set,
+    Touch,
+)
+from cacheservice.node.shard.compression import (
+    MAX_NAMESPACES,
+    MOST_SAMPLED,
+    OTHERS,
+    Compression,
+    Learning,
+    LearnThen,
+    learn_at_once,
+)
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.sweeps import Sweeps
+from cacheservice.persistence.capture import capture
+from cacheservice.store import Entry, Packed, Store, is_compressed, value_of
+from tests.unit.store.books import check_books
+
+SAMPLE_BYTES = 1_500
+COMPRESSED = Namespaces(NamespacePolicy(is_compressed=True), {"plain": NamespacePolicy()})
+
+
+def record(number: int, kind: str = "person") -> bytes:
+    fields = {"number": number, f"name of {kind}": f"number {number}", f"address of {kind}": None}
+    return json.dumps({**fields, f"languages of {kind}": ["de", "en"]}).encode()
+
+
+class Fixture:
+    """A shard that compresses, with a dictionary after some ten records."""
+
+    def __init__(
+        self,
+        namespaces: Namespaces = COMPRESSED,
+        learn: LearnThen = learn_at_once,
+        max_bytes: int = 1 << 24,
+    ) -> None:
+        self.clock = ManualClock()
+        self.store = Store(max_bytes)
+        self.compression = Compression(self.store, namespaces, learn, SAMPLE_BYTES, rarer=2)
+        self.shard = Shard("n1", self.store, self.clock, namespaces, Random(1), compression=self.compression)
+
+    def write(self, namespace: str, numbers: range, kind: str = "person") -> None:
+        rows = [(f"{namespace}:{number}", record(number, kind), 0, 0) for number in numbers]
+        _, errors, _ = self.shard.set_many(rows, with_changes=False)
+        assert not errors
+
+    def is_pressed(self, key: str) -> bool:
+        held = self.store.peek(key, self.clock.now_ms())
+        assert held is not None
+        return is_compressed(held)
+
+    def search(self) -> None:
+        """Until all dictionaries that are not needed are dropped."""
+        while self.compression.upkeep():
+            pass
+
+
+@pytest.fixture
+def at() -> Fixture:
+    return Fixture()
+
+
+KEYS = st.sampled_from(["a:1", "a:2", "a:3", "b:1", "plain:1", "bare"])
+VALUES = st.one_of(
+    st.builds(record, st.integers(0, 10**6), st.sampled_from(["person", "place", "thing"])),
+    st.binary(max_size=200),
+    st.sampled_from([b"", b"7", bytes(16 * 1024), bytes(16 * 1024 + 1), record(1) * 200]),
+)
+OPERATIONS = st.one_of(
+    st.builds(
+        Set,
+        KEYS,
+        VALUES,
+        ttl_ms=st.sampled_from([0, 50]),
+        stale_ms=st.sampled_from([0, 50]),
+        load_ms=st.sampled_from([0, 3]),
+        tags=st.sampled_from([(), ("red", "grün")]),
+        if_absent=st.booleans(),
+    ),
+    st.builds(Get, KEYS, lease=st.sampled_from([0, 1])),
+    st.builds(Touch, KEYS, st.sampled_from([0, 70])),
+    st.builds(Increment, KEYS, st.just(1)),
+    st.builds(Delete, KEYS),
+)
+
+
+def outcome(shard: Shard, operation: Operation) -> object:
+    try:
+        result, change = shard.apply(operation)
+    except CacheServiceError as error:
+        return repr(error)
+    if isinstance(result, GetAnswer):
+        assert result.held_bytes <= len(result.value)
+        result.held_bytes = 0  # The one field that is there to tell.
+    return result, change and (change.version, change.packed)
+
+
+@given(st.lists(st.tuples(OPERATIONS, st.integers(0, 20)), max_size=60), st.integers(0, 40))
+def test_nobody_can_tell_whether_values_are_compressed(
+    steps: list[tuple[Operation, int]], written_before: int
+) -> None:
+    pressed, plain = Fixture(), Fixture(Namespaces())
+    for at in (pressed, plain):
+        for kind in ("person", "place"):
+            at.write("a", range(written_before), kind)
+    for operation, pause_ms in steps:
+        assert outcome(pressed.shard, operation) == outcome(plain.shard, operation)
+        for at in (pressed, plain):
+            at.clock.advance(pause_ms)
+        pressed.compression.upkeep()
+    keys = ["a:1", "a:2", "a:3", "b:1", "plain:1", "bare", "missing"]
+    assert pressed.shard.get_many(keys) == plain.shard.get_many(keys)
+    as_held = pressed.shard.get_many(keys, as_held=True)
+    for row, dictionary in (as_held.compressed or {}).items():
+        as_held.values[row] = dictionary.expander.expand(as_held.values[row])
+    as_held.compressed = None
+    assert as_held == plain.shard.get_many(keys)
+    assert pressed.shard.sizes([Get(key) for key in keys]) == plain.shard.sizes([Get(key) for key in keys])
+    held = [
+        {
+            change.key: (change.version, change.packed)
+            for _, found in at.store.walk()
+            for change in at.shard.changes_in(found)
+        }
+        for at in (pressed, plain)
+    ]
+    assert held[0] == held[1]
+    check_books(pressed.store)
+
+
+def test_similar_values_take_less_memory_and_others_as_much(at: Fixture) -> None:
+    plain = Fixture(Namespaces())
+    for each in (at, plain):
+        each.write("a", range(1_000))
+    assert at.store.bytes < 0.75 * plain.store.bytes
+    assert not at.is_pressed("a:0")
+    assert at.is_pressed("a:999")
+    at.write("plain", range(100))
+    assert not at.is_pressed("plain:99")
+
+
+def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Twice the memory would hold all of these values, but only if they are compressed."""
+    monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 0.999)
+    estimates = []
+    for namespaces in (COMPRESSED, Namespaces()):
+        at = Fixture(namespaces, max_bytes=32_000)
+        at.write("a", range(100))  # To learn from.
+        at.shard.delete_many([f"a:{number}" for number in range(100)])
+        for number in [*range(400)] * 4:
+            if not at.shard.get(Get(f"a:{number}")).value:
+                at.shard.apply(Set(f"a:{number}", record(number) * 3))
+        stats = at.store.stats
+        assert stats.hits < stats.reads / 4
+        estimates.append(at.store.curve.estimate(2.0, stats.hits / stats.reads))
+    assert estimates[0] > 0.5 > estimates[1]
+
+
+def test_what_clients_have_compressed_is_left_alone(at: Fixture) -> None:
+    random = Random(1)
+    for number in range(1_000):
+        at.shard.apply(Set(f"a:{number}", random.randbytes(300)))
+    assert at.compression.dictionaries == 0
+    assert not any(is_compressed(held) for _, found in at.store.walk() for _, held in found)
+
+
+def test_a_dictionary_is_given_up_when_it_saves_too_little(at: Fixture) -> None:
+    at.write("a", range(100))
+    random = Random(1)
+    for number in range(200):
+        at.shard.apply(Set(f"a:{number}", random.randbytes(300)))
+    at.shard.apply(Set("a:late", record(1)))
+    assert not at.is_pressed("a:late")
+
+
+def test_other_values_get_another_dictionary_and_the_first_lives_as_long_as_it_is_needed(
+    at: Fixture,
+) -> None:
+    at.write("a", range(100))
+    [first] = at.compression.dictionaries_of([at.store.peek("a:99", 0)]).values()
+    at.write("a", range(100, 500), "animal")
+    at.search()
+    assert at.compression.dictionaries > 1
+    assert first in at.compression._dictionaries.values()
+    assert [at.shard.get(Get(f"a:{number}")).value for number in range(100)] == list(map(record, range(100)))
+    at.shard.delete_many([f"a:{number}" for number in range(500)])
+    at.write("a", range(500, 1_500), "town")
+    at.search()
+    assert first not in at.compression._dictionaries.values()
+    for number in range(500, 1_500):
+        assert at.shard.get(Get(f"a:{number}")).value == record(number, "town")
+
+
+def test_an_entry_that_has_left_the_store_can_be_read_after_its_dictionary_is_gone(at: Fixture) -> None:
+    at.write("a", range(100))
+    changes = [change for _, found in at.store.walk() for change in at.shard.changes_in(found)]
+    at.shard.delete_many([f"a:{number}" for number in range(100)])
+    at.compression._dictionaries.clear()
+    assert {change.key: change.entry and change.entry.value for change in changes} == {
+        f"a:{number}": record(number) for number in range(100)
+    }
+
+
+async def test_a_snapshot_has_the_values_that_were_there_all_the_time_as_they_were_written(
+    at: Fixture,
+) -> None:
+    at.write("a", range(200))
+
+    async def rows() -> list[tuple[str, bytes]]:
+        blocks = capture(at.shard, at.clock)
+        return [(key, value_of(Packed(packed))) async for block in blocks for key, packed in block.rows]
+
+    capturing = asyncio.create_task(rows())
+    await asyncio.sleep(0)
+    for number in range(1, 200, 2):
+        at.store.drop(f"a:{number}")
+    at.write("a", range(200, 3_000), "animal")
+    found = await capturing
+    assert len(found) == len(dict(found))
+    assert dict(found).items() >= {(f"a:{number}", record(number)) for number in range(0, 200, 2)}
+
+
+def test_what_was_written_before_there_was_a_dictionary_is_compressed_later(at: Fixture) -> None:
+    at.write("plain", range(5))
+    at.write("a", range(100))
+    assert not at.is_pressed("a:0")
+    order, size, sets = list(at.store.ranked_keys()), at.store.bytes, at.store.stats.sets
+    at.search()
+    assert all(at.is_pressed(f"a:{number}") for number in range(100))
+    assert not at.is_pressed("plain:0")
+    assert at.store.bytes < size
+    assert (list(at.store.ranked_keys()), at.store.stats.sets) == (order, sets)
+    assert at.shard.get(Get("a:0")).value == record(0)
+    check_books(at.store)
+
+
+def test_namespaces_beyond_the_limit_share_a_dictionary(at: Fixture) -> None:
+    for number in range(3 * MAX_NAMESPACES):
+        at.write(f"tenant{number}", range(1 if number < MAX_NAMESPACES else 20))
+    assert [each.namespace for each in at.compression.in_use()] == [OTHERS]
+    assert at.is_pressed(f"tenant{3 * MAX_NAMESPACES - 1}:19")
+
+
+def test_samples_have_a_limit() -> None:
+    waiting: list[Learning] = []
+    at = Fixture(learn=lambda learning, _: waiting.append(learning))
+    for number in range(MAX_NAMESPACES):
+        at.write(f"tenant{number}", range(5))
+    assert at.compression._sampled < (1 + MOST_SAMPLED) * SAMPLE_BYTES
+    assert waiting
+
+
+def test_writes_go_on_while_a_dictionary_is_learned() -> None:
+    waiting: list[tuple[Learning, object]] = []
+    at = Fixture(learn=lambda *work: waiting.append(work))
+    at.write("a", range(200))
+    assert at.compression.is_learning_first
+    [(learning, then)] = waiting
+    assert callable(then)
+    then(learning())
+    assert not at.compression.is_learning_first
+    at.write("a", range(200, 201))
+    assert at.is_pressed("a:200")
+    assert not at.is_pressed("a:199")
+
+
+def test_of_two_entries_with_one_version_the_larger_value_wins(at: Fixture) -> None:
+    at.write("a", range(100))
+    held = at.shard.change("a:99")
+    assert held is not None
+    assert at.is_pressed("a:99")
+    for value, wins in ((record(98), False), (record(99) + b"!", True)):
+        at.shard.merge(Change.of("a:99", Entry(value, held.version, 0)))
+        assert (at.shard.get(Get("a:99")).value == value) is wins
+
+
+def test_an_answer_is_limited_by_what_values_take_when_they_are_expanded(at: Fixture) -> None:
+    at.shard.max_answer_bytes = 100_000
+    at.write("a", range(100))
+    keys = [f"a:{number}" for number in range(20)]
+    for key in keys:
+        at.shard.apply(Set(key, record(1) * 100))
+    assert all(map(at.is_pressed, keys))
+    reads = at.shard.get_many(keys)
+    assert 0 < sum(map(len, reads.values)) <= 100_000
+    assert reads.errors
+
+
+async def test_the_largest_value_has_the_size_that_was_written(at: Fixture) -> None:
+    at.write("a", range(101))
+    assert at.is_pressed("a:100")
+    assert await Sweeps(at.store, at.compression, at.clock).largest(1) == [("a:100", len(record(100)))]

@@ -1,0 +1,328 @@
+"""What a node puts into its journal, and when callers are told that it is there."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from math import inf
+from random import Random
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from cacheservice.clock import ManualClock
+from cacheservice.errors import NotOnDisk, OutcomeUnknown
+from cacheservice.node.batches import LocalBatches
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.deferred import Deferred, Result
+from cacheservice.node.node import Node, NodeConfig
+from cacheservice.node.operations import (
+    Answer,
+    Change,
+    Delete,
+    Get,
+    GetAnswer,
+    Increment,
+    IncrementAnswer,
+    Operation,
+    Set,
+    SetAnswer,
+    Touch,
+)
+from cacheservice.node.scatter_gather import there
+from cacheservice.node.shard.journal import MAX_NOTED_BYTES, Journal, Notes
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.persistence.blocks import FENCES, SnapshotBlock, blocks_of
+from cacheservice.persistence.capture import capture
+from cacheservice.persistence.restoring import JournalBlock, SnapshotTime, restore
+from cacheservice.ring import Ring, RingMember
+from cacheservice.store import Entry, Store
+from tests.unit.node.no_transport import NoTransport
+
+NAMESPACES = Namespaces(
+    by_name={
+        "cart": NamespacePolicy(journal=JournalMode.WRITE),
+        "seen": NamespacePolicy(journal=JournalMode.SECOND),
+    }
+)
+TIMEOUT_MS = 4_000
+KEYS = ["cart:1", "cart:2", "seen:1", "seen:2", "page:1", "page:2"]
+
+
+def node_at(clock: ManualClock) -> Node:
+    """A node that owns every key, and has no journal yet."""
+    shard = Shard("n1", Store(1 << 24), clock, NAMESPACES, Random(1))
+    view = ClusterView(Ring([RingMember("n1")]), stays={"n1": 1})
+    return Node(NodeConfig("n1"), shard, clock, NoTransport(), view)
+
+
+def with_journal(clock: ManualClock) -> tuple[Node, Journal]:
+    node = node_at(clock)
+    node.shard.journal = Journal("n1", NAMESPACES)
+    return node, node.shard.journal
+
+
+async def one(node: Node, operation: Operation) -> Answer:
+    [answer] = await node.execute((operation,), timeout_ms=TIMEOUT_MS)
+    return answer
+
+
+async def later(done: Deferred[Result]) -> Result:
+    await done.future
+    return done.result()
+
+
+# The node beside a model: photographs of what it held.
+
+key = st.sampled_from(KEYS)
+steps = st.lists(
+    st.one_of(
+        st.builds(
+            Set,
+            key,
+            st.binary(max_size=5),
+            ttl_ms=st.sampled_from([0, 50, 10_000]),
+            stale_ms=st.sampled_from([0, 100]),
+            tags=st.sampled_from([(), ("red",)]),
+        ),
+        st.builds(Delete, key),
+        st.builds(Touch, key, ttl_ms=st.sampled_from([0, 70])),
+        st.builds(Increment, key, st.integers(1, 9)),
+        st.builds(Fence, st.just(FenceKind.TAG), st.just("red"), st.just(0)),
+        st.builds(Fence, st.just(FenceKind.PREFIX), st.sampled_from(["cart:", "seen:1", "p"]), st.just(0)),
+        st.integers(1, 90),
+        st.sampled_from(["flush", "snapshot"]),
+    ),
+    max_size=30,
+)
+Photograph = dict[str, Entry]
+
+
+class Disk:
+    """What would be in the files, and what the node held when that was written."""
+
+    def __init__(self, clock: ManualClock) -> None:
+        self.taken = SnapshotTime.of(clock)
+        self.snapshot: list[SnapshotBlock] = []
+        self.journal: list[JournalBlock] = []
+        self.expected: Photograph = {}
+
+    def flush(self, notes: Notes, held: Photograph) -> None:
+        self.journal += [(self.taken, block) for block in blocks_of(notes)]
+        kept = {name: entry for name, entry in held.items() if not name.startswith("page:")}
+        # Without a journal, an entry is as it was; but it is known that it was invalidated.
+        others = {name: entry for name, entry in self.expected.items() if name.startswith("page:")}
+        for fence in notes.fences:
+            others = {name: entry for name, entry in others.items() if not covers(fence, name, entry)}
+        self.expected = {**kept, **others}
+
+    async def write(self, node: Node, clock: ManualClock, held: Photograph) -> None:
+        self.taken = SnapshotTime.of(clock)
+        blocks = [block async for block in capture(node.shard, clock)]
+        self.snapshot = sorted(blocks, key=lambda block: block.place)
+        self.journal = []
+        self.expected = held
+
+    async def blocks(self) -> AsyncIterator[SnapshotBlock]:
+        for _, block in self.journal:
+            if block.kind == FENCES:
+                yield block
+        for block in self.snapshot:
+            yield block
+
+    async def changes(self) -> AsyncIterator[JournalBlock]:
+        for item in self.journal:
+            yield item
+
+
+def covers(fence: Fence, name: str, entry: Entry) -> bool:
+    is_hit = fence.pattern in entry.tags if fence.kind is FenceKind.TAG else name.startswith(fence.pattern)
+    return is_hit and entry.version <= fence.version
+
+
+def later_on(entry: Entry, ms: int) -> Entry:
+    return replace(entry, created=entry.created + ms, expires=entry.expires and entry.expires + ms)
+
+
+def photograph(node: Node) -> Photograph:
+    held = ((name, node.shard.change(name)) for name in KEYS)
+    return {name: change.entry for name, change in held if change is not None and change.entry is not None}
+
+
+@example([Set("cart:1", b"long"), "flush", Set("cart:1", b"brief", ttl_ms=50), "flush"], 60, 5)
+@given(steps, st.sampled_from([0, 60, 200_000]), st.sampled_from([5, 10**9]))
+def test_another_process_has_what_was_flushed_last(
+    some: list[Operation | Fence | int | str], away_ms: int, began: int
+) -> None:
+    async def story() -> None:
+        clock = ManualClock()
+        node, journal = with_journal(clock)
+        disk = Disk(clock)
+        under_way = set()
+        for step in some:
+            match step:
+                case "flush":
+                    disk.flush(journal.take(), photograph(node))
+                case "snapshot":
+                    await disk.write(node, clock, photograph(node))
+                    journal.take()
+                case int():
+                    clock.advance(step)
+                case Fence():
+                    fence = step._replace(version=node.shard.reading())
+                    # Its end waits for the disk.
+                    under_way.add(asyncio.create_task(node.invalidations.take([fence])))
+                    for _ in range(10):
+                        await asyncio.sleep(0)
+                case str():
+                    raise AssertionError(step)
+                case _:
+                    node.owner.begin(node.routing.new_call(TIMEOUT_MS, 0), (step,))
+        ends = clock.now_ms()
+        later = ManualClock(began, clock.wall_ms() + away_ms)
+        again = node_at(later)
+        await restore(again, later, disk.taken, disk.blocks(), lambda: "", inf, disk.changes())
+        moved = {name: later_on(entry, began - ends - away_ms) for name, entry in disk.expected.items()}
+        assert photograph(again) == {
+            name: entry
+            for name, entry in moved.items()
+            if not entry.expires or entry.expires + entry.kept_ms > began
+        }
+        assert again.shard.reading() > max([0, *(entry.version for entry in disk.expected.values())])
+
+    asyncio.run(story())
+
+
+# What callers are told.
+
+
+async def test_a_write_is_acknowledged_when_it_is_on_the_disk() -> None:
+    node, journal = with_journal(ManualClock())
+    batches = LocalBatches(node)
+    written = batches.set([("cart:1", b"v", 0, 0), ("page:1", b"v", 0, 0)], TIMEOUT_MS)
+    removed = batches.delete(["cart:2"], TIMEOUT_MS)
+    counted = node.begin([Increment("cart:3")], TIMEOUT_MS)
+    assert isinstance(written, Deferred)
+    assert isinstance(removed, Deferred)
+    assert isinstance(counted, Deferred)
+    await asyncio.sleep(0)
+    assert journal.is_awaited.is_set()
+    assert not written.future.done()
+    journal.take().settle()
+    assert (await later(written)).replicas == [1, 1]
+    assert (await later(removed)).errors == {}
+    assert [type(answer) for answer in await later(counted)] == [IncrementAnswer]
+    assert not journal.is_awaited.is_set()
+
+
+async def test_nobody_waits_for_other_namespaces() -> None:
+    node, journal = with_journal(ManualClock())
+    rows = [("seen:1", b"v", 0, 0), ("page:1", b"v", 0, 0)]
+    assert not isinstance(LocalBatches(node).set(rows, TIMEOUT_MS), Deferred)
+    assert not isinstance(node.begin([Delete("seen:1"), Get("cart:1")], TIMEOUT_MS), Deferred)
+    assert not journal.is_awaited.is_set()
+    notes = journal.take()
+    assert list(notes.entries) == ["seen:1"]
+    assert list(notes.removals) == ["seen:1"]
+
+
+async def test_a_disk_that_is_left_behind_is_waited_for_in_any_case() -> None:
+    node, journal = with_journal(ManualClock())
+    value = bytes(MAX_NOTED_BYTES // 4)
+    done = [LocalBatches(node).set([(f"seen:{number}", value, 0, 0)], TIMEOUT_MS) for number in range(4)]
+    assert [isinstance(each, Deferred) for each in done] == [False, False, False, True]
+    journal.take().settle("full")
+    last = done[-1]
+    assert last is not None
+    assert (await there(last)).errors == {}
+
+
+async def test_writes_that_a_full_disk_could_not_take_are_errors_and_others_are_not() -> None:
+    node, journal = with_journal(ManualClock())
+    batches = LocalBatches(node)
+    keys = ["page:1", "cart:1", "seen:1"]
+    written = batches.set([(key, b"v", 0, 0) for key in keys], TIMEOUT_MS)
+    removed = batches.delete(keys, TIMEOUT_MS)
+    answered = node.begin([Set("page:1", b"v"), Set("cart:1", b"v"), Get("cart:2")], TIMEOUT_MS)
+    assert written is not None
+    assert removed is not None
+    assert answered is not None
+    journal.take().settle("no space left")
+    writes = await there(written)
+    assert list(writes.errors) == [1]
+    assert "written, but not to the disk of n1: no space left" in str(writes.errors[1])
+    assert [bool(version) for version in writes.versions] == [True, False, True]
+    assert list((await there(removed)).errors) == [1]
+    assert [type(answer) for answer in await there(answered)] == [SetAnswer, NotOnDisk, GetAnswer]
+
+
+async def test_what_was_written_but_not_to_the_disk_is_not_to_be_repeated_blindly() -> None:
+    """If the caller repeated an increment as one that was refused, it would count twice."""
+    node, journal = with_journal(ManualClock())
+    some = (Increment("cart:1"), Set("cart:2", b"v", if_absent=True), Touch("cart:2"))
+    answered = node.begin(some, TIMEOUT_MS)
+    assert answered is not None
+    journal.take().settle("no space left")
+    answers = await there(answered)
+    assert [type(answer) for answer in answers] == [OutcomeUnknown, OutcomeUnknown, NotOnDisk]
+    assert "written, but not to the disk of n1: no space left" in str(answers[0])
+
+
+async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> None:
+    node, journal = with_journal(ManualClock())
+    held = node.begin([Set(name, b"1") for name in ("cart:1", "page:1", "seen:1")], TIMEOUT_MS)
+    assert held is not None
+    journal.take().settle()
+    await there(held)
+    journal.failure = "no space left"
+    for operation in (Set("cart:1", b"2"), Delete("cart:1"), Increment("cart:1"), Touch("cart:1")):
+        refused = await one(node, operation)
+        assert isinstance(refused, NotOnDisk)
+        assert "not written, because the disk of n1 fails: no space left" in str(refused)
+    batches = LocalBatches(node)
+    assert batches.set([("cart:1", b"2", 0, 0), ("page:1", b"2", 0, 0)], TIMEOUT_MS) is None
+    assert batches.delete(["cart:1"], TIMEOUT_MS) is None
+    for name in ("page:1", "seen:1"):
+        assert isinstance(await one(node, Set(name, b"2")), SetAnswer)
+    found = [await one(node, Get(name)) for name in ("cart:1", "page:1", "seen:1")]
+    assert [answer.value for answer in found if isinstance(answer, GetAnswer)] == [b"1", b"2", b"2"]
+
+
+async def test_who_waits_for_a_disk_that_does_not_answer_is_told_in_time() -> None:
+    node, _ = with_journal(ManualClock())
+    written = LocalBatches(node).set([("cart:1", b"v", 0, 0)], 40)
+    assert written is not None
+    assert "no answer within 30 ms" in str((await there(written)).errors[0])
+
+
+async def test_a_copy_counts_once_it_is_on_the_disk() -> None:
+    clock = ManualClock()
+    node, journal = with_journal(clock)
+    keys = ["page:1", "cart:1"]
+    changes = [Change.of(name, Entry(b"v", 7, clock.now_ms())) for name in keys]
+    taken = node.replica.take_copies(changes, "n2", node.ring_epoch(), TIMEOUT_MS)
+    known = node.replica.versions(keys, are_used=False, timeout_ms=TIMEOUT_MS)
+    assert isinstance(taken, Deferred)
+    assert isinstance(known, Deferred)
+    journal.take().settle("full")
+    assert await later(taken) == await later(known) == [7, 0]
+    assert node.replica.versions(["page:1"], are_used=False, timeout_ms=TIMEOUT_MS) == [7]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "waits"), [("cart:", True), ("", True), ("page:", False), ("seen:", False)]
+)
+async def test_an_invalidation_is_on_the_disk_if_what_it_covers_has_to_be(pattern: str, waits: bool) -> None:
+    node, journal = with_journal(ManualClock())
+    invalidating = asyncio.create_task(node.invalidations.invalidate(FenceKind.PREFIX, pattern, TIMEOUT_MS))
+    for _ in range(20):
+        await asyncio.sleep(0)
+    assert invalidating.done() is not waits
+    notes = journal.take()
+    assert bool(notes.fences) is (pattern != "page:")
+    notes.settle("full")
+    assert (await invalidating).unreachable == (("n1",) if waits else ())

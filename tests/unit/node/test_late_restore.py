@@ -1,0 +1,167 @@
+"""What keeps an entry out that is read from a snapshot while the node serves."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from cacheservice.clock import LOGICAL_BITS, ManualClock
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.node import Node, NodeConfig
+from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Set
+from cacheservice.node.shard import tombstones
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.persistence.blocks import ENTRIES, KEPT, OLDER, TOMBSTONES, SnapshotBlock, tombstone_row
+from cacheservice.persistence.late import LONGEST_MS, LateRestore
+from cacheservice.persistence.restoring import JournalBlock, SnapshotTime, restore
+from cacheservice.ring import Ring, RingMember
+from cacheservice.store import Entry, Store, pack
+from tests.unit.node.no_transport import NoTransport
+
+NAMESPACES = Namespaces(by_name={"cart": NamespacePolicy(journal=JournalMode.SECOND)})
+KEYS = [f"key:{number}" for number in range(100)]
+MAX_BYTES = 1 << 18
+
+
+def view_of(*names: str) -> ClusterView:
+    return ClusterView(Ring([RingMember(name) for name in names]), stays=dict.fromkeys(names, 1))
+
+
+class Starting:
+    """n1, whose snapshot has the KEYS."""
+
+    def __init__(self) -> None:
+        self.clock = clock = ManualClock()
+        self.store = Store(MAX_BYTES)
+        self.shard = Shard("n1", self.store, clock, NAMESPACES, Random(1))
+        self.node = Node(NodeConfig("n1"), self.shard, clock, NoTransport(), view_of())
+        self.version = (clock.wall_ms() - 1_000) << LOGICAL_BITS
+        self.blocks = [self.block(KEYS, self.version)]
+        self.journal: list[SnapshotBlock] = []
+        self.outlived_by = ""
+
+    def block(self, keys: list[str], version: int) -> SnapshotBlock:
+        packed = pack(Entry(b"old", version, self.clock.now_ms()))
+        return SnapshotBlock(ENTRIES, OLDER, [(key, packed) for key in keys])
+
+    async def serve(self) -> LateRestore:
+        taken = SnapshotTime.of(self.clock)
+
+        async def blocks() -> AsyncIterator[SnapshotBlock]:
+            for block in self.blocks:
+                yield block
+
+        async def journal() -> AsyncIterator[JournalBlock]:
+            for block in self.journal:
+                yield taken, block
+
+        self.clock.advance(10)
+        late = await restore(self.node, self.clock, taken, blocks(), lambda: self.outlived_by, 0, journal())
+        assert late is not None
+        self.node.set_view(view_of("n1", "n2"))
+        return late
+
+    def copy(self, value: bytes = b"new", tags: tuple[str, ...] = ()) -> Change:
+        """A write of the first key on another node."""
+        return Change.of(KEYS[0], Entry(value, self.shard.reading(), self.clock.now_ms(), tags=tags))
+
+
+def copy_is_invalid(at: Starting) -> None:
+    change = at.copy(tags=("red",))
+    at.shard.fence(Fence(FenceKind.TAG, "red", at.shard.reading()))
+    at.shard.merge(change)
+
+
+@pytest.mark.parametrize(
+    "happen",
+    [
+        copy_is_invalid,
+        lambda at: at.shard.merge(at.copy(bytes(MAX_BYTES))),
+        lambda at: at.node.replica.put_back([at.copy(bytes(MAX_BYTES))]),
+        lambda at: at.shard.get(Get(KEYS[0], lease=TO_LOAD)),
+    ],
+    ids=["invalid copy", "large copy", "no room in a handoff", "lease"],
+)
+async def test_a_later_value_counts_that_is_not_stored(happen: Callable[[Starting], object]) -> None:
+    at = Starting()
+    late = await at.serve()
+    happen(at)
+    await late.run()
+    assert set(at.shard.store) == set(KEYS[1:])
+    assert late.count == len(KEYS) - 1
+
+
+@pytest.mark.parametrize(
+    "happen",
+    [
+        lambda at: at.clock.advance(LONGEST_MS),
+        lambda at: setattr(at, "outlived_by", "n2"),
+        lambda at: at.node.set_view(replace(view_of("n1"), dead=frozenset({"n2"}))),
+        lambda at: at.node.set_view(replace(view_of("n1", "n2"), stays={"n1": 2, "n2": 1})),
+    ],
+    ids=["time", "outlived", "partition", "declared dead"],
+)
+async def test_it_stops_when_in_doubt(happen: Callable[[Starting], object]) -> None:
+    at = Starting()
+    late = await at.serve()
+    happen(at)
+    await late.run()
+    assert late.stopped_because
+    assert not len(at.shard.store)
+    assert not at.node.handoff.is_held
+
+
+async def test_keys_stay_out_that_others_owned_for_a_while() -> None:
+    at = Starting()
+    late = await at.serve()
+    larger = view_of("n1", "n2", "n3")
+    at.node.set_view(larger)
+    at.node.set_view(view_of("n1", "n2"))
+    await late.run()
+    assert set(at.shard.store) == {key for key in KEYS if "n1" in larger.owners(key)} != set(KEYS)
+
+
+async def test_a_tombstone_of_the_snapshot_outlasts_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", 1_000)
+    at = Starting()
+    at.blocks.insert(0, SnapshotBlock(TOMBSTONES, KEPT, [tombstone_row(KEYS[0], at.version + 1)]))
+    late = await at.serve()
+    for number in range(10):
+        at.shard.apply(Delete(f"other:{number}"))
+    await late.run()
+    assert set(at.shard.store) == set(KEYS[1:])
+
+
+async def test_an_entry_from_a_clock_that_was_ahead_replaces_no_write() -> None:
+    at = Starting()
+    at.blocks = [at.block(KEYS, at.version + (30_000 << LOGICAL_BITS))]
+    late = await at.serve()
+    at.shard.apply(Set(KEYS[0], b"new"))
+    await late.run()
+    assert at.shard.get(Get(KEYS[0])).value == b"new"
+
+
+async def test_what_has_got_its_journal_after_the_snapshot_does_not_go_back() -> None:
+    at = Starting()
+    at.blocks.append(at.block(["cart:1"], at.version))
+    at.journal = [at.block(["cart:1"], at.version + 1)]
+    late = await at.serve()
+    assert at.shard.store.drop("cart:1")
+    await late.run()
+    assert set(at.shard.store) == set(KEYS)
+
+
+async def test_late_entries_evict_nothing() -> None:
+    at = Starting()
+    at.blocks = [at.block([f"cold:{number}" for number in range(1_000)], at.version)]
+    late = await at.serve()
+    while not at.store.stats.evictions:
+        at.shard.apply(Set(f"new:{at.shard.reading()}", bytes(100)))
+    evictions = at.store.stats.evictions
+    await late.run()
+    assert at.store.stats.evictions == evictions

@@ -1,0 +1,158 @@
+"""Who may load a value, for how long, and what follows if the load fails."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from cacheservice.clock import ManualClock
+from cacheservice.node.operations import (
+    Get,
+    GetOutcome,
+    NotStored,
+    ReleaseAnswer,
+    Renew,
+    RenewAnswer,
+)
+from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Failure, Lease, Leases
+from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
+
+
+@pytest.fixture
+def at() -> Fixture:
+    return Fixture()
+
+
+def test_one_caller_is_given_the_lease_and_its_fill_is_for_all(at: Fixture) -> None:
+    first, second = at.read(), at.read()
+    assert (first.outcome, second.outcome) == (GetOutcome.MISS, GetOutcome.MISS)
+    assert first.lease is not None
+    assert first.lease.lease_ms == LEASE_MS
+    assert not first.is_awaited
+    assert second.is_awaited
+    assert at.set(b"loaded", lease_token=first.lease.token).stored
+    assert (at.read().outcome, at.read().value, at.read().lease) == (GetOutcome.HIT, b"loaded", None)
+    assert at.shard.leases.held == 0
+
+
+def test_a_plain_read_neither_takes_nor_sees_the_lease(at: Fixture) -> None:
+    assert at.shard.get(Get("a")).lease is None
+    assert at.shard.leases.held == 0
+
+
+def test_a_token_is_good_once(at: Fixture) -> None:
+    token = at.token()
+    assert at.set(lease_token=token).stored
+    assert at.set(b"again", lease_token=token).reason is NotStored.LEASE_VOID
+    assert at.shard.leases.stats.refused == 1
+
+
+@pytest.mark.parametrize("token", [b"?", b"\0" * 16, b"\xff" * 16])
+def test_a_token_that_was_never_given_stores_nothing(at: Fixture, token: bytes) -> None:
+    held = at.token()
+    assert at.set(lease_token=token).reason is NotStored.LEASE_UNKNOWN
+    assert at.read().outcome is GetOutcome.MISS
+    assert at.set(lease_token=held).stored
+
+
+def test_another_keys_token_stores_nothing(at: Fixture) -> None:
+    assert at.set(lease_token=at.token("b")).reason is NotStored.LEASE_UNKNOWN
+
+
+def test_a_lost_loaders_lease_expires(at: Fixture) -> None:
+    at.token()
+    at.clock.advance(LEASE_MS - 1)
+    assert at.read().is_awaited
+    at.clock.advance(1)
+    assert at.set(b"in time", lease_token=at.token()).stored
+
+
+def test_a_lease_lasts_while_its_loader_renews_it(at: Fixture) -> None:
+    token = at.token()
+    for _ in range(10):
+        at.clock.advance(LEASE_MS - 1)
+        assert at.do(Renew("a", token)) == RenewAnswer(True)
+        assert at.read().is_awaited
+    assert at.set(b"after a long time", lease_token=token).stored
+    assert at.do(Renew("a", token)) == RenewAnswer(False)
+
+
+@pytest.mark.parametrize("others", range(3))
+def test_a_value_that_comes_late_is_stored_if_nothing_happened_meanwhile(at: Fixture, others: int) -> None:
+    late = at.token()
+    for _ in range(others):
+        at.clock.advance(LEASE_MS)
+        other = at.token()
+        assert at.do(Renew("a", late)) == RenewAnswer(False)
+        assert not at.release(late, "too late to say").released
+        assert at.do(Renew("a", other)) == RenewAnswer(True)
+    at.clock.advance(LEASE_MS)
+    assert at.set(b"late", lease_token=late).stored
+    assert at.read().value == b"late"
+
+
+def test_a_fill_whose_condition_fails_ends_the_lease(at: Fixture) -> None:
+    token = at.token()
+    refused = at.set(lease_token=token, if_present=True)
+    assert refused.reason is NotStored.CONDITION
+    assert at.token()
+
+
+def test_the_second_failure_in_a_row_keeps_everybody_from_loading_for_a_while(at: Fixture) -> None:
+    at.release(at.token(), "first")
+    assert at.read().load_failure == Failure("first", FIRST_PAUSE_MS)
+    at.clock.advance(FIRST_PAUSE_MS)
+    at.release(at.token(), "second")
+    failed = at.read()
+    assert (failed.outcome, failed.load_failure) == (GetOutcome.MISS, Failure("second", RETRY_MS))
+    assert not failed.is_awaited
+    tokens = 0
+    for _ in range(10 * RETRY_MS // 100):
+        at.clock.advance(100)
+        lease = at.read().lease
+        if lease is not None:
+            tokens += 1
+            at.release(lease.token, "again")
+    assert tokens == 10
+    at.clock.advance(RETRY_MS)
+    assert at.set(lease_token=at.token(), ttl_ms=1_000).stored
+    at.clock.advance(1_000)
+    at.release(at.token(), "once")
+    assert at.read().load_failure == Failure("once", FIRST_PAUSE_MS)
+
+
+def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() -> None:
+    clock = ManualClock()
+
+    class Ticking:
+        wall_ms = clock.wall_ms
+
+        def now_ms(self) -> int:
+            clock.advance(1)
+            return clock.now_ms()
+
+    leases = Leases(Ticking(), Random(1))
+    leases.take("k", lambda: 1, LEASE_MS)
+    clock.advance(LEASE_MS)
+    assert isinstance(leases.take("k", lambda: 2, LEASE_MS), Lease)
+
+
+def test_loaders_of_whom_nothing_is_heard_keep_nobody_from_loading(at: Fixture) -> None:
+    for lost in range(5):
+        assert at.token()
+        assert at.shard.leases.stats.failed == lost
+        at.clock.advance(LEASE_MS)
+
+
+def test_a_load_that_is_given_up_is_the_next_callers(at: Fixture) -> None:
+    token = at.token()
+    assert at.release(token).released
+    assert at.release(token).released is False
+    assert at.token() != token
+
+
+def test_somebody_elses_lease_is_not_released(at: Fixture) -> None:
+    at.token()
+    assert at.release(b"no token", "error") == ReleaseAnswer(False)
+    assert at.read().is_awaited

@@ -1,0 +1,192 @@
+"""Routing: who is asked, and in which order."""
+
+from __future__ import annotations
+
+import asyncio
+
+from cacheservice.errors import EntryTooLarge, NoOwnerReachable, TooFewReplicas, WrongOwner
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.operations import (
+    Delete,
+    Get,
+    GetAnswer,
+    GetOutcome,
+    Increment,
+    IncrementAnswer,
+    Set,
+    SetAnswer,
+)
+from cacheservice.ring import Ring, RingMember
+from cacheservice.store import Packed, unpack
+from tests.unit.node.cluster import (
+    NAMES,
+    RING,
+    TIMEOUT_MS,
+    VIEW,
+    Cluster,
+    cluster_fixture,  # noqa: F401
+    key_owned_by,
+)
+
+
+async def test_a_write_reaches_owner_and_replica_from_anywhere(cluster: Cluster) -> None:
+    for number in range(50):
+        key = f"k{number}"
+        answer = await cluster.one(NAMES[number % 4], Set(key, b"v"))
+        assert isinstance(answer, SetAnswer)
+        assert answer.replicas == 2
+        assert cluster.holders(key) == set(RING.owners(key, 2))
+
+
+async def test_a_read_says_who_served_it_and_over_how_many_nodes_it_went(cluster: Cluster) -> None:
+    key = key_owned_by("n2", "n3")
+    await cluster.one("n1", Set(key, b"v"))
+    for via, hops in [("n2", 0), ("n3", 1), ("n4", 1)]:
+        answer = await cluster.one(via, Get(key))
+        assert isinstance(answer, GetAnswer)
+        assert (answer.value, answer.served_by, answer.hops) == (b"v", "n2", hops)
+
+
+async def test_a_batch_goes_out_in_one_call_a_node_and_comes_back_in_order(cluster: Cluster) -> None:
+    keys = [f"k{number}" for number in range(100)]
+    await cluster.execute("n1", *(Set(key, key.encode()) for key in keys))
+    cluster.calls.clear()
+    answers = await cluster.execute("n1", *(Get(key) for key in keys))
+    assert [answer.value for answer in answers if isinstance(answer, GetAnswer)] == [k.encode() for k in keys]
+    assert {target for _, target, _ in cluster.calls} == {"n2", "n3", "n4"}
+    assert len(cluster.calls) == 3
+    assert cluster.nodes["n1"].stats.forwarded == sum(size for _, _, size in cluster.calls) + sum(
+        1 for key in keys if RING.owners(key, 1) != ("n1",)
+    )
+
+
+async def test_operations_on_one_key_are_done_in_their_order(cluster: Cluster) -> None:
+    key = key_owned_by("n2")
+    answers = await cluster.execute("n1", Set(key, b"1"), Get(key), Delete(key), Get(key), Set(key, b"2"))
+    assert isinstance(answers[1], GetAnswer)
+    assert isinstance(answers[3], GetAnswer)
+    assert (answers[1].value, answers[3].outcome) == (b"1", GetOutcome.MISS)
+    last = await cluster.one("n3", Get(key))
+    assert isinstance(last, GetAnswer)
+    assert last.value == b"2"
+
+
+async def test_errors_are_each_operations_own(cluster: Cluster) -> None:
+    key, other = key_owned_by("n2"), key_owned_by("n3")
+    answers = await cluster.execute("n1", Set(key, bytes(1 << 17)), Set(other, b"v"))
+    assert isinstance(answers[0], EntryTooLarge)
+    assert isinstance(answers[1], SetAnswer)
+
+
+async def test_writes_of_one_key_that_overtake_each_other_are_all_confirmed(cluster: Cluster) -> None:
+    """The replica has the later one when the earlier comes; both owner and replica end with that."""
+    key = key_owned_by("n2", "n3")
+    owner = cluster.nodes["n2"]
+    _, earlier = owner.shard.apply(Set(key, b"earlier"))
+    _, later = owner.shard.apply(Set(key, b"later"))
+    assert earlier is not None
+    assert later is not None
+    cluster.nodes["n3"].shard.merge(later)
+    assert await owner.replicate([earlier], TIMEOUT_MS) == [(earlier.version, 1)]
+    for name in ("n2", "n3"):
+        entry = cluster.nodes[name].shard.store.peek(key, cluster.clock.now_ms())
+        assert entry is not None
+        assert (unpack(Packed(entry)).value, unpack(Packed(entry)).version) == (b"later", later.version)
+
+
+async def test_an_owner_that_is_new_has_what_the_others_hold(cluster: Cluster) -> None:
+    key, counter = key_owned_by("n2", "n3"), key_owned_by("n2", "n4")
+    await cluster.execute("n1", Set(key, b"v", ttl_ms=5_000, tags=("t",)), Increment(counter, 41))
+    newcomer = cluster.nodes["n2"] = cluster._make("n2", Ring([]))
+    newcomer.set_view(VIEW)
+    found = await cluster.one("n1", Get(key))
+    assert isinstance(found, GetAnswer)
+    assert (found.value, found.ttl_ms, found.served_by) == (b"v", 5_000, "n2")
+    counted = await cluster.one("n1", Increment(counter, 1))
+    assert isinstance(counted, IncrementAnswer)
+    assert counted.value == 42
+    cluster.calls.clear()
+    await cluster.one("n2", Get(key))
+    assert cluster.calls == []
+    for other in ("n1", "n3", "n4"):
+        assert not newcomer.is_settled
+        newcomer.handed_over(other, RING.epoch, 0)
+    assert newcomer.is_settled
+    await cluster.one("n2", Get(key_owned_by("n2", "n1")))
+    assert cluster.calls == []
+
+
+async def test_what_was_removed_is_not_fetched_back(cluster: Cluster) -> None:
+    key = key_owned_by("n2", "n3")
+    await cluster.one("n1", Set(key, b"v"))
+    await cluster.one("n1", Delete(key))
+    newcomer = cluster.nodes["n2"] = cluster._make("n2", Ring([]))
+    newcomer.set_view(VIEW)
+    answer = await cluster.one("n2", Get(key))
+    assert isinstance(answer, GetAnswer)
+    assert answer.outcome is GetOutcome.MISS
+
+
+async def test_on_one_host_there_is_one_copy() -> None:
+    ring = Ring(RingMember(name, failure_domain="h") for name in NAMES)
+    cluster = Cluster(ring=ring)
+    written = await cluster.one("n1", Set("k", b"v"))
+    assert isinstance(written, SetAnswer)
+    assert written.replicas == 1
+    assert cluster.holders("k") == set(ring.owners("k", 1))
+    assert not any(node.ownership.has_replicas for node in cluster.nodes.values())
+    refused = await cluster.one("n1", Set("k", b"w", min_replicas=2))
+    assert isinstance(refused, TooFewReplicas)
+    read = await cluster.one("n1", Get("k"))
+    assert isinstance(read, GetAnswer)
+    assert read.value == b"v"
+
+
+async def test_nodes_with_different_rings_never_loop() -> None:
+    """Each of n1, n2 takes the other for the owner of everything, for ever."""
+    cluster = Cluster("n1", "n2")
+    cluster.nodes["n1"].set_view(ClusterView(Ring([RingMember("n2")])))
+    cluster.nodes["n2"].set_view(ClusterView(Ring([RingMember("n1")])))
+    node = cluster.nodes["n1"]
+    [answer] = await node.execute([Set("a", b"v")], timeout_ms=100)
+    assert isinstance(answer, WrongOwner)
+    assert 2 <= len(cluster.calls) <= 2 * 10
+    assert cluster.holders("a") == set()
+
+
+async def test_a_request_that_went_round_is_done_once_the_rings_agree() -> None:
+    cluster = Cluster("n1", "n2")
+    both = Ring([RingMember("n1"), RingMember("n2")])
+    cluster.nodes["n1"].set_view(ClusterView(Ring([RingMember("n2")])))
+    cluster.nodes["n2"].set_view(ClusterView(Ring([RingMember("n1")])))
+    writing = asyncio.create_task(cluster.one("n1", Set("a", b"v")))
+    await cluster.called.wait()
+    for node in cluster.nodes.values():
+        node.set_view(ClusterView(both))
+    answer = await writing
+    assert isinstance(answer, SetAnswer)
+    assert answer.replicas == 2
+
+
+async def test_a_replica_serves_what_may_not_be_passed_on(cluster: Cluster) -> None:
+    key = key_owned_by("n2", "n3")
+    await cluster.one("n1", Set(key, b"v"))
+    cluster.calls.clear()
+    [answer] = await cluster.nodes["n3"].execute([Get(key)], timeout_ms=TIMEOUT_MS, hops_left=0)
+    assert isinstance(answer, GetAnswer)
+    assert (answer.value, answer.served_by) == (b"v", "n3")
+    assert cluster.calls == []
+
+
+async def test_a_lone_node_holds_everything_itself() -> None:
+    alone = Cluster("n1", ring=Ring([RingMember("n1")]))
+    answer = await alone.one("n1", Set("a", b"v"))
+    assert isinstance(answer, SetAnswer)
+    assert answer.replicas == 1
+    assert alone.calls == []
+
+
+async def test_nothing_is_asked_of_an_empty_ring() -> None:
+    empty = Cluster("n1", ring=Ring([]))
+    assert isinstance(await empty.one("n1", Get("a")), NoOwnerReachable)
+    assert await empty.execute("n1") == []

@@ -1,0 +1,247 @@
+"""What a node writes down, and what another process on another machine makes of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from math import inf
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.clock import ManualClock
+from cacheservice.membership import Member, Phase, State
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.node import Node, NodeConfig
+from cacheservice.node.operations import Change
+from cacheservice.node.shard.rows import pack_rows, unpack_rows
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import TOMBSTONE_MS, Fence, FenceKind
+from cacheservice.persistence.blocks import ENTRIES as ENTRIES_KIND
+from cacheservice.persistence.blocks import (
+    ENTRIES_PER_GROUP,
+    GROUP_BYTES,
+    GROUP_ROWS,
+    ROOM_PER_GROUP,
+    TOMBSTONES,
+    Regrouping,
+    SnapshotBlock,
+)
+from cacheservice.persistence.capture import capture
+from cacheservice.persistence.companions import Companions, process_of
+from cacheservice.persistence.restoring import SnapshotTime, missing_from, outlived_by, restore
+from cacheservice.persistence.slices import regrouped
+from cacheservice.ring import Ring
+from cacheservice.store import Entry, Store
+from tests.unit.node.cluster import NO_NAMESPACES
+from tests.unit.node.no_transport import NoTransport
+
+NOW = 1_000_000
+KEYS = st.sampled_from(["a", "b", "grün:1", "grün:2", "c" * 300])
+ENTRIES = st.builds(
+    Entry,
+    value=st.binary(max_size=30),
+    version=st.integers(1, 1_000),
+    created=st.integers(NOW - 5_000, NOW),
+    expires=st.sampled_from([0, NOW + 10, NOW + 2_000, NOW + 100_000]),
+    stale_ms=st.sampled_from([0, 500, 5_000]),
+    load_ms=st.integers(0, 9),
+    tags=st.sampled_from([(), ("red",), ("red", "grün")]),
+    stale_if_error_ms=st.sampled_from([0, 900]),
+)
+REMOVALS = st.integers(1, 1_000)
+FENCES = st.builds(
+    Fence, st.sampled_from(FenceKind), st.sampled_from(["red", "gr", "b"]), st.integers(1, 1_000)
+)
+
+
+def node_with(clock: ManualClock) -> Node:
+    store = Store(1 << 24)
+    shard = Shard("n1", store, clock, NO_NAMESPACES, Random(1))
+    return Node(NodeConfig("n1"), shard, clock, NoTransport(), ClusterView(Ring(())))
+
+
+async def blocks_of(node: Node, clock: ManualClock) -> list[SnapshotBlock]:
+    """What a file would have: bytes, in the order of their places."""
+    blocks = [block async for block in capture(node.shard, clock)]
+    return [
+        SnapshotBlock(block.kind, block.warmth, unpack_rows(pack_rows(block.rows)))
+        for block in sorted(blocks, key=lambda block: block.place)
+    ]
+
+
+async def restored(blocks: list[SnapshotBlock], taken: SnapshotTime, clock: ManualClock) -> Node:
+    async def read() -> AsyncIterator[SnapshotBlock]:
+        for block in blocks:
+            yield block
+
+    node = node_with(clock)
+    await restore(node, clock, taken, read(), lambda: "", inf)
+    return node
+
+
+@given(
+    st.dictionaries(KEYS, ENTRIES),
+    st.dictionaries(KEYS, REMOVALS),
+    st.lists(FENCES, max_size=3),
+    st.sampled_from([0, 10, 2_200, 200_000]),
+    st.sampled_from([5, 10**9]),
+)
+def test_another_process_has_the_same_entries_after_the_time_in_between(
+    entries: dict[str, Entry], removals: dict[str, int], fences: list[Fence], away_ms: int, began: int
+) -> None:
+    async def story() -> None:
+        clock = ManualClock(NOW)
+        node = node_with(clock)
+        for key, entry in entries.items():
+            node.shard.merge(Change.of(key, entry))
+        for key, version in removals.items():
+            node.shard.merge(Change(key, version, None))
+        await node.invalidations.take(fences)
+        held = [change for key in {*entries, *removals} if (change := node.shard.change(key))]
+        expected = {change.key: moved(change.entry, began - NOW - away_ms) for change in held if change.entry}
+        taken = SnapshotTime.of(clock)
+        later = ManualClock(began, clock.wall_ms() + away_ms)
+        again = await restored(await blocks_of(node, clock), taken, later)
+        alive = {
+            key: entry
+            for key, entry in expected.items()
+            if not entry.expires or entry.expires + entry.kept_ms > began
+        }
+        changes = again.shard.changes_in([row for _, found in again.shard.store.walk() for row in found])
+        assert {change.key: change.entry for change in changes} == alive
+        for change in held:
+            if change.entry is None:
+                again.shard.merge(Change.of(change.key, Entry(b"late", change.version, began)))
+                assert not again.shard.holds(change.key)
+        assert set(again.shard.fences) == set(node.shard.fences)
+        assert again.shard.reading() > max([0, *(entry.version for entry in entries.values())])
+
+    asyncio.run(story())
+
+
+def moved(entry: Entry, ms: int) -> Entry:
+    return replace(entry, created=entry.created + ms, expires=entry.expires and entry.expires + ms)
+
+
+async def regrouped_from(
+    blocks: list[SnapshotBlock], entries: int, room: int = 1 << 40
+) -> list[SnapshotBlock]:
+    async def read() -> AsyncIterator[SnapshotBlock]:
+        for block in blocks:
+            yield block
+
+    return [block async for block in regrouped(read(), entries, room)]
+
+
+async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_within_their_place() -> None:
+    places = [(TOMBSTONES, 0), *[(ENTRIES_KIND, warmth) for warmth in (0, 1, 1, 1, 4)]]
+    written = [
+        SnapshotBlock(kind, warmth, [(f"{first}:{row}", b"%d" % row) for row in range(1_500)])
+        for first, (kind, warmth) in enumerate(places)
+    ]
+    assert await regrouped_from(written, 2 * ENTRIES_PER_GROUP - 1) == written
+    blocks = await regrouped_from(written, 4 * ENTRIES_PER_GROUP)
+    assert blocks[0] == written[0]
+    assert [block.place for block in blocks] == sorted(block.place for block in blocks)
+    before, after = (
+        sorted((one.place, row) for one in some for row in one.rows) for some in (written, blocks)
+    )
+    assert after == before
+    for block in blocks[1:]:
+        assert len({hash(key) >> 62 for key, _ in block.rows}) == 1
+        assert len(block.rows) <= GROUP_ROWS
+
+
+@pytest.mark.parametrize("size", [GROUP_BYTES // 10, 4 * GROUP_BYTES])
+def test_what_waits_to_be_regrouped_is_a_small_part_of_the_store_however_large_the_entries(size: int) -> None:
+    room, packed = 4 * ROOM_PER_GROUP, bytes(size)
+    regrouping = Regrouping(entries=10**12, room=room)
+    waiting = 0
+    for number in range(300):
+        blocks = list(regrouping.add(SnapshotBlock(ENTRIES_KIND, 1, [(str(number), packed)])))
+        assert all(len(block.rows) * size < GROUP_BYTES + size for block in blocks)
+        waiting += 1 - sum(len(block.rows) for block in blocks)
+        assert waiting * size <= room / 64
+    assert sum(len(block.rows) for block in regrouping.rest()) == waiting
+
+
+async def test_the_hottest_come_first_and_every_entry_once() -> None:
+    clock = ManualClock(NOW)
+    node = node_with(clock)
+    keys = [f"{number}" for number in range(8_000)]
+    for key in keys:
+        node.shard.merge(Change.of(key, Entry(b"", 1, NOW)))
+    for key in keys[:1_000]:
+        node.shard.store.get(key, NOW)
+    found = [key for block in await blocks_of(node, clock) for key, _ in block.rows]
+    assert sorted(found) == sorted(keys)
+    assert len(set(found[:1_100]) & set(keys[:1_000])) > 900
+
+
+async def test_what_is_written_and_removed_meanwhile_does_no_harm() -> None:
+    clock = ManualClock(NOW)
+    node = node_with(clock)
+    for number in range(5_000):
+        node.shard.merge(Change.of(f"{number}", Entry(b"old", 1, NOW)))
+    blocks = []
+    async for block in capture(node.shard, clock):
+        blocks.append(block)
+        if len(blocks) == 1:
+            node.shard.merge(Change("7", 2, None))
+            for number in range(5_000, 9_000):
+                node.shard.merge(Change.of(f"{number}", Entry(b"new", 1, NOW)))
+    again = await restored(sorted(blocks, key=lambda block: block.place), SnapshotTime.of(clock), clock)
+    assert not again.shard.holds("7")
+    assert all(again.shard.holds(f"{number}") for number in range(5_000) if number != 7)
+
+
+TAKEN = SnapshotTime(10 * TOMBSTONE_MS, NOW)
+START = TAKEN.wall_ms + 60_000
+OTHER = Member("n2", "h:1", epoch=START)
+
+
+@pytest.mark.parametrize(
+    ("other", "later_ms", "knows_better"),
+    [
+        (OTHER, 0, False),
+        (replace(OTHER, epoch=5), 0, True),
+        (replace(OTHER, epoch=5, phase=Phase.LEAVING), 0, False),
+        (replace(OTHER, epoch=5, state=State.DEAD), 0, False),
+        (replace(OTHER, epoch=5, phase=Phase.LEAVING), TOMBSTONE_MS, True),
+        (replace(OTHER, outlived=(process_of("n1", 4),), phase=Phase.JOINING), 0, True),
+        (replace(OTHER, outlived=(process_of("n1", 3), process_of("n3", 4))), 0, False),
+        (replace(OTHER, outlived=(process_of("n1", 4),), epoch=5, phase=Phase.LEAVING), 0, False),
+        (OTHER, 2 * TOMBSTONE_MS, True),
+        (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS), 0, False),
+        (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS + 1), 0, True),
+        (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS + 1, phase=Phase.JOINING), 0, True),
+    ],
+)
+def test_who_knows_better_than_a_snapshot(other: Member, later_ms: int, knows_better: bool) -> None:
+    """The process of n2 that had started at 5 served beside that of n1 that had started at 4."""
+    own = Member("n1", "h:2", phase=Phase.JOINING, epoch=START)
+    found = outlived_by("n1", TAKEN, Companions({"n1": 4, "n2": 5}), [own, other], START + later_ms)
+    assert found == ("n2" if knows_better else "")
+
+
+@pytest.mark.parametrize(
+    ("before", "back", "awaited"),
+    [("", "", ""), ("b", "", "b"), ("b", "x", "b"), ("b", "b", ""), ("bcd", "b", "cd"), ("bcd", "bd", "")],
+)
+def test_a_node_waits_for_a_companion_and_for_one_owner_of_each_key(
+    before: str, back: str, awaited: str
+) -> None:
+    members = [Member(node_id, "h:1", replication_factor=2) for node_id in f"a{back}"]
+    assert missing_from("a", Companions(dict.fromkeys(f"a{before}", 1)), members) == list(awaited)
+
+
+@pytest.mark.parametrize(("back", "awaited"), [("aA", "BCbc"), ("aAb", "BCc"), ("aAbB", "")])
+def test_the_nodes_of_a_host_count_as_one_owner(back: str, awaited: str) -> None:
+    members = [
+        Member(node_id, "h:1", failure_domain=node_id.lower(), replication_factor=2) for node_id in back
+    ]
+    assert missing_from("a", Companions(dict.fromkeys("aAbBcC", 1)), members) == list(awaited)

@@ -1,0 +1,137 @@
+"""What is counted by namespace, and what that costs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+import pytest
+
+from cacheservice.clock import ManualClock
+from cacheservice.node.operations import Delete, Get, GetOutcome, Increment, Set, Touch
+from cacheservice.node.shard.leases import Lease
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.sampler import MAX_PER_SECOND, WINDOW_MS, Sampler
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.traffic import MAX_NAME_LENGTH, MAX_NAMESPACES, OTHERS
+from cacheservice.store import Store
+
+
+def shard_of(clock: ManualClock, *names: str) -> Shard:
+    namespaces = Namespaces(by_name=dict.fromkeys(names, NamespacePolicy()))
+    return Shard("n1", Store(1 << 24), clock, namespaces, Random(1))
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
+def shard(clock: ManualClock) -> Shard:
+    return shard_of(clock)
+
+
+def test_each_hit_saves_the_time_of_a_load(shard: Shard) -> None:
+    shard.apply(Set("user:1", b"v", load_ms=200))
+    shard.apply(Set("user:2", b"v"))
+    for _ in range(3):
+        shard.get(Get("user:1"))
+    shard.get_many(["user:1", "user:2", "user:3", "other"], values_only=True)
+    user = shard.traffic()["user"]
+    assert (user.hits, user.misses, user.writes, user.saved_ms) == (5, 1, 2, 800)
+    assert shard.traffic()[""].misses == 1
+
+
+@pytest.mark.parametrize("in_batches", [False, True])
+def test_who_loads_in_spite_of_a_hit_saves_nothing(
+    shard: Shard, clock: ManualClock, in_batches: bool
+) -> None:
+    def read() -> Lease | None:
+        if not in_batches:
+            return shard.get(Get("k", lease=True)).lease
+        return shard.get_many(["k"], lease=True).leases.get(0)
+
+    shard.apply(Set("k", b"v", ttl_ms=1_000, stale_ms=5_000, load_ms=200))
+    clock.advance(2_000)
+    assert read() is not None
+    assert read() is None
+    counted = shard.traffic()[""]
+    assert (counted.reads[GetOutcome.STALE], counted.saved_ms) == (2, 200)
+
+
+def test_writes_and_deletions_are_counted_once_however_they_come(shard: Shard) -> None:
+    shard.apply(Set("a:1", b"1"))
+    shard.apply(Increment("a:2"))
+    shard.apply(Touch("a:1"))
+    shard.set_many([("a:3", b"v", 0, 0)], with_changes=False)
+    shard.apply(Delete("a:1"))
+    shard.delete_many(["a:2", "a:3"])
+    counted = shard.traffic()["a"]
+    assert (counted.writes, counted.deletes) == (4, 3)
+
+
+def test_copies_from_other_nodes_are_not_counted(shard: Shard, clock: ManualClock) -> None:
+    _, change = shard_of(clock).apply(Set("a:1", b"v"))
+    assert change is not None
+    shard.merge(change)
+    assert "a" not in shard.traffic()
+
+
+def test_the_number_of_namespaces_is_bounded(clock: ManualClock) -> None:
+    """Those that have settings are always told by name."""
+    shard = shard_of(clock, "known")
+    shard.get(Get(f"{'x' * (MAX_NAME_LENGTH + 1)}:1"))
+    for number in range(2 * MAX_NAMESPACES):
+        shard.get(Get(f"{number}:1"))
+    shard.get(Get("known:1"))
+    counted = shard.traffic()
+    assert len(counted) <= MAX_NAMESPACES + 1
+    assert counted["known"].misses == 1
+    assert sum(each.misses for each in counted.values()) == 2 * MAX_NAMESPACES + 2
+    assert counted[OTHERS].misses > MAX_NAMESPACES
+
+
+def selected(sampler: Sampler, size: int, now: int) -> Sequence[int]:
+    """The positions of those that are inspected among the next operations."""
+    sampler.skip -= size
+    return sampler.places(size, now) if sampler.skip < 0 else ()
+
+
+@pytest.mark.parametrize("batch", [1, 3, 100])
+def test_with_a_high_load_a_sample_stands_for_all(batch: int) -> None:
+    """Also when the callers take turns in a way that a fixed interval would match."""
+    now, every = 1_000, 20 * MAX_PER_SECOND * WINDOW_MS // 1_000
+    sampler = Sampler(Random(1), now)
+    counted, looked_at, position = [0, 0], 0, 0
+    for _ in range(300):
+        now += WINDOW_MS
+        for _ in range(every // batch):
+            for place in selected(sampler, batch, now):
+                counted[(position + place) % 2] += sampler.weight
+                looked_at += 1
+            position += batch
+    assert sum(counted) == pytest.approx(position, rel=0.02)
+    assert counted[0] == pytest.approx(counted[1], rel=0.03)
+    assert looked_at < 1.2 * MAX_PER_SECOND * 300 * WINDOW_MS / 1_000
+
+
+def test_after_a_high_load_each_one_counts_again() -> None:
+    sampler = Sampler(Random(1), 0)
+    selected(sampler, 100 * MAX_PER_SECOND, 1)
+    selected(sampler, 100 * MAX_PER_SECOND, WINDOW_MS)
+    assert sampler.weight > 1
+    selected(sampler, 2 * sampler.weight, 1_000_000)
+    assert sampler.weight == 1
+    assert list(selected(sampler, 2, 1_000_000)) == [0, 1]
+
+
+def test_a_load_that_comes_in_bursts_is_sampled_as_little() -> None:
+    sampler = Sampler(Random(1), 0)
+    looked_at = 0
+    for burst in range(100):
+        for ms in range(100):
+            looked_at += len(selected(sampler, 300, 400 * burst + ms))
+        if burst == 0:
+            looked_at = 0  # Each one counts until the load is known.
+    assert looked_at < 99 * 0.3 * MAX_PER_SECOND

@@ -1,0 +1,151 @@
+"""The server over TLS: handshakes that take too long, fail or are cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+import uvloop
+
+from cacheservice.certificates import Certificates, Tls
+from cacheservice.rpc.http2 import server
+from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
+from cacheservice.rpc.http2.protocol import names_in
+from tests.certificates import Authority
+from tests.unit.rpc.echo import Echoes
+from tests.unit.rpc.raw_client import (
+    HELLO,
+    Client,
+    connected,
+    echoes_fixture,  # noqa: F401
+    port_fixture,  # noqa: F401
+)
+from tests.waiting import until
+
+
+@pytest.fixture
+def tls(tmp_path: Path) -> Tls:
+    return Authority().issue(tmp_path / "tls")
+
+
+@pytest.fixture
+async def encrypted(tls: Tls, stack: AsyncExitStack) -> tuple[Echoes, int]:
+    certificates = Certificates(tls)
+    made = Echoes(lambda: certificates.server_context(ssl.CERT_REQUIRED))
+    stack.push_async_callback(made.close)
+    return made, made.listen()
+
+
+async def test_it_goes_away_amid_handshakes(encrypted: Any, stack: AsyncExitStack) -> None:
+    """Of somebody who takes their time, and of somebody who has only just come."""
+    made, port = encrypted
+    slow = await connected(stack, port, b"\x16\x03\x01")
+    await until(lambda: made._handshakes)
+    new = await connected(stack, port, b"")
+    await made.go_away()
+    async with asyncio.timeout(20):
+        await made.close()
+    assert not made._handshakes
+    for client in (slow, new):
+        assert await client.is_closed()
+
+
+async def test_handshakes_count_as_connections(
+    tls: Tls, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "HANDSHAKE_SECONDS", 600.0)
+    limit = ConnectionLimit(1, (), b"")
+    made = Echoes(lambda: Certificates(tls).server_context(ssl.CERT_REQUIRED), limit)
+    stack.push_async_callback(made.close)
+    port = made.listen()
+    most = limit.most + reserve_of(limit)
+    clients = [await connected(stack, port, b"") for _ in range(most + 2)]
+    for client in clients[:2]:
+        assert await client.is_closed()
+    assert len(made._handshakes) == most
+    for client in clients:
+        client.writer.close()
+
+
+async def test_handshakes_have_a_time_limit(
+    encrypted: Any, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "HANDSHAKE_SECONDS", 0.1)
+    made, port = encrypted
+    client = await connected(stack, port, b"\x16\x03\x01")
+    assert await client.is_closed()
+    await until(lambda: not made._handshakes)
+    assert not made._open
+
+
+async def test_who_comes_without_tls_is_closed(encrypted: Any, stack: AsyncExitStack) -> None:
+    made, port = encrypted
+    client = await connected(stack, port)
+    assert await client.is_closed()
+    await until(lambda: not made._handshakes)
+    assert not made._open
+
+
+async def test_who_hangs_up_amid_the_handshake_leaves_nothing(encrypted: Any, tls: Tls) -> None:
+    made, port = encrypted
+    context = Certificates(tls).client_context()
+    for _ in range(20):
+        raw = socket.create_connection(("127.0.0.1", port))
+        raw.setblocking(False)
+        wrapped = context.wrap_socket(raw, server_hostname="127.0.0.1", do_handshake_on_connect=False)
+        with wrapped:
+            while True:
+                try:
+                    wrapped.do_handshake()
+                    break
+                except ssl.SSLWantReadError:
+                    await asyncio.sleep(0.001)
+            wrapped.send(HELLO)
+    await until(lambda: not made._handshakes and not made._open)
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_over_tls_with_either_event_loop(tls: Tls, run: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+    async def call() -> None:
+        certificates = Certificates(tls)
+        made = Echoes(lambda: certificates.server_context(ssl.CERT_REQUIRED))
+        port = made.listen()
+        for _ in range(5):
+            reader, writer = await asyncio.open_connection(
+                "127.0.0.1", port, ssl=certificates.client_context(), server_hostname="127.0.0.1"
+            )
+            client = Client(reader, writer)
+            client.send(HELLO)
+            client.call()
+            assert await client.echoes()
+            writer.close()
+            await writer.wait_closed()
+        await until(lambda: not made._open)
+        await made.close()
+
+    run(asyncio.wait_for(call(), 20))
+
+
+@pytest.mark.parametrize(
+    ("certificate", "names"),
+    [
+        (None, ()),
+        ({"subject": ((("commonName", "shop"),),)}, ("CN=shop",)),
+        (
+            {
+                "subject": ((("organizationName", "o"),), (("commonName", "shop"),)),
+                "subjectAltName": (("DNS", "shop.test"), ("email", "a@b"), ("URI", "spiffe://test/shop")),
+            },
+            ("shop.test", "spiffe://test/shop", "CN=shop"),
+        ),
+        ({"subject": ((("organizationName", "o"),),)}, ()),
+    ],
+)
+def test_names_in_certificates(certificate: dict[str, object] | None, names: tuple[str, ...]) -> None:
+    assert names_in(certificate) == names

@@ -1,0 +1,66 @@
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from cacheservice.rpc.http2.turns import Turns
+
+
+class Loop:
+    """Runs what was scheduled in one turn, like an event loop."""
+
+    def __init__(self) -> None:
+        self.scheduled: list[Callable[[], None]] = []
+
+    def turn(self) -> None:
+        due, self.scheduled = self.scheduled, []
+        for call in due:
+            call()
+
+
+class Steps:
+    def __init__(self) -> None:
+        self.loop = Loop()
+        self.turns = Turns(lambda call: self.loop.scheduled.append(call))
+        self.done: list[str] = []
+
+    def wait(self, name: str) -> None:
+        self.turns.wait(lambda: self.done.append(name))
+
+    def after(self, turns: int) -> list[str]:
+        for _ in range(turns):
+            self.loop.turn()
+        return self.done
+
+
+def test_each_turn_has_one_step() -> None:
+    steps = Steps()
+    for name in "abc":
+        steps.wait(name)
+    assert steps.after(1) == ["a"]
+    assert steps.after(1) == ["a", "b"]
+    steps.wait("d")
+    assert steps.after(2) == ["a", "b", "c", "d"]
+    assert not steps.loop.scheduled
+
+
+def test_what_a_step_has_begun_has_the_next_turn_for_itself() -> None:
+    steps = Steps()
+    steps.turns.wait(steps.turns.pause)
+    steps.wait("next")
+    assert steps.after(2) == []
+    assert steps.after(1) == ["next"]
+
+
+def test_a_step_that_fails_holds_up_no_other() -> None:
+    steps = Steps()
+
+    def fail() -> None:
+        raise RuntimeError("closed")
+
+    steps.turns.wait(fail)
+    steps.wait("next")
+    with pytest.raises(RuntimeError, match="closed"):
+        steps.loop.turn()
+    assert steps.after(1) == ["next"]

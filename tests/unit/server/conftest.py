@@ -1,0 +1,55 @@
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+
+import grpc
+import pytest
+
+from cacheservice.server.app import NodeServer
+from cacheservice.server.config import Settings
+from tests.unit.server.serving import OF_TESTS
+
+StartNode = Callable[..., Awaitable[grpc.aio.Channel]]
+
+LONG_LIMITS = {
+    "client.batching.reconnect.CONNECT_SECONDS": 20.0,
+    "rpc.http2.channel.CONNECT_SECONDS": 20.0,
+    "node.replication.invalidations.READING_MS": 20_000,
+    "node.pubsub.topics.SUBSCRIBE_MS": 20_000,
+    "server.peers.channels.CONNECT_SECONDS": 20.0,
+    "server.peers.gossip._SEND_TIMEOUT_SECONDS": 20.0,
+    "frontends.grpc.scan.TIMEOUT_MS": 20_000,
+    "persistence.journal.STUCK_SECONDS": 20.0,
+    "server.telemetry.otlp.LAST_PUSH_SECONDS": 20.0,
+    "server.telemetry.page.ANSWER_SECONDS": 20.0,
+    "server.telemetry.tracing.LAST_PUSH_SECONDS": 20.0,
+}
+"""Time limits that have no setting, and that a busy machine would exceed."""
+
+
+@pytest.fixture(autouse=True)
+def _are_patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, limit in LONG_LIMITS.items():
+        monkeypatch.setattr(f"cacheservice.{name}", limit)
+
+
+@pytest.fixture(autouse=True)
+def _are_sure(no_doubts: None) -> None:
+    """No node asks others before it answers."""
+
+
+@pytest.fixture
+async def start_node() -> AsyncIterator[StartNode]:
+    """Starts a real server in this process, with the given settings, and gives a channel to it."""
+    async with AsyncExitStack() as stack:
+
+        async def start(**settings: object) -> grpc.aio.Channel:
+            server = NodeServer(Settings(**{**OF_TESTS, **settings}))
+            address = await server.start()
+            await server.join()
+            stack.push_async_callback(server.stop)
+            options = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
+            return await stack.enter_async_context(grpc.aio.insecure_channel(address, options=options))
+
+        yield start

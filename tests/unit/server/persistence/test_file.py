@@ -1,0 +1,166 @@
+"""The format of snapshots: what was written can be read, and nothing else is taken for it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+from sys import getsizeof
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.node.shard.hourly_reads import HourOfReads
+from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.persistence.blocks import (
+    KINDS,
+    SnapshotBlock,
+    fence_from,
+    removal_from,
+)
+from cacheservice.persistence.file import (
+    FIRST_LINE,
+    STEP_BYTES,
+    SnapshotReader,
+    SnapshotWriter,
+    UnusableSnapshot,
+)
+from cacheservice.persistence.restoring import SnapshotTime
+from cacheservice.store import Dictionary, Entry, Packed, unpack
+
+TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
+
+rows = st.lists(st.tuples(st.text(max_size=20), st.binary(max_size=50)), max_size=20)
+blocks = st.lists(st.builds(SnapshotBlock, st.sampled_from(KINDS), st.integers(0, 7), rows), max_size=8)
+
+
+def written(path: Path, some: list[SnapshotBlock]) -> Path:
+    path.unlink(missing_ok=True)
+    writer = SnapshotWriter(path)
+    for block in some:
+        writer.add(block)
+    writer.finish("cluster", "n1", TAKEN)
+    return path
+
+
+def read(path: Path) -> list[SnapshotBlock]:
+    reader = SnapshotReader(path)
+    try:
+        reader.verify()
+        return [block._replace(rows=list(block.rows)) for block in reader.blocks()]
+    finally:
+        reader.close()
+
+
+@pytest.mark.parametrize("size", [STEP_BYTES - 17, STEP_BYTES - 16, 3 * STEP_BYTES])
+def test_a_block_that_is_compressed_in_steps_comes_back(tmp_path: Path, size: int) -> None:
+    block = SnapshotBlock(KINDS[-1], 1, [("k", Random(1).randbytes(size))])
+    assert read(written(tmp_path / "some.snapshot", [block])) == [block]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_keys_do_not_grow_by_being_written(tmp_path: Path, count: int) -> None:
+    """Python keeps the UTF-8 form of a str inside it, if a library asks for that."""
+    keys = [f"größe:{number}" for number in range(count)]
+    sizes = list(map(getsizeof, keys))
+    written(tmp_path / "file", [SnapshotBlock("entries", 1, [(key, b"") for key in keys])])
+    assert list(map(getsizeof, keys)) == sizes
+
+
+@given(rows)
+def test_rows_survive_as_bytes(some: list[SnapshotRow]) -> None:
+    assert unpack_rows(pack_rows(some)) == some
+
+
+@given(blocks)
+def test_blocks_are_read_in_the_order_in_which_they_are_restored(
+    tmp_path_factory: pytest.TempPathFactory, some: list[SnapshotBlock]
+) -> None:
+    path = written(tmp_path_factory.getbasetemp() / "some.snapshot", some)
+    expected = sorted(some, key=lambda block: (KINDS.index(block.kind), block.warmth))
+    assert read(path) == expected
+
+
+SMALL = [
+    SnapshotBlock("entries", 1, [("cold", b"1" * 40)]),
+    SnapshotBlock("entries", 0, [("hot", b"2"), ("höt", b"")]),
+    SnapshotBlock("tombstones", 0, [("gone", bytes(8))]),
+]
+
+
+def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) -> None:
+    hours = [HourOfReads(began, pack_rows([(f"grün:{began}", bytes(8))])) for began in (7, -3_600_000)]
+    writer = SnapshotWriter(tmp_path / "some.snapshot")
+    writer.finish("cluster", "n1", TAKEN, hours)
+    reader = SnapshotReader(writer.path)
+    assert reader.hours() == hours
+    reader.close()
+
+
+def test_so_are_the_dictionaries(tmp_path: Path) -> None:
+    written = Dictionary(bytes(range(256)), 5, "grün", 3)
+    writer = SnapshotWriter(tmp_path / "some.snapshot")
+    writer.finish("cluster", "n1", TAKEN, dictionaries=[written])
+    reader = SnapshotReader(writer.path)
+    assert [(each.data, each.namespace, each.rank) for each in reader.dictionaries()] == [
+        (written.data, "grün", written.rank)
+    ]
+    reader.close()
+
+
+def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
+    """If this fails because entries are packed differently now, the format needs a new number."""
+    fences, tombstones, entries = read(Path(__file__).with_name("format_1.snapshot"))
+    assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
+    [removal] = map(removal_from, tombstones.rows)
+    assert (removal.key, removal.version, removal.packed) == ("user:2", 9, None)
+    ada = Entry(b"Ada", 7, 1_000, 9_000, stale_ms=500, load_ms=3, tags=("users",), stale_if_error_ms=900)
+    assert {key: unpack(Packed(packed)) for key, packed in entries.rows} == {
+        "user:1": ada,
+        "grün": Entry(b"", 8, 2_000),
+    }
+
+
+def test_a_file_cut_off_anywhere_is_not_read(tmp_path: Path) -> None:
+    whole = written(tmp_path / "whole", SMALL).read_bytes()
+    part = tmp_path / "part"
+    for size in range(len(whole)):
+        part.write_bytes(whole[:size])
+        with pytest.raises(UnusableSnapshot):
+            read(part)
+
+
+def test_a_file_with_any_byte_changed_is_not_read(tmp_path: Path) -> None:
+    whole = written(tmp_path / "whole", SMALL).read_bytes()
+    other, random = tmp_path / "other", Random(1)
+    for position in range(len(whole)):
+        changed = bytearray(whole)
+        changed[position] ^= random.randrange(1, 256)
+        other.write_bytes(changed)
+        with pytest.raises(UnusableSnapshot):
+            read(other)
+
+
+@pytest.mark.parametrize("more", [b"x", b"complete", bytes(100)])
+def test_a_file_with_more_at_its_end_is_not_read(tmp_path: Path, more: bytes) -> None:
+    path = written(tmp_path / "whole", SMALL)
+    path.write_bytes(path.read_bytes() + more)
+    with pytest.raises(UnusableSnapshot):
+        read(path)
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (b"", "incomplete"),
+        (b"REDIS0011" + bytes(100), "not a snapshot"),
+        (FIRST_LINE.replace(b"1", b"2") + bytes(100), "format"),
+        (FIRST_LINE, "incomplete"),
+    ],
+)
+def test_other_files_are_told_apart(tmp_path: Path, content: bytes, reason: str) -> None:
+    path = tmp_path / "other"
+    path.write_bytes(content)
+    with pytest.raises(UnusableSnapshot, match=reason):
+        SnapshotReader(path)

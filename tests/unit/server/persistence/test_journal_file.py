@@ -1,0 +1,209 @@
+"""The format of journals: everything before a torn end counts, and nothing after it."""
+
+from __future__ import annotations
+
+import resource
+import struct
+from pathlib import Path
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.persistence.blocks import (
+    ENTRIES,
+    FENCES,
+    KEPT,
+    KINDS,
+    LET_GO,
+    TOMBSTONES,
+    SnapshotBlock,
+    fence_from,
+    removal_from,
+)
+from cacheservice.persistence.file import UnusableSnapshot
+from cacheservice.persistence.folder import SnapshotFolder
+from cacheservice.persistence.found import FoundFiles
+from cacheservice.persistence.journal_file import (
+    JOURNAL_FIRST_LINE,
+    JournalReader,
+    JournalWriter,
+    OpeningRecord,
+)
+from cacheservice.persistence.restoring import SnapshotTime
+from cacheservice.store import Entry, Packed, unpack
+from tests.resource_limits import limited
+
+OPENING = OpeningRecord(
+    cluster_id="cluster", node_id="n1", wall_ms=1_700_000_000_000, now_ms=5_000, starts_over=False
+)
+TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
+
+rows = st.lists(st.tuples(st.text(max_size=20), st.binary(max_size=50)), min_size=1, max_size=9)
+blocks = st.builds(SnapshotBlock, st.sampled_from(KINDS), st.just(KEPT), rows)
+
+
+def written(path: Path, appended: list[list[SnapshotBlock]]) -> list[int]:
+    """Writes a journal, and returns its size after the beginning and after each `append`."""
+    path.unlink(missing_ok=True)
+    writer = JournalWriter(path, OPENING)
+    sizes = [writer.size]
+    for some in appended:
+        writer.append(some)
+        sizes.append(writer.size)
+    writer.close()
+    assert path.stat().st_size == writer.size
+    return sizes
+
+
+def read(path: Path) -> list[SnapshotBlock]:
+    """The blocks in their order, but fences first."""
+    reader = JournalReader(path)
+    changes = list(reader.changes())
+    assert all(taken == TAKEN for taken, _ in changes)
+    return [*reader.fences(), *(block for _, block in changes)]
+
+
+def fences_first(appended: list[list[SnapshotBlock]]) -> list[SnapshotBlock]:
+    return sorted((block for some in appended for block in some), key=lambda block: block.kind != FENCES)
+
+
+@given(st.lists(st.lists(blocks, max_size=3), max_size=5))
+def test_what_was_appended_is_read(
+    tmp_path_factory: pytest.TempPathFactory, appended: list[list[SnapshotBlock]]
+) -> None:
+    path = tmp_path_factory.getbasetemp() / "some.journal"
+    written(path, appended)
+    assert read(path) == fences_first(appended)
+
+
+SMALL = [
+    [SnapshotBlock(ENTRIES, KEPT, [("cart:1", b"1" * 40), ("grün", b"")])],
+    [SnapshotBlock(TOMBSTONES, KEPT, [("cart:1", bytes(8))])],
+    [SnapshotBlock(ENTRIES, KEPT, [("cart:2", b"2")])],
+]
+
+
+def complete(size: int, sizes: list[int]) -> list[SnapshotBlock]:
+    """What counts of a file of which the first `size` bytes are sound."""
+    return fences_first([some for some, end in zip(SMALL, sizes[1:], strict=True) if end <= size])
+
+
+def test_a_torn_end_is_cut_off_wherever_it_is(tmp_path: Path) -> None:
+    sizes = written(tmp_path / "whole", SMALL)
+    whole = (tmp_path / "whole").read_bytes()
+    part = tmp_path / "part"
+    for size in range(len(whole)):
+        for end in (b"", bytes(100), b"x"):
+            content = whole[:size] + end
+            part.write_bytes(content)
+            sound = next(at for at in range(len(content), -1, -1) if whole.startswith(content[:at]))
+            if sound < sizes[0]:
+                with pytest.raises(UnusableSnapshot):
+                    read(part)
+            else:
+                assert read(part) == complete(sound, sizes)
+
+
+def test_a_damaged_record_costs_no_other(tmp_path: Path) -> None:
+    sizes = written(tmp_path / "whole", SMALL)
+    whole = (tmp_path / "whole").read_bytes()
+    other, random = tmp_path / "other", Random(1)
+    for position in range(sizes[0], len(whole)):
+        changed = bytearray(whole)
+        changed[position] ^= random.randrange(1, 256)
+        other.write_bytes(changed)
+        damaged = next(number for number, end in enumerate(sizes[1:]) if position < end)
+        if position - sizes[damaged] < struct.calcsize("<I"):
+            # Its size is wrong, so nobody knows where the next one begins.
+            assert read(other) == complete(position, sizes)
+        else:
+            assert read(other) == fences_first(SMALL[:damaged] + SMALL[damaged + 1 :])
+
+
+def test_it_is_known_how_much_is_damaged(tmp_path: Path) -> None:
+    path = tmp_path / "some"
+    sizes = written(path, SMALL)
+    content = bytearray(path.read_bytes())
+    content[sizes[1] - 1] ^= 1
+    path.write_bytes(content)
+    reader = JournalReader(path)
+    assert len(list(reader.changes())) == 2
+    assert (reader.damaged_bytes, reader.torn_bytes) == (sizes[1] - sizes[0], 0)
+
+
+def test_it_is_known_how_much_was_cut_off(tmp_path: Path) -> None:
+    path = tmp_path / "some"
+    sizes = written(path, SMALL)
+    path.write_bytes(path.read_bytes()[:-1])
+    reader = JournalReader(path)
+    assert len(list(reader.changes())) == 2
+    assert reader.torn_bytes == sizes[3] - sizes[2] - 1
+
+
+def test_what_a_full_disk_did_not_take_is_removed_again(tmp_path: Path) -> None:
+    """Nobody was told that it is there, and the room is needed."""
+    path = tmp_path / "some"
+    writer = JournalWriter(path, OPENING)
+    writer.append(SMALL[0])
+    with limited(resource.RLIMIT_FSIZE, writer.size + 5), pytest.raises(OSError, match="File too large"):
+        writer.append(SMALL[1])
+    writer.end()
+    assert path.stat().st_size == writer.size
+    assert read(path) == fences_first(SMALL[:1])
+
+
+@pytest.mark.parametrize("starts_over", [False, True])
+def test_a_file_that_says_nothing_is_not_kept(tmp_path: Path, starts_over: bool) -> None:
+    path = tmp_path / "some"
+    JournalWriter(path, OPENING.model_copy(update={"starts_over": starts_over})).end()
+    assert path.exists() == starts_over
+
+
+def test_a_file_that_cannot_be_begun_is_not_kept(tmp_path: Path) -> None:
+    with limited(resource.RLIMIT_FSIZE, 5), pytest.raises(OSError, match="File too large"):
+        JournalWriter(tmp_path / "some", OPENING)
+    assert not list(tmp_path.iterdir())
+
+
+def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None:
+    """As after months of restarts without the time for a snapshot."""
+    count = 300
+    for number in range(count):
+        writer = JournalWriter(tmp_path / f"{number:015}.journal", OPENING)
+        writer.append(SMALL[0])
+        writer.close()
+    folder = SnapshotFolder(tmp_path, OPENING.cluster_id, OPENING.node_id, 2, 1)
+    with limited(resource.RLIMIT_NOFILE, count):
+        assert len(list(FoundFiles(folder).changes())) == count * len(SMALL[0])
+
+
+def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
+    """If this fails because something is written differently now, the format needs a new number."""
+    fences, let_go, tombstones, entries = read(Path(__file__).with_name("format_1.journal"))
+    assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
+    assert (let_go.kind, [removal_from(row).version for row in let_go.rows]) == (LET_GO, [8])
+    assert (tombstones.kind, [removal_from(row).version for row in tombstones.rows]) == (TOMBSTONES, [9])
+    ada = Entry(b"Ada", 7, 1_000, 9_000, stale_ms=500, load_ms=3, tags=("users",), stale_if_error_ms=900)
+    assert {key: unpack(Packed(packed)) for key, packed in entries.rows} == {
+        "user:1": ada,
+        "grün": Entry(b"", 8, 2_000),
+    }
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (b"", "incomplete"),
+        (b"cacheservice snapshot 1\n" + bytes(100), "not a journal"),
+        (JOURNAL_FIRST_LINE.replace(b"1", b"2") + bytes(100), "format"),
+        (JOURNAL_FIRST_LINE, "incomplete"),
+    ],
+)
+def test_other_files_are_told_apart(tmp_path: Path, content: bytes, reason: str) -> None:
+    path = tmp_path / "other"
+    path.write_bytes(content)
+    with pytest.raises(UnusableSnapshot, match=reason):
+        JournalReader(path)

@@ -1,0 +1,192 @@
+"""What nodes tell of themselves while they are used."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import grpc
+import pytest
+
+from cacheservice.client import Client
+from cacheservice.server.app import NodeServer
+from cacheservice.server.telemetry.node_metrics import FEW_ENTRIES
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.admin_pb2 import StatsRequest
+from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.unit.server.serving import address_of, settled, started
+from tests.unit.server.telemetry.fetching import Samples, fetch, samples_of
+
+DOCUMENT = Path(__file__).resolve().parents[4] / "docs" / "monitoring.md"
+LOAD_SECONDS = 0.25
+LARGEST = "cacheservice_namespace_largest_value_bytes"
+CACHE = "cacheservice.v1.CacheService"
+
+
+async def node(stack: AsyncExitStack, **settings: object) -> NodeServer:
+    return await started(stack, http_listen="127.0.0.1:0", **settings)
+
+
+async def used(stack: AsyncExitStack) -> list[NodeServer]:
+    """Two nodes, through the first of which everything was done once."""
+    first = await node(stack, node_id="n1")
+    second = await node(stack, node_id="n2", seeds=(address_of(first),))
+    await settled(first, second)
+    async with Client(address_of(first), timeout=20, routing="proxy") as cache:
+        await cache.set_many({f"user:{number}": b"v" for number in range(50)})
+        assert len(await cache.get_many([f"user:{number}" for number in range(60)])) == 50
+        await cache.delete("user:1")
+        calls = cache.nodes.at(address_of(first)).cache
+        await calls.Set(pb.SetRequest(key="slow:secret", value=b"v", load_seconds=LOAD_SECONDS))
+        for _ in range(4):
+            await calls.Get(pb.GetRequest(key="slow:secret"))
+    return [first, second]
+
+
+async def test_all_that_is_done_is_told_once_and_without_keys(stack: AsyncExitStack) -> None:
+    nodes = await used(stack)
+    texts = [(await fetch(node.http_port, "/metrics")).text for node in nodes]
+    told = list(map(Samples, texts))
+
+    def total(name: str, **labels: str) -> float:
+        return sum(samples.of(name, **labels) for samples in told)
+
+    assert total("cacheservice_reads_total", namespace="user", outcome="hit") == 50
+    assert total("cacheservice_reads_total", namespace="user", outcome="miss") == 10
+    assert total("cacheservice_writes_total", namespace="user", operation="set") == 50
+    assert total("cacheservice_writes_total", namespace="user", operation="delete") == 1
+    assert total("cacheservice_load_time_saved_seconds_total", namespace="slow") == 4 * LOAD_SECONDS
+    assert total("cacheservice_namespace_entries", namespace="user") == 2 * 49
+    assert [samples.of(LARGEST, namespace="user") for samples in told] == [1, 1]
+    assert total("cacheservice_store_entries") == 2 * 50
+    assert total("cacheservice_cluster_members", member_state="alive") == 2 * 2
+    assert total("cacheservice_replicas_missing") == 0
+    assert total("cacheservice_node_ready") == 2
+    assert total("cacheservice_batch_duration_seconds_count", batch_waited_for="owners") > 0
+    assert "secret" not in "".join(texts)
+
+
+async def test_the_document_lists_them_all(stack: AsyncExitStack) -> None:
+    served: dict[str, set[str]] = {}
+    for each in await used(stack):
+        while (
+            "cacheservice_event_loop_delay_seconds"
+            not in (samples := await samples_of(each.http_port)).labels
+        ):
+            await asyncio.sleep(0.05)  # It is measured once in a while.
+        for name, labels in samples.labels.items():
+            served.setdefault(name, set()).update(labels)
+    rows = re.findall(r"^\| `([a-z_]+)` \|([^|]*)\|", DOCUMENT.read_text(), re.MULTILINE)
+    written = {name: set(re.findall(r"`(\w+)`", labels)) for name, labels in rows}
+    # No call fails here.
+    written["rpc_server_call_duration_seconds"].remove("error_type")
+    # Nor is there an access file.
+    del written["cacheservice_caller_refused_total"], written["cacheservice_caller_evictions_total"]
+    # Nor TLS.
+    del written["cacheservice_reload_failing"], written["cacheservice_certificate_expiry_time_seconds"]
+    assert written == served
+
+
+async def test_a_scrape_does_not_count_the_entries_each_time(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.server.telemetry.node_metrics.COUNT_SECONDS", 3_600)
+    server = await node(stack)
+    async with Client(address_of(server), timeout=20) as cache:
+        await cache.set_many({f"user:{number}": b"" for number in range(FEW_ENTRIES)})
+        await samples_of(server.http_port)
+        await cache.set("user:more", b"")
+    samples = await samples_of(server.http_port)
+    assert samples.of("cacheservice_namespace_entries", namespace="user") == FEW_ENTRIES
+
+
+async def test_scrapes_neither_wait_for_the_largest_values_nor_search_each_time(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.server.telemetry.node_metrics.COUNT_SECONDS", 3_600)
+    server = await node(stack)
+    async with Client(address_of(server), timeout=20) as cache:
+        await cache.set_many({f"user:{number}": b"v" for number in range(FEW_ENTRIES)})
+        assert LARGEST not in (await samples_of(server.http_port)).labels
+        while LARGEST not in (await samples_of(server.http_port)).labels:
+            pass
+        await cache.set("user:more", b"larger")
+    for _ in range(5):
+        assert (await samples_of(server.http_port)).of(LARGEST, namespace="user") == 1
+
+
+async def test_calls_are_measured_by_method_and_status(stack: AsyncExitStack) -> None:
+    server = await node(stack)
+    async with Client(address_of(server), timeout=20) as cache:
+        calls = cache.nodes.at(address_of(server)).cache
+        await calls.Get(pb.GetRequest(key="k"))
+        with pytest.raises(Exception, match="key must be"):
+            await calls.Get(pb.GetRequest())
+        await cache.set("k", b"v")
+    samples = await samples_of(server.http_port)
+    name = "rpc_server_call_duration_seconds_count"
+    for status in ("OK", "INVALID_ARGUMENT"):
+        labels = {"rpc_system_name": "grpc", "rpc_method": f"{CACHE}/Get", "rpc_status_code": status}
+        assert samples[name, frozenset(labels.items())] == 1
+    assert samples.of("cacheservice_batch_duration_seconds_count", batch_waited_for="nothing") >= 1
+
+
+async def test_probes_are_told_what_the_health_service_says(stack: AsyncExitStack) -> None:
+    server = await node(stack)
+    assert (await fetch(server.http_port, "/readyz")).status == 200
+    await server.drain(0)
+    assert (await fetch(server.http_port, "/readyz")).status == 503
+    assert (await fetch(server.http_port, "/healthz")).status == 200
+    assert (await samples_of(server.http_port)).of("cacheservice_node_ready") == 0
+
+
+async def test_a_port_that_is_taken_is_named(stack: AsyncExitStack) -> None:
+    server = await node(stack)
+    taken = f"127.0.0.1:{server.http_port}"
+    with pytest.raises(OSError, match=f"cannot listen on {taken}: Address already in use"):
+        await started(stack, node_id="n2", http_listen=taken)
+
+
+async def test_reads_are_counted_by_calling_service(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Those, too, that come through another node."""
+    nodes = [await node(stack, node_id="n1")]
+    nodes.append(await node(stack, node_id="n2", seeds=(address_of(nodes[0]),)))
+    await settled(*nodes)
+    monkeypatch.setenv("OTEL_SERVICE_NAME", "shop and more")
+    keys = [f"user:{number}" for number in range(20)]
+    async with (
+        Client(address_of(nodes[0]), timeout=20, routing="proxy") as shop,
+        grpc.aio.insecure_channel(
+            address_of(nodes[1]), [("grpc.primary_user_agent", "billing/1.2")]
+        ) as channel,
+        grpc.aio.insecure_channel(address_of(nodes[1])) as unnamed,
+    ):
+        for key in keys:
+            await CacheServiceStub(channel).Set(pb.SetRequest(key=key, value=b"v", load_seconds=0.5))
+        assert len(await shop.get_many([*keys, "missing"])) == 20
+        for key in keys:
+            assert await shop.get(key) == b"v"
+            await CacheServiceStub(channel).Get(pb.GetRequest(key=key))
+        await CacheServiceStub(unnamed).BatchGet(pb.BatchGetRequest(keys=keys))
+        stats = [await AdminServiceStub(channel).Stats(StatsRequest())]
+        stats.append(await shop.nodes.at(address_of(nodes[0])).admin.Stats(StatsRequest()))
+    told = [await samples_of(node.http_port) for node in nodes]
+    for name, hits, misses in (
+        ("shop%20and%20more", 40, 1),
+        ("billing", 20, 0),
+        ("grpc-python-asyncio", 20, 0),
+    ):
+        usages = [usage for answer in stats for usage in answer.callers if usage.caller == name]
+        assert len(usages) == 2
+        assert sum(usage.hits for usage in usages) == hits
+        assert sum(usage.misses for usage in usages) == misses
+        assert sum(usage.saved_seconds for usage in usages) == hits / 2
+        reads = [samples.of("cacheservice_caller_reads_total", caller=name) for samples in told]
+        assert sum(reads) == hits + misses
+        saved = [samples.of("cacheservice_caller_time_saved_seconds_total", caller=name) for samples in told]
+        assert sum(saved) == hits / 2

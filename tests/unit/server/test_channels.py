@@ -1,0 +1,139 @@
+"""Streams to peers, and when they are closed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from operator import methodcaller
+from typing import Any
+
+import grpc
+import pytest
+
+from cacheservice.clock import SystemClock
+from cacheservice.node.operations import Change
+from cacheservice.server.codecs.decode import Bounds
+from cacheservice.server.peers import requests
+from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.requests import PeerRequest
+from cacheservice.server.peers.transport import LARGE_BYTES, GrpcTransport
+from cacheservice.store import Entry
+from cacheservice.v1 import peer_pb2
+from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
+
+SMALL, LARGE = 1, 2
+"""Versions of copies."""
+
+
+class Peer(PeerServiceServicer):
+    """Answers when it may; if it gets a small copy alone, at once."""
+
+    def __init__(self) -> None:
+        self.was_asked = asyncio.Event()
+        self.may_answer = asyncio.Event()
+        self.has_ended = asyncio.Event()
+
+    async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        await context.send_initial_metadata(())
+        try:
+            async for request in requests:
+                self.was_asked.set()
+                versions = request.replicate.copies.versions
+                if versions != [SMALL]:
+                    await self.may_answer.wait()
+                response = peer_pb2.PeerServiceExchangeResponse(request_id=request.request_id)
+                response.replicate.versions.extend(versions)
+                await context.write(response)
+        finally:
+            self.has_ended.set()
+
+
+@pytest.fixture
+async def peer() -> Peer:
+    return Peer()  # type: ignore[abstract]
+
+
+@pytest.fixture
+async def address(stack: AsyncExitStack, peer: Peer) -> str:
+    return await served(stack, peer)
+
+
+async def served(stack: AsyncExitStack, peer: PeerServiceServicer) -> str:
+    """Serves the peer, and returns its address."""
+    server = grpc.aio.server()
+    add_PeerServiceServicer_to_server(peer, server)
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    stack.push_async_callback(server.stop, 0)
+    return address
+
+
+async def test_a_small_copy_does_not_wait_for_a_large_one(
+    stack: AsyncExitStack, peer: Peer, address: str
+) -> None:
+    channels = PeerChannels(1 << 24)
+    stack.push_async_callback(channels.close)
+    transport = GrpcTransport("c", "n1", channels, SystemClock(), Bounds(1 << 20, 2))
+    transport.set_addresses({"n2": address})
+    copies = [
+        transport.replicate(
+            "n2", [Change.of(f"{version}", Entry(bytes(size), version, 0))], timeout_ms=60_000
+        )
+        for version, size in ((LARGE, LARGE_BYTES), (SMALL, 1))
+    ]
+    async with asyncio.timeout(20):
+        assert await copies[1] == [SMALL]
+        assert not copies[0].done()
+        peer.may_answer.set()
+        assert await copies[0] == [LARGE]
+
+
+async def test_what_a_peer_that_leaves_is_at_work_on_is_waited_for(
+    stack: AsyncExitStack, peer: Peer, address: str
+) -> None:
+    """To be cut off would have it done again elsewhere."""
+    channels = PeerChannels(1024)
+    stack.push_async_callback(channels.close)
+    question = PeerRequest(
+        "", ["row"], 0, 60_000, lambda _: peer_pb2.PeerServiceExchangeRequest(), lambda _: ["done"]
+    )
+    asking = channels.streams[address, "n2", "forwards"].ask(question)
+    async with asyncio.timeout(20):
+        await peer.was_asked.wait()
+        channels.retain(())
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert not asking.done()
+        peer.may_answer.set()
+        assert await asking == ["done"]
+        await peer.has_ended.wait()
+
+
+class Silent(PeerServiceServicer):
+    """Reads everything, and answers nothing."""
+
+    def __init__(self) -> None:
+        self.keys: asyncio.Queue[str] = asyncio.Queue()
+
+    async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        await context.send_initial_metadata(())
+        async for request in requests:
+            for key in request.replicate.copies.keys:
+                self.keys.put_nowait(key)
+
+
+async def test_copies_do_not_wait_for_those_that_have_to_be_on_a_disk(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(requests, "SLOW_SECONDS", 60)
+    silent = Silent()  # type: ignore[abstract]
+    channels = PeerChannels(1 << 24)
+    stack.push_async_callback(channels.close)
+    is_cart = methodcaller("startswith", "cart:")
+    transport = GrpcTransport("c", "n1", channels, SystemClock(), Bounds(1 << 20, 2), is_cart)
+    transport.set_addresses({"n2": await served(stack, silent)})
+    async with asyncio.timeout(20):
+        for key in ("cart:1", "page:1"):
+            sent = transport.replicate("n2", [Change.of(key, Entry(b"", 1, 0))], timeout_ms=60_000)
+            assert await silent.keys.get() == key
+            assert not sent.done()

@@ -1,0 +1,45 @@
+"""Clients of grpcio move to a new connection when theirs is old, and no call fails for it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import grpc
+import pytest
+
+from cacheservice.rpc.context import Context, stream_of
+from cacheservice.rpc.http2 import protocol
+from cacheservice.rpc.methods import Methods
+from tests.loop_time import let_pass
+from tests.unit.server.serving import serving
+
+
+async def test_calls_go_on_while_the_connection_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(protocol, "CLIENT_SECONDS", 0)
+    monkeypatch.setattr(protocol, "SPREAD_SECONDS", 1)
+    connections = set()
+    is_held, is_replaced = asyncio.Event(), asyncio.Event()
+
+    async def echo(request: bytes, context: Context) -> bytes:
+        connections.add(stream_of(context)._connection)
+        if len(connections) > 1:
+            is_replaced.set()
+        if request == b"held":
+            is_held.set()
+            await is_replaced.wait()
+        return request
+
+    async def keep_calling() -> None:
+        while not is_replaced.is_set():
+            assert await ask(b"short") == b"short"
+
+    methods = Methods()
+    handler = grpc.unary_unary_rpc_method_handler(echo, bytes, bytes)
+    methods.add_registered_method_handlers("t.T", {"M": handler})
+    async with serving(methods) as channel:
+        ask: Any = channel.unary_unary("/t.T/M")
+        held = ask(b"held")
+        await is_held.wait()
+        await asyncio.gather(*(keep_calling() for _ in range(8)), let_pass(protocol.KEEPALIVE_SECONDS))
+        assert await held == b"held"

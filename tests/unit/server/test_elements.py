@@ -1,0 +1,79 @@
+"""Messages that say more than their bytes let expect."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from google.protobuf.message import DecodeError
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_BATCH
+from cacheservice.rpc.elements import CHECKED_BYTES, MAX_ELEMENTS, ElementCount, read_varint
+from cacheservice.rpc.parsing import parsed
+from cacheservice.server.codecs.decode import MAX_TAGS
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import peer_pb2
+
+MESSAGES: dict[str, Any] = {
+    "keys": pb.BatchGetRequest(keys=["k"] * (MAX_ELEMENTS + 1)),
+    "batches": pb.ExchangeRequest(more=[pb.ExchangeRequest()] * (MAX_ELEMENTS + 1)),
+    "batches in batches": pb.ExchangeRequest(
+        more=[pb.ExchangeRequest(more=[pb.ExchangeRequest(batch_id=1)] * 1_000)] * (MAX_ELEMENTS // 1_000)
+    ),
+    "numbers": pb.ExchangeRequest(set=pb.SetColumns(keys=["k"], ttl_ms=[1] * (5 * MAX_ELEMENTS))),
+}
+
+
+@pytest.mark.parametrize("name", MESSAGES)
+def test_a_message_of_too_many_parts_is_refused(name: str) -> None:
+    data = MESSAGES[name].SerializeToString()
+    with pytest.raises(InvalidArgument, match="500,000"):
+        parsed(type(MESSAGES[name]).FromString, data)
+
+
+def test_the_largest_batches_pass() -> None:
+    tags = [f"tag {number}" for number in range(MAX_TAGS)]
+    entry = pb.SetRequest(key="k", value=b"v" * 50, ttl_seconds=1, stale_seconds=1, tags=tags, min_replicas=2)
+    copy = peer_pb2.ReplicaEntry(
+        key="k", value=b"v", version=2**60, ttl_ms=1, stale_ms=1, load_ms=1, age_ms=1, tags=tags
+    )
+    largest = [
+        pb.BatchSetRequest(requests=[entry] * MAX_BATCH),
+        pb.ExchangeRequest(
+            set=pb.SetColumns(keys=["k"] * MAX_BATCH, values=[b""] * MAX_BATCH, ttl_ms=[2**60] * MAX_BATCH)
+        ),
+        peer_pb2.PeerServiceExchangeRequest(
+            replicate=peer_pb2.ReplicateRequest(
+                copies=peer_pb2.Copies(others=[copy] * MAX_BATCH, other_positions=range(MAX_BATCH))
+            )
+        ),
+    ]
+    for message in largest:
+        data = message.SerializeToString()
+        assert len(data) > CHECKED_BYTES or isinstance(message, pb.ExchangeRequest)
+        assert parsed(type(message).FromString, data) == message
+
+
+@given(st.binary(max_size=200), st.integers(0, 200))
+def test_what_is_no_message_is_left_to_the_parser(data: bytes, cut: int) -> None:
+    columns = pb.SetColumns(keys=["key"], values=[data], ttl_ms=[1, 300])
+    batch = pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)])
+    for each in (data, batch.SerializeToString()[:cut]):
+        assert ElementCount(pb.ExchangeRequest.DESCRIPTOR, each).step()
+
+
+def test_a_large_message_that_is_none_is_refused() -> None:
+    with pytest.raises(DecodeError):
+        pb.SetRequest.FromString(b"\xff" * CHECKED_BYTES)
+    with pytest.raises(InvalidArgument, match="a message of its type"):
+        parsed(pb.SetRequest.FromString, b"\xff" * CHECKED_BYTES)
+
+
+def test_a_number_without_end_is_not_read_to_its_end() -> None:
+    endless = b"\xff" * CHECKED_BYTES
+    assert read_varint(endless[:100], 0)[1] == 10
+    with pytest.raises(InvalidArgument):
+        parsed(pb.SetRequest.FromString, endless)

@@ -1,0 +1,29 @@
+"""Forwarded operations share a message only if they have the same way."""
+
+from __future__ import annotations
+
+from contextvars import copy_context
+from itertools import product
+
+from cacheservice.node.operations import Get
+from cacheservice.node.shard.traffic import CALLER
+from cacheservice.server.peers.forward_requests import ForwardRequests
+from cacheservice.server.peers.requests import PeerHeaders
+
+WAYS = list(product(("n2", "n3"), (0, 1), (frozenset[str](), frozenset(("n5", "n4"))), ("", "shop")))
+
+
+async def test_each_request_has_its_own_way_whatever_the_one_before_had() -> None:
+    requests = ForwardRequests(PeerHeaders("cluster", "n1"))
+
+    def kind_of(node_id: str, hops_left: int, tried: frozenset[str], caller: str) -> tuple[str, str]:
+        CALLER.set(caller)
+        request = requests.of(node_id, [Get("key")], hops_left, tried, 100, alone=False)
+        sent = request.to_request(request.rows).forward
+        assert (sent.header.to_node, sent.header.caller) == (node_id, caller)
+        assert (sent.hops_left, list(sent.unreachable)) == (hops_left, sorted(tried))
+        return node_id, request.kind
+
+    for one, other in product(WAYS, WAYS):
+        kinds = [copy_context().run(kind_of, *way) for way in (one, other)]
+        assert (kinds[0] == kinds[1]) == (one == other)

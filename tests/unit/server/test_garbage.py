@@ -1,0 +1,96 @@
+"""Requests that fail leave no values to the garbage collector, which counts objects and not bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from types import FrameType
+from typing import Any
+
+import grpc
+import pytest
+
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.server.app import NodeServer
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.unit.client.nodes import cluster
+from tests.unit.server.serving import address_of, settled
+
+KEYS = [f"key {number}" for number in range(20)]
+"""Enough for each node to own some."""
+
+# A collection stalls the process, and a connection of gossip that is late for it leaves a cycle.
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+
+@contextmanager
+def no_frames_in_cycles() -> Iterator[None]:
+    """Frames hold their variables, and those of their callers: requests and values."""
+    gc.collect()
+    gc.freeze()  # What earlier tests have left does not count.
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        yield
+        gc.collect()
+        frames = [each for each in gc.garbage if isinstance(each, FrameType)]
+    finally:
+        gc.set_debug(0)
+        gc.unfreeze()
+        gc.garbage.clear()
+    ours = [frame for frame in frames if frame.f_globals["__name__"].startswith("cacheservice.")]
+    assert not sorted({frame.f_code.co_qualname for frame in ours})
+
+
+@pytest.fixture
+async def server(stack: AsyncExitStack) -> NodeServer:
+    servers = await cluster(stack, 2)
+    await settled(*servers)
+    return servers[0]
+
+
+@pytest.fixture
+async def cache(stack: AsyncExitStack, server: NodeServer) -> Any:
+    channel = await stack.enter_async_context(grpc.aio.insecure_channel(address_of(server)))
+    return CacheServiceStub(channel)
+
+
+async def test_operations_that_their_owner_refuses(cache: Any) -> None:
+    with no_frames_in_cycles():
+        for key in KEYS:
+            await cache.Set(pb.SetRequest(key=key, value=b"no number"))
+            with pytest.raises(grpc.aio.AioRpcError, match="FAILED_PRECONDITION"):
+                await cache.Increment(pb.IncrementRequest(key=key, delta=1))
+
+
+@pytest.mark.parametrize("batch", [{"operations": {"operations": [{"set": {}}]}}, {"get": {"keys": [""]}}])
+async def test_invalid_rows_of_a_batch(cache: Any, batch: dict[str, Any]) -> None:
+    request = pb.ExchangeRequest(batch_id=1, **batch)
+    with no_frames_in_cycles():
+        [response] = [each async for each in cache.Exchange([request])]
+    assert "key must be" in str(response)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda cache, key: cache.Set(pb.SetRequest(key=key)),
+        lambda cache, key: cache.BatchSet(pb.BatchSetRequest(requests=[pb.SetRequest(key=key)])),
+    ],
+    ids=["single", "batch"],
+)
+async def test_writes_that_a_peer_does_not_answer(
+    server: NodeServer, cache: Any, write: Callable[[Any, str], Any]
+) -> None:
+    def forward(node_id: str, *_: Any, **__: Any) -> asyncio.Future[None]:
+        sent = asyncio.get_running_loop().create_future()
+        sent.get_loop().call_soon(sent.set_exception, PeerUnreachable(node_id, "silent", maybe_done=True))
+        return sent
+
+    with pytest.MonkeyPatch.context() as patch, no_frames_in_cycles():
+        patch.setattr(server._node.transport, "forward", forward)
+        for key in KEYS:
+            with suppress(grpc.aio.AioRpcError):
+                await write(cache, key)

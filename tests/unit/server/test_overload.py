@@ -1,0 +1,125 @@
+"""What happens beyond the limit of requests in flight."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Any
+
+import grpc
+import pytest
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from cacheservice.clock import ManualClock
+from cacheservice.errors import NotReady, Overloaded
+from cacheservice.frontends.grpc.cache import CacheServicer
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.node import Node, NodeConfig
+from cacheservice.node.operations import Answer, GetAnswer, GetOutcome, Operation
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.ring import Ring
+from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.statuses import OVERLOAD_RETRY_MS
+from cacheservice.server.auth.access import Access
+from cacheservice.server.config import Settings
+from cacheservice.server.telemetry.observed_methods import ObservedMethods
+from cacheservice.server.telemetry.tracing import Tracing
+from cacheservice.store import Store
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub, add_CacheServiceServicer_to_server
+from tests.grpcio import from_rpc_error
+from tests.unit.node.no_transport import NoTransport
+from tests.unit.server.serving import serving as serving_methods
+
+
+class SlowNode(Node):
+    """Has no key that is at once to be had, and answers once it is let go."""
+
+    def __init__(self) -> None:
+        clock = ManualClock()
+        shard = Shard("n1", Store(1 << 16), clock, Namespaces(), Random(1))
+        super().__init__(NodeConfig("n1"), shard, clock, NoTransport(), ClusterView(Ring(())))
+        self.started = asyncio.Semaphore(0)
+        self.let_go = asyncio.Event()
+
+    async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Answer]:
+        self.started.release()
+        await self.let_go.wait()
+        return [GetAnswer(GetOutcome.MISS)] * len(operations)
+
+
+def admission(limit: int) -> Admission:
+    opened = Admission(limit)
+    opened.is_open = True
+    return opened
+
+
+@asynccontextmanager
+async def serving(node: SlowNode, in_flight: Admission) -> AsyncIterator[Any]:
+    tracing = Tracing(InMemorySpanExporter(), Resource({}))
+    methods: Any = ObservedMethods((tracing.unary,))
+    parts: Any = node, Settings(), None, in_flight, None, None, Access(None)
+    add_CacheServiceServicer_to_server(CacheServicer(*parts), methods)
+    async with serving_methods(methods) as channel:
+        yield CacheServiceStub(channel)
+    await tracing.close()
+
+
+async def test_requests_beyond_the_limit_are_refused_at_once_and_told_when_to_return() -> None:
+    node, in_flight = SlowNode(), admission(2)
+    async with serving(node, in_flight) as cache:
+        taken = [asyncio.ensure_future(cache.Get(pb.GetRequest(key="k"))) for _ in range(2)]
+        for _ in taken:
+            await node.started.acquire()
+        for refused in (cache.Get(pb.GetRequest(key="k")), cache.BatchGet(pb.BatchGetRequest(keys=["k"]))):
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await refused
+            error = from_rpc_error(caught.value)
+            assert isinstance(error, Overloaded)
+            assert error.metadata == {"retry_after_ms": str(OVERLOAD_RETRY_MS)}
+        node.let_go.set()
+        assert [answer.outcome for answer in await asyncio.gather(*taken)] == [pb.GET_OUTCOME_MISS] * 2
+        assert (await cache.Get(pb.GetRequest(key="k"))).outcome == pb.GET_OUTCOME_MISS
+    assert (in_flight.refused, in_flight.count) == (2, 0)
+
+
+async def test_before_the_node_has_joined_it_answers_nobody() -> None:
+    node, in_flight = SlowNode(), Admission(1)
+    node.let_go.set()
+    async with serving(node, in_flight) as cache:
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await cache.Get(pb.GetRequest(key="k"))
+        assert isinstance(from_rpc_error(caught.value), NotReady)
+        in_flight.is_open = True
+        assert (await cache.Get(pb.GetRequest(key="k"))).outcome == pb.GET_OUTCOME_MISS
+
+
+@pytest.mark.parametrize("metadata", [(), (("traceparent", f"00-{1:032x}-{1:016x}-01"),)])
+async def test_a_client_that_hangs_up_frees_its_place(metadata: Any) -> None:
+    node, in_flight = SlowNode(), admission(1)
+    async with serving(node, in_flight) as cache:
+        call = cache.Get(pb.GetRequest(key="k"), metadata=metadata)
+        await node.started.acquire()
+        call.cancel()
+        async with asyncio.timeout(10):
+            while in_flight.count:
+                await asyncio.sleep(0.01)
+        node.let_go.set()
+        assert (await cache.Get(pb.GetRequest(key="k"))).outcome == pb.GET_OUTCOME_MISS
+
+
+async def test_a_defect_is_told_without_its_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    class BrokenNode(SlowNode):
+        async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Answer]:
+            raise ZeroDivisionError("secret")
+
+    async with serving(BrokenNode(), admission(1)) as cache:
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await cache.Get(pb.GetRequest(key="k"))
+    assert caught.value.code() is grpc.StatusCode.INTERNAL
+    assert "secret" not in str(caught.value.details())
+    assert "ZeroDivisionError: secret" in caplog.text

@@ -1,0 +1,217 @@
+"""A node that others refuse does not serve beside them; one that nobody answers does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
+
+from cacheservice.clock import ManualClock
+from cacheservice.errors import ClusterIdMismatch, ClusterSettingsMismatch, NotReady, Unavailable
+from cacheservice.server.app import NodeServer
+from cacheservice.server.config import Settings
+from cacheservice.server.peers import refusals
+from cacheservice.server.peers.refusals import Refusals
+from cacheservice.server.readiness import READINESS
+from cacheservice.v1.cache_pb2 import GetRequest
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
+from cacheservice.wire import STATUS_DETAILS_KEY, to_status
+from tests.certificates import Authority, settings_of
+from tests.grpcio import from_rpc_error
+from tests.unit.server.serving import address_of, started
+
+NOBODY = "127.0.0.1:1"
+
+
+@pytest.fixture
+async def stack() -> AsyncIterator[AsyncExitStack]:
+    async with AsyncExitStack() as stack:
+        yield stack
+
+
+async def joining(
+    stack: AsyncExitStack, *siblings: str, **settings: Any
+) -> tuple[NodeServer, asyncio.Task[None]]:
+    server = NodeServer(
+        Settings(listen="127.0.0.1:0", drain_seconds=0, join_timeout_seconds=0.1, **settings), siblings
+    )
+    await server.start()
+    stack.push_async_callback(server.stop)
+
+    async def get_ready() -> None:
+        await server.join()
+        await server.until_ready()
+
+    task = asyncio.create_task(get_ready())
+    stack.callback(task.cancel)
+    return server, task
+
+
+async def readiness(server: NodeServer) -> tuple[int, str]:
+    """What it answers, and the reason that goes with that."""
+    async with grpc.aio.insecure_channel(address_of(server)) as channel:
+        stub: Any = HealthStub(channel)
+        call = stub.Check(HealthCheckRequest(service=READINESS))
+        answer = await call
+        return answer.status, dict(await call.trailing_metadata()).get("reason", "")
+
+
+async def refused(server: NodeServer) -> str:
+    """Why it is not ready, once it says so."""
+    async with asyncio.timeout(20):
+        while True:
+            status, reason = await readiness(server)
+            assert status == HealthCheckResponse.NOT_SERVING
+            if reason:
+                return reason
+            await asyncio.sleep(0.01)
+
+
+async def test_who_has_another_cluster_id_waits_and_says_what_to_do(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    one = await started(stack, node_id="n1", cluster_id="one")
+    other, joins = await joining(stack, node_id="n2", cluster_id="other", seeds=(address_of(one),))
+    reason = await refused(other)
+    assert reason.startswith(
+        f"{address_of(one)} refuses this node: this is a node of cluster 'one', not of 'other'"
+    )
+    assert "start this node with their cluster_id" in reason
+    assert f"not ready: {reason}" in caplog.text
+    async with grpc.aio.insecure_channel(address_of(other)) as channel:
+        stub: Any = CacheServiceStub(channel)
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await stub.Get(GetRequest(key="k"))
+        error = from_rpc_error(caught.value)
+        assert isinstance(error, NotReady)
+        assert reason in error.message
+    assert not joins.done()
+    # All nodes are stopped, as the advice says: nobody refuses it any longer, and it serves.
+    await one.stop()
+    monkeypatch.setattr(refusals, "REMEMBERED_MS", 0)
+    async with asyncio.timeout(20):
+        await joins
+    assert await readiness(other) == (HealthCheckResponse.SERVING, "")
+
+
+async def test_who_gets_no_answer_serves_alone(stack: AsyncExitStack) -> None:
+    server, joins = await joining(stack, seeds=(NOBODY,))
+    async with asyncio.timeout(20):
+        await joins
+    assert await readiness(server) == (HealthCheckResponse.SERVING, "")
+
+
+async def test_of_two_that_start_together_none_keeps_the_other_from_serving(stack: AsyncExitStack) -> None:
+    first = NodeServer(Settings(listen="127.0.0.1:0", drain_seconds=0, cluster_id="one"))
+    await first.start()
+    stack.push_async_callback(first.stop)
+    _, joins = await joining(stack, node_id="n2", cluster_id="other", seeds=(address_of(first),))
+    async with asyncio.timeout(20):
+        await joins
+
+
+async def test_once_taken_in_another_clusters_node_among_the_seeds_does_not_matter(
+    stack: AsyncExitStack,
+) -> None:
+    ours = await started(stack, node_id="n1", cluster_id="one")
+    theirs = await started(stack, node_id="n1", cluster_id="other")
+    seeds = (address_of(theirs), address_of(ours))
+    _, joins = await joining(stack, node_id="n2", cluster_id="one", seeds=seeds)
+    async with asyncio.timeout(20):
+        await joins
+
+
+class FormerVersion(PeerServiceServicer):
+    """A node that computes its ring with its own settings alone, and so refuses others."""
+
+    async def Gossip(self, request: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        error = ClusterSettingsMismatch("this cluster has 256 virtual nodes and replication factor 2, not 3")
+        details = to_status(error).SerializeToString()
+        await context.abort(
+            grpc.StatusCode.FAILED_PRECONDITION, error.message, ((STATUS_DETAILS_KEY, details),)
+        )
+
+
+async def test_who_differs_from_nodes_of_a_former_version_waits(stack: AsyncExitStack) -> None:
+    former = grpc.aio.server()
+    add_PeerServiceServicer_to_server(FormerVersion(), former)  # type: ignore[abstract]
+    port = former.add_insecure_port("127.0.0.1:0")
+    await former.start()
+    stack.push_async_callback(former.stop, None)
+    server, joins = await joining(stack, replication_factor=3, seeds=(f"127.0.0.1:{port}",))
+    assert "run this version on all nodes before vnodes or replication_factor is changed" in await refused(
+        server
+    )
+    assert not joins.done()
+
+
+async def test_who_has_tls_waits_where_the_others_have_none(stack: AsyncExitStack, tmp_path: Path) -> None:
+    one = await started(stack, node_id="n1")
+    tls = Authority().issue(tmp_path)
+    server, joins = await joining(stack, node_id="n2", seeds=(address_of(one),), **settings_of(tls))
+    async with asyncio.timeout(20):
+        while "the node does not use TLS" not in server._health.reason:
+            await asyncio.sleep(0.01)
+    assert not joins.done()
+
+
+def test_what_counts_as_a_refusal() -> None:
+    clock = ManualClock()
+    heard = Refusals(clock)
+    serves, starts = (ClusterIdMismatch.of("a", "b", is_serving=serving) for serving in (True, False))
+    heard.failed("n1", serves)
+    assert heard.by(["n1", "n2"])
+    assert not heard.by(["n2"])
+    heard.failed("n1", Unavailable("it restarts"))
+    assert heard.by(["n1"])
+    heard.failed("n1", starts)
+    assert not heard.by(["n1"])
+    heard.failed("n1", serves)
+    heard.accepted("n1")
+    assert not heard.by(["n1"])
+    heard.failed("n1", serves)
+    clock.advance(refusals.REMEMBERED_MS)
+    assert not heard.by(["n1"])
+
+
+def test_refusals_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refusals, "MAX_REFUSALS", 2)
+    heard = Refusals(ManualClock())
+    for address in ("n1", "n2", "n1", "n3"):
+        heard.failed(address, ClusterIdMismatch.of("a", "b"))
+    assert [bool(heard.by([address])) for address in ("n1", "n2", "n3")] == [True, False, True]
+
+
+@pytest.mark.parametrize(("ordinal", "seeds", "words"), [(0, [NOBODY], NOBODY), (2, [], "DNS lists none")])
+async def test_a_pod_waits_for_another_replica(
+    stack: AsyncExitStack, ordinal: int, seeds: list[str], words: str
+) -> None:
+    server, ready = await joining(stack, node_id="waits", ordinal=ordinal, seeds=seeds)
+    assert words in await refused(server)
+    await joining(stack, node_id="other", ordinal=1, seeds=[address_of(server)])
+    await ready
+    assert await readiness(server) == (HealthCheckResponse.SERVING, "")
+
+
+@pytest.mark.parametrize("settings", [{"ordinal": 0}, {"ordinal": 1, "warmup_timeout_seconds": 0}])
+async def test_a_pod_serves_alone_if_it_is_the_only_one_or_has_waited_in_vain(
+    stack: AsyncExitStack, settings: dict[str, int]
+) -> None:
+    server, ready = await joining(stack, **settings)
+    await ready
+    assert await readiness(server) == (HealthCheckResponse.SERVING, "")
+
+
+async def test_the_workers_of_a_pod_are_no_other_replicas(stack: AsyncExitStack) -> None:
+    first, ready = await joining(stack, node_id="w1")
+    await ready
+    second, _ = await joining(stack, address_of(first), node_id="w2", ordinal=2)
+    assert "DNS lists none" in await refused(second)

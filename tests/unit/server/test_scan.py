@@ -1,0 +1,154 @@
+"""Scans while nodes come and go: what is there all the time is listed once, or who lacks some is named."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import grpc
+import pytest
+
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.cluster.settled_rings import MAX_REMEMBERED, SettledRings
+from cacheservice.ring import Ring, RingMember
+from cacheservice.v1 import admin_pb2, cluster_pb2
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
+from tests.unit.server.conftest import StartNode
+
+KEYS = [f"item:{number}" for number in range(600)]
+
+
+async def until(is_so: Callable[[], Any]) -> None:
+    async with asyncio.timeout(20):
+        while not await is_so():
+            await asyncio.sleep(0.02)
+
+
+async def members(channel: grpc.aio.Channel) -> list[cluster_pb2.Member]:
+    response = await ClusterServiceStub(channel).Describe(cluster_pb2.DescribeRequest())
+    return list(response.topology.members)
+
+
+async def let_go(channel: grpc.aio.Channel) -> int:
+    stats: admin_pb2.StatsResponse = await AdminServiceStub(channel).Stats(admin_pb2.StatsRequest())
+    return stats.let_go
+
+
+@pytest.fixture
+async def two(start_node: StartNode) -> tuple[list[grpc.aio.Channel], str]:
+    """Two nodes with the entries, and the address of one."""
+    first = await start_node(node_id="n1")
+    [member] = await members(first)
+    second = await start_node(node_id="n2", seeds=member.address)
+
+    async def know_each_other() -> bool:
+        alive = cluster_pb2.MEMBER_STATE_ALIVE
+        return all([[m.state for m in await members(node)] == [alive] * 2 for node in (first, second)])
+
+    await until(know_each_other)
+    requests = [pb.SetRequest(key=key, value=b"v") for key in KEYS]
+    await CacheServiceStub(first).BatchSet(pb.BatchSetRequest(requests=requests))
+    return [first, second], member.address
+
+
+async def page(channel: grpc.aio.Channel, token: str, seen: Counter[str], size: int) -> pb.ScanResponse:
+    request = pb.ScanRequest(page_size=size, page_token=token)
+    answer: pb.ScanResponse = await CacheServiceStub(channel).Scan(request)
+    seen.update(entry.key for entry in answer.entries)
+    return answer
+
+
+async def test_a_node_that_comes_during_a_scan_changes_nothing(
+    start_node: StartNode, two: tuple[list[grpc.aio.Channel], str]
+) -> None:
+    (first, second), address = two
+    seen: Counter[str] = Counter()
+    answer = await page(first, "", seen, 50)
+    third = await start_node(node_id="n3", seeds=address)
+    while answer.next_page_token:
+        answer = await page(second, answer.next_page_token, seen, 50)
+    if not answer.unreachable:
+        assert seen == Counter(KEYS)
+    assert set(seen.values()) == {1}
+
+    async def is_whole() -> bool:
+        again: Counter[str] = Counter()
+        answer = await page(third, "", again, 1_000)
+        while answer.next_page_token:
+            answer = await page(third, answer.next_page_token, again, 1_000)
+        assert answer.unreachable or again == Counter(KEYS)
+        return not answer.unreachable
+
+    await until(is_whole)
+
+
+async def test_who_has_given_entries_away_during_a_scan_is_named(
+    start_node: StartNode, two: tuple[list[grpc.aio.Channel], str]
+) -> None:
+    (first, second), address = two
+    seen: Counter[str] = Counter()
+    answer = await page(first, "", seen, 50)
+    await start_node(node_id="n3", seeds=address)
+
+    async def have_let_go() -> bool:
+        return await let_go(first) > 0 and await let_go(second) > 0
+
+    await until(have_let_go)
+    while answer.next_page_token:
+        answer = await page(first, answer.next_page_token, seen, 50)
+    assert list(answer.unreachable) == ["n1", "n2"]
+    assert set(seen.values()) == {1}
+
+
+async def test_a_node_that_leaves_during_a_scan(two: tuple[list[grpc.aio.Channel], str]) -> None:
+    (first, second), _ = two
+    seen: Counter[str] = Counter()
+    answer = await page(first, "", seen, 50)
+    await AdminServiceStub(second).Drain(admin_pb2.DrainRequest(deadline_seconds=20))
+    while answer.next_page_token:
+        answer = await page(first, answer.next_page_token, seen, 50)
+    assert answer.unreachable or seen == Counter(KEYS)
+    assert set(seen.values()) == {1}
+
+
+async def test_a_scan_of_an_unknown_ring_is_to_be_begun_again(
+    two: tuple[list[grpc.aio.Channel], str],
+) -> None:
+    (first, _), _ = two
+    with pytest.raises(grpc.aio.AioRpcError, match="start it again") as caught:
+        await page(first, "abc:n1:::", Counter(), 50)
+    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    with pytest.raises(grpc.aio.AioRpcError, match="page_token") as caught:
+        await page(first, "abc:n1", Counter(), 50)
+    assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+
+def view(count: int, before: int | None = None) -> ClusterView:
+    def ring(count: int) -> Ring:
+        return Ring([RingMember(f"n{number}") for number in range(count)])
+
+    return ClusterView(ring(count), before=None if before is None else ring(before))
+
+
+def test_settled_rings() -> None:
+    rings = SettledRings(view(1))
+    first = rings.latest.epoch
+    rings.note(view(2, before=1), 0)
+    assert rings.latest.epoch == first
+    rings.note(view(2), 5)
+    second = rings.latest.epoch
+    assert [rings.is_whole(first, let_go) for let_go in (5, 6)] == [True, False]
+    assert rings.is_whole(second, 6)
+    rings.note(view(1), 7)
+    assert rings.is_whole(first, 8)
+    assert not rings.is_whole(second, 8)
+    assert rings.find(12345) is None
+    assert not rings.is_whole(12345, 0)
+    for count in range(3, 4 + MAX_REMEMBERED):
+        rings.note(view(count), 8)
+    assert rings.find(second) is None
