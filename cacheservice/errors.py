@@ -135,7 +135,7 @@ class ClusterIdMismatch(FailedPrecondition):
     def of(cls, own: str, meant: str, *, is_serving: bool = True) -> ClusterIdMismatch:
         """`is_serving`: whether the node that says so has joined its cluster itself."""
         return cls(
-            f"this is a node of cluster {own!r}, not of {shown(meant)}", serving=str(is_serving).lower()
+            f"this is a node of cluster {own!r}, not of {format_key(meant)}", serving=str(is_serving).lower()
         )
 
 
@@ -152,7 +152,7 @@ class NodeIdMismatch(FailedPrecondition):
 
     @classmethod
     def of(cls, own: str, meant: str) -> NodeIdMismatch:
-        return cls(f"this is node {own!r}, not {shown(meant)}")
+        return cls(f"this is node {own!r}, not {format_key(meant)}")
 
 
 class NodeIdTaken(FailedPrecondition):
@@ -227,6 +227,6 @@ class InternalError(CacheServiceError):
     reason = "INTERNAL"
 
 
-def shown(key: str) -> str:
+def format_key(key: str) -> str:
     """Returns the key for an error message; shortened, because gRPC limits the size of errors."""
     return repr(key if len(key) <= _SHOWN_CHARACTERS else key[:_SHOWN_CHARACTERS] + "...")

@@ -154,7 +154,7 @@ class Telemetry:
             "cacheservice.client.operations.active",
             [self.active.observe],
             unit="{operation}",
-            description="Calls under way.",
+            description="Calls in flight.",
         )
 
 

@@ -148,7 +148,7 @@ class Ring:
         return table.groups[table.slots[slot]]
 
     def owns(self, node_id: str, keys: Collection[str]) -> bool:
-        """Whether the node is the first owner of all the keys."""
+        """Whether the node is the primary of all the keys."""
         return self.holds(node_id, keys, 1)
 
     def holds(self, node_id: str, keys: Collection[str], count: int) -> bool:

@@ -121,7 +121,7 @@ def show(rounds: Sequence[dict[str, Seen]], callers: int) -> None:
     print(
         f"{NODES} nodes, {CLIENTS} clients with {callers} callers each, {os.cpu_count()} cores for them all;"
     )
-    print(f"{HOT_SHARE:.0%} of the reads are of one key: {first} is its first owner, {replica} its replica")
+    print(f"{HOT_SHARE:.0%} of the reads are of one key: {first} is its primary, {replica} its replica")
     print(f"{'':32}{'without':>12}{'with':>12}{'ratio':>8}   in the rounds")
     figures: dict[str, Callable[[Seen], float]] = {
         "reads a second": lambda seen: seen.rate,

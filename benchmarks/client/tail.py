@@ -5,7 +5,7 @@
 One client process and one server process at a time, 100 callers, 90 % reads, values of 100 bytes. The peak is
 what the callers reach when each asks again as soon as it is answered. Then operations are due at even
 times, half of the peak a second, and latencies count from when an operation was due: a server that stands
-still makes all of them late that are due meanwhile; at most as many as there are callers are under way. The
+still makes all of them late that are due meanwhile; at most as many as there are callers are in flight. The
 systems take turns; medians of the rounds are printed. A last row has our node at half of the better peer's
 peak.
 """

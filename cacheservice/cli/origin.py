@@ -15,7 +15,7 @@ TABLE = "cacheservice_replay"
 DEFAULT_VALUE_BYTES = 100
 _INSERT = f"INSERT OR REPLACE INTO {TABLE} VALUES (?, ?)"
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 Arguments = ParamSpec("Arguments")
 
 
@@ -59,10 +59,10 @@ class SqliteOrigin:
 
     async def _run(
         self,
-        function: Callable[Arguments, Result],
+        function: Callable[Arguments, T],
         *arguments: Arguments.args,
         **named: Arguments.kwargs,
-    ) -> Result:
+    ) -> T:
         call = functools.partial(function, *arguments, **named)
         return await asyncio.get_running_loop().run_in_executor(self._thread, call)
 

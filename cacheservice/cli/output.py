@@ -34,7 +34,7 @@ KeysLimit = Annotated[int, typer.Option("--limit", min=1, max=1_000, help="Maxim
 _ANY_WIDTH = 10_000
 _OTHER_TARGETS = "If that node is down, name another one, or several separated by commas, with"
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 def fail(message: str, code: int = 1) -> NoReturn:
@@ -43,13 +43,13 @@ def fail(message: str, code: int = 1) -> NoReturn:
     raise typer.Exit(code)
 
 
-def run(work: Awaitable[Result], flag: str = "--target") -> Result:
+def run(work: Awaitable[T], flag: str = "--target") -> T:
     """Runs the coroutine. If the cluster returns an error, prints it and exits with code 1.
 
     `flag` is the option that names the nodes.
     """
 
-    async def awaited() -> Result:
+    async def awaited() -> T:
         return await work
 
     try:

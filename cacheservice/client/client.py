@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, overload
 
-from cacheservice.client.batching.operations import LookupBatch, OnceBatch, OperationBatch
+from cacheservice.client.batching.operations import LookupBatch, NonIdempotentBatch, OperationBatch
 from cacheservice.client.collections.typed_keys import TypedKeys
 from cacheservice.client.connection import MAX_ON_STREAM, OUTCOMES, ReadPreference
 from cacheservice.client.loading.decorator import Arguments, Cached, cached
@@ -38,7 +38,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.v1 import cache_pb2 as pb
 
 Default = TypeVar("Default")
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class Client(TypedKeys[Value], TopicMethods[Value]):
@@ -59,8 +59,8 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
       only `targets`, which forward.
     - `timeout`: limit for each call in seconds, including all retries.
     - `zone`, `read_preference`: with "nearest", an owner in the client's own `zone` answers reads instead of
-      the key's first owner. It may lack the most recent writes. If the zone has no owner, or that owner lacks
-      the entry, the first owner is asked.
+      the key's primary. It may lack the most recent writes. If the zone has no owner, or that owner lacks
+      the entry, the primary is asked.
     - `compress_above`: values whose encoded size in bytes exceeds this are compressed if that makes them
       smaller. Clients that read them need this option too, with any number.
     - `expand_values`: gets the values that nodes hold compressed as they are, and expands them here, if
@@ -191,7 +191,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
             if if_version is None:
                 return await self._router().stream(key).remove(key)
             request = pb.DeleteRequest(key=key, if_version=checked_uint64("if_version", if_version))
-            response = await self._execute(OnceBatch, key, pb.KeyOperation(delete=request))
+            response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(delete=request))
         return bool(response.outcome == pb.DELETE_OUTCOME_DELETED)
 
     async def get_or_load(
@@ -319,9 +319,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         tags: Iterable[str] = (),
         cache_if: Callable[[Any], bool] | None = None,
         wait: Duration = None,
-    ) -> Callable[
-        [Callable[Arguments, Awaitable[Result]]], Cached[Arguments, Awaitable[Result], Awaitable[bool]]
-    ]:
+    ) -> Callable[[Callable[Arguments, Awaitable[T]]], Cached[Arguments, Awaitable[T], Awaitable[bool]]]:
         """Decorator that caches the results of an async function under a key made from its arguments.
 
             @cache.cached("user:{org_id}:{user_id}", ttl=60, tags=("org:{org_id}",))
@@ -351,8 +349,8 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
             return await self._loading().get_one(checked_key(key), partial(called, call), tagged, seconds)
 
         def decorate(
-            function: Callable[Arguments, Awaitable[Result]],
-        ) -> Cached[Arguments, Awaitable[Result], Awaitable[bool]]:
+            function: Callable[Arguments, Awaitable[T]],
+        ) -> Cached[Arguments, Awaitable[T], Awaitable[bool]]:
             return cached(function, key, tags, ignore, read, lambda key: self.delete(key))
 
         return decorate
@@ -434,7 +432,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
                 raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
             request.if_present = True
         with self._writing((key,)):
-            response = await self._execute(OnceBatch, key, pb.KeyOperation(increment=request))
+            response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(increment=request))
         return None if response.not_found else int(response.value)
 
     async def invalidate_tag(self, tag: str) -> Invalidated:

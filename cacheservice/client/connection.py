@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, Self, TypeVar
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.client.batching.hedging import Hedging
 from cacheservice.client.batching.hot_keys import KnownHotKeys
-from cacheservice.client.batching.operations import LookupBatch, OnceBatch, OperationBatch, unary
+from cacheservice.client.batching.operations import LookupBatch, NonIdempotentBatch, OperationBatch, unary
 from cacheservice.client.batching.reads import LeasedCopyBatch, LeasedRead, LeasedReadBatch
 from cacheservice.client.batching.router import Router
 from cacheservice.client.cluster.channel import NodeStubs
@@ -193,7 +193,7 @@ class ClusterConnection(Generic[Value]):
 
     @property
     def reads_plainly(self) -> bool:
-        """Whether reads ask the first owner of a key, and are neither recorded nor kept."""
+        """Whether reads ask the primary of a key, and are neither recorded nor kept."""
         is_observed = type(self) is not self._kind
         return not (is_observed or self._nearest or self._hedges or self._near is not None)
 
@@ -342,14 +342,14 @@ class ClusterConnection(Generic[Value]):
         return [key for key, is_same in zip(versions, current, strict=True) if not is_same]
 
     def _owner(self, key: str) -> str | None:
-        """Returns the address of the key's first owner, or None while the ring is unknown."""
+        """Returns the address of the key's primary, or None while the ring is unknown."""
         placement = self._watch.placement
         return None if placement is None else placement.owners(key)[0]
 
     async def _set(self, request: pb.SetRequest, size: int, longer: float = 0) -> SetResult:
         """Writes a value of `size` bytes; for `longer`, see `_call`."""
         key = request.key
-        kind = OperationBatch if request.WhichOneof("condition") is None else OnceBatch
+        kind = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
         with self._writing((key,)):
             response = await self._execute(kind, key, pb.KeyOperation(set=request), size, longer=longer)
         return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)

@@ -22,7 +22,7 @@ from cacheservice.errors import (
     ResourceExhausted,
     Unavailable,
     Unimplemented,
-    shown,
+    format_key,
 )
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.v1 import topics_pb2 as pb
@@ -216,7 +216,7 @@ def checked_timeout(timeout: Duration) -> float | None:
 
 
 def no_message(topic: str, seconds: float | None) -> DeadlineExceeded:
-    return DeadlineExceeded(f"no message arrived in the topic {shown(topic)} within {seconds} s")
+    return DeadlineExceeded(f"no message arrived in the topic {format_key(topic)} within {seconds} s")
 
 
 class TopicMethods(ClusterConnection[Value]):

@@ -19,7 +19,7 @@ from django.utils.module_loading import import_string
 from cacheservice import Client
 from cacheservice.client.values.arguments import checked_seconds
 from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, fitting, set_or_delete
-from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, shown
+from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 
 _log = logging.getLogger(__name__)
@@ -360,7 +360,7 @@ def _move(source: str, target: str) -> Work[bool]:
                 await _set(target, found.value, found.ttl or MAX_TTL_SECONDS)(cache)
                 return True
         raise FailedPrecondition(
-            f"{shown(source)} changed during each of {_MOVE_ATTEMPTS} attempts to move it"
+            f"{format_key(source)} changed during each of {_MOVE_ATTEMPTS} attempts to move it"
         )
 
     return work

@@ -25,8 +25,8 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_KEY_BYTES
 
-Result = TypeVar("Result")
-Work: TypeAlias = Callable[[Client], Coroutine[Any, Any, Result]]
+T = TypeVar("T")
+Work: TypeAlias = Callable[[Client], Coroutine[Any, Any, T]]
 
 _log = logging.getLogger(__name__)
 
@@ -84,11 +84,11 @@ class SharedClient:
     def get_many(self, keys: Sequence[str]) -> dict[str, bytes]:
         return self._tried(self.client.get_many, keys, {})
 
-    def call(self, work: Work[Result], otherwise: Result) -> Result:
+    def call(self, work: Work[T], otherwise: T) -> T:
         """Runs `work` with the asyncio client. Returns `otherwise` if the cache fails."""
         return self._tried(self.client.call, work, otherwise)
 
-    def _tried(self, call: Callable[[Any], Result], argument: object, otherwise: Result) -> Result:
+    def _tried(self, call: Callable[[Any], T], argument: object, otherwise: T) -> T:
         if not self._may_call():
             return otherwise
         began = time.monotonic()
@@ -100,7 +100,7 @@ class SharedClient:
         self._circuit.answered()
         return result
 
-    async def acall(self, work: Work[Result], otherwise: Result) -> Result:
+    async def acall(self, work: Work[T], otherwise: T) -> T:
         """Like `call`, for coroutines in any event loop."""
         if not self._may_call():
             return otherwise

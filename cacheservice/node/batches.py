@@ -14,12 +14,12 @@ from typing import TypeAlias
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.operations import (
-    Answer,
     CollectionRead,
     Delete,
     Get,
     Operation,
     ReadCollection,
+    Result,
     ValueJoin,
 )
 from cacheservice.node.rebalancing.ownership import Ownership
@@ -122,8 +122,8 @@ Join: TypeAlias = tuple[int, ValueJoin]
 
 
 def _joined(
-    answers: list[Answer], joins: Sequence[tuple[ValueJoin, CollectionRead, int]], reads: Reads
-) -> list[Answer]:
+    answers: list[Result], joins: Sequence[tuple[ValueJoin, CollectionRead, int]], reads: Reads
+) -> list[Result]:
     """Puts the values read into the answers, each of which takes the number given of them."""
     start = 0
     for join, answer, count in joins:
@@ -197,7 +197,7 @@ class Batches:
             return done
         return Deferred(create_task(self._spread.delete(list(map(Delete, keys)), timeout_ms)))
 
-    def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Answer]]:
+    def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]:
         """Executes operations of any kind, those on the same key in order; see `Node.execute`.
 
         Then it adds the values that some responses are to have, wherever their keys are.
@@ -214,8 +214,8 @@ class Batches:
         return Deferred(create_task(then(done, join))) if isinstance(done, Deferred) else join(done)
 
     def _join(
-        self, joins: Sequence[Join], timeout_ms: int, answers: list[Answer]
-    ) -> MaybeDeferred[list[Answer]]:
+        self, joins: Sequence[Join], timeout_ms: int, answers: list[Result]
+    ) -> MaybeDeferred[list[Result]]:
         keys: list[str] = []
         responses = []
         for row, join in joins:
@@ -232,5 +232,5 @@ class Batches:
     def _get_here(self, keys: list[str], values_only: bool, as_held: bool) -> Reads:
         reads = self._node.shard.get_many(keys, values_only=values_only, as_held=as_held)
         if not values_only:
-            reads.from_replica = [not self._node.is_first_owner(key) for key in keys]
+            reads.from_replica = [not self._node.is_primary(key) for key in keys]
         return reads

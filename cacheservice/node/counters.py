@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from cacheservice.errors import CounterOverflow, NotACounter, shown
+from cacheservice.errors import CounterOverflow, NotACounter, format_key
 
 _COUNTER = re.compile(rb"-?[0-9]{1,19}")
 _INT64 = range(-(2**63), 2**63)
@@ -17,11 +17,11 @@ def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
     """
     total = (initial if value is None else _number(key, value)) + delta
     if total not in _INT64:
-        raise CounterOverflow(f"{shown(key)}: {total} is beyond the range of int64")
+        raise CounterOverflow(f"{format_key(key)}: {total} is beyond the range of int64")
     return total
 
 
 def _number(key: str, value: bytes) -> int:
     if not _COUNTER.fullmatch(value) or int(value) not in _INT64:
-        raise NotACounter(f"the value of {shown(key)} is not a decimal int64")
+        raise NotACounter(f"the value of {format_key(key)} is not a decimal int64")
     return int(value)

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 Result_co = TypeVar("Result_co", covariant=True)
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class Deferred(Generic[Result_co]):
@@ -28,7 +28,7 @@ class Deferred(Generic[Result_co]):
         return got
 
 
-MaybeDeferred: TypeAlias = Result | Deferred[Result]
+MaybeDeferred: TypeAlias = T | Deferred[T]
 """A result that is available now, or one that depends on other nodes."""
 
 QUEUE: Final = 0

@@ -10,7 +10,7 @@ from cacheservice.node.cluster.peers import NOWHERE, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import CALL_WAITS, OWNERS, CallWaits, Deferred
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Answer, Operation, Set, may_repeat
+from cacheservice.node.operations import Operation, Result, Set, may_repeat
 from cacheservice.node.routing import MAX_HOPS, RequestRouting, passed_on, unknown
 
 
@@ -24,7 +24,7 @@ class _Forward:
         self.deadline = deadline
         self.timeout_ms = timeout_ms
         self.waits: CallWaits | None = CALL_WAITS.get()
-        self.answers: asyncio.Future[list[Answer]] = asyncio.get_running_loop().create_future()
+        self.answers: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
 
 
 class Forwarding:
@@ -33,10 +33,10 @@ class Forwarding:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._routing: RequestRouting = node.routing
-        self.taken_over: set[asyncio.Task[list[Answer]]] = set()
+        self.taken_over: set[asyncio.Task[list[Result]]] = set()
         """What Node.execute does at the moment."""
 
-    def begin(self, operation: Operation, timeout_ms: int) -> Deferred[list[Answer]]:
+    def begin(self, operation: Operation, timeout_ms: int) -> Deferred[list[Result]]:
         """Executes the operation on whichever nodes own its key, and returns its answer in a list."""
         node = self._node
         call = self._routing.new_call(timeout_ms, MAX_HOPS)
@@ -56,14 +56,14 @@ class Forwarding:
         )
         return Deferred(forward.answers)
 
-    def _answered(self, forward: _Forward, sent: asyncio.Future[list[Answer]]) -> None:
+    def _answered(self, forward: _Forward, sent: asyncio.Future[list[Result]]) -> None:
         if forward.waits is not None:
             forward.waits.end(OWNERS)
         if sent.cancelled():
             forward.answers.cancel()
             return
         tried = NOWHERE
-        answer: Answer | None
+        answer: Result | None
         try:
             [answer] = sent.result()
         except PeerUnreachable as failure:
@@ -90,7 +90,7 @@ class Forwarding:
         # Nobody may wait any longer.
         forward.answers.add_done_callback(lambda _: task.cancel())
 
-    def _finished(self, forward: _Forward, task: asyncio.Task[list[Answer]]) -> None:
+    def _finished(self, forward: _Forward, task: asyncio.Task[list[Result]]) -> None:
         self.taken_over.discard(task)
         if forward.answers.done():
             return

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.deferred import LOAD, WaitingFor
-from cacheservice.node.operations import Answer, Get, GetAnswer
+from cacheservice.node.operations import Get, GetResult, Result
 from cacheservice.node.shard.leases import Leases
 
 WAITER_BYTES = 8 * 1024
@@ -30,9 +30,9 @@ class _Look:
     __slots__ = ("done", "latest")
 
     def __init__(self) -> None:
-        self.done: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+        self.done: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
         """The answer, if it is good for all of them."""
-        self.latest: Answer | None = None
+        self.latest: Result | None = None
 
 
 class LeaseWaits:
@@ -45,7 +45,7 @@ class LeaseWaits:
 
     def __init__(
         self,
-        execute: Callable[[Get, int], Awaitable[Answer]],
+        execute: Callable[[Get, int], Awaitable[Result]],
         leases: Leases,
         clock: Clock,
         most_waiting: int,
@@ -60,7 +60,7 @@ class LeaseWaits:
         self._looks: dict[str, _Look] = {}
         self._begun = 0
 
-    async def wait(self, read: Get, wait_ms: int, timeout_ms: int) -> Answer | None:
+    async def wait(self, read: Get, wait_ms: int, timeout_ms: int) -> Result | None:
         """Repeats a read that wants the lease, until the value, the lease or a failure is returned.
 
         After `wait_ms`, or shortly before `timeout_ms` have passed, returns the last answer, which says what
@@ -76,7 +76,7 @@ class LeaseWaits:
         finally:
             self.waiting -= 1
 
-    async def _wait(self, read: Get, until: int) -> Answer | None:
+    async def _wait(self, read: Get, until: int) -> Result | None:
         latest = None
         while (left_ms := until - self._clock.now_ms()) > 0:
             look = self._looks.get(read.key)
@@ -92,19 +92,19 @@ class LeaseWaits:
             latest = look.latest
         return latest
 
-    async def _look(self, read: Get, until: int) -> Answer | None:
+    async def _look(self, read: Get, until: int) -> Result | None:
         look = self._looks[read.key] = _Look()
         for_all = None
         try:
             answer = await self._until_loaded(read, until, look)
-            if not (isinstance(answer, GetAnswer) and (answer.lease or answer.is_awaited)):
+            if not (isinstance(answer, GetResult) and (answer.lease or answer.is_awaited)):
                 for_all = answer
             return answer
         finally:
             del self._looks[read.key]
             look.done.set_result(for_all)
 
-    async def _until_loaded(self, read: Get, until: int, look: _Look) -> Answer | None:
+    async def _until_loaded(self, read: Get, until: int, look: _Look) -> Result | None:
         # Those who begin together must not always look together: only one of them would get a turn to load.
         self._begun += 1
         pause_ms = FIRST_LOOK_MS * LONGER_EACH_TIME ** (self._begun * GOLDEN_RATIO % 1)
@@ -113,7 +113,7 @@ class LeaseWaits:
                 await asyncio.sleep(min(pause_ms, left_ms) / 1_000)
                 pause_ms = min(pause_ms * LONGER_EACH_TIME, LAST_LOOK_MS)
             answer = await self._execute(Get(read.key, lease=read.lease), max(1, left_ms) + MARGIN_MS)
-            if not (isinstance(answer, GetAnswer) and answer.is_awaited):
+            if not (isinstance(answer, GetResult) and answer.is_awaited):
                 return answer
             look.latest = answer
         return look.latest

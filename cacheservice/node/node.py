@@ -21,14 +21,14 @@ from cacheservice.errors import (
     NoOwnerReachable,
     NotReady,
     WrongOwner,
-    shown,
+    format_key,
 )
 from cacheservice.node.cluster.peers import NOWHERE, ClusterView, Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.settled_rings import SettledRings
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import OWNERS, Deferred, MaybeDeferred, WaitingFor
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import Answer, Get, GetAnswer, Operation, Set, may_repeat
+from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, may_repeat
 from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.rebalancing.hot_copies import HotCopies
 from cacheservice.node.rebalancing.ownership import Ownership, Warmup
@@ -55,7 +55,7 @@ from cacheservice.ring import Ring
 
 CATCH_UP_PAUSE_MS = 250
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 WRONG_OWNER_RETRY_MS = (20, 40, 80, 160, 320, 640)
 """Pauses before a request is rerouted that reached a node with a different ring. Gossip is usually faster."""
@@ -163,7 +163,7 @@ class Node:
             self._spare_copies,
             self._warmup,
         )
-        shard.leases.is_first_owner = self.is_first_owner
+        shard.leases.is_primary = self.is_primary
         self.lease_waits = LeaseWaits(self._read_one, shard.leases, clock, config.most_waiting, shard.budgets)
 
     def now_ms(self) -> int:
@@ -174,11 +174,11 @@ class Node:
         return self.peers.view.ring
 
     def lists(self, ring: Ring, key: str, unreachable: Collection[str]) -> bool:
-        """Whether this node is the first owner of the key in that ring that is not `unreachable`."""
+        """Whether this node is the primary of the key in that ring that is not `unreachable`."""
         owners = ring.owners(key, ring.replication_factor)
         return next((owner for owner in owners if owner not in unreachable), None) == self.node_id
 
-    async def keep_others_up(self) -> None:
+    async def run_hinted_handoff(self) -> None:
         """Repeatedly sends other nodes the writes and invalidations that they missed; never returns."""
         has_news = self.replicator.has_news
         while True:
@@ -211,7 +211,7 @@ class Node:
 
     def begin(
         self, operations: Sequence[Operation], timeout_ms: int, unreachable: frozenset[str] = NOWHERE
-    ) -> MaybeDeferred[list[Answer]] | None:
+    ) -> MaybeDeferred[list[Result]] | None:
         """Same as `execute`, without a task.
 
         Returns None, and does nothing, unless this node owns all the keys and is certainly up to date.
@@ -226,7 +226,7 @@ class Node:
         timeout_ms: int,
         hops_left: int = MAX_HOPS,
         unreachable: frozenset[str] = NOWHERE,
-    ) -> MaybeDeferred[list[Answer]]:
+    ) -> MaybeDeferred[list[Result]]:
         """Same as `execute`, with a task only where `begin` returns None."""
         done = self.begin(operations, timeout_ms, unreachable)
         if done is not None:
@@ -243,7 +243,7 @@ class Node:
                 return False
         return self.ownership.is_sure_of(keys)
 
-    def is_first_owner(self, key: str) -> bool:
+    def is_primary(self, key: str) -> bool:
         return self.peers.view.ring.owns(self.node_id, (key,))
 
     def set_view(self, view: ClusterView) -> None:
@@ -266,7 +266,7 @@ class Node:
 
         For as long as removals are remembered, others may return with later snapshots.
         """
-        self._warmup.doubts_all = True
+        self._warmup.needs_read_repair = True
         self.handoff.is_held = True
         self.shard.fences.keeps_all = True
         self._restored_until = 0
@@ -295,12 +295,12 @@ class Node:
         self._see_whether_settled()
 
     async def await_leases(
-        self, reads: Sequence[Get], answers: Sequence[Answer], wait_ms: int, timeout_ms: int
-    ) -> list[Answer]:
+        self, reads: Sequence[Get], answers: Sequence[Result], wait_ms: int, timeout_ms: int
+    ) -> list[Result]:
         """Waits for values that other callers are loading, and returns the answers with these values."""
 
-        async def wait(read: Get, answer: Answer) -> Answer:
-            if not (read.lease and isinstance(answer, GetAnswer) and answer.is_awaited):
+        async def wait(read: Get, answer: Result) -> Result:
+            if not (read.lease and isinstance(answer, GetResult) and answer.is_awaited):
                 return answer
             return await self.lease_waits.wait(read, wait_ms, timeout_ms) or answer
 
@@ -308,7 +308,7 @@ class Node:
             return list(answers)
         return within(reads, await asyncio.gather(*map(wait, reads, answers)), self.shard.max_answer_bytes)
 
-    async def _read_one(self, read: Get, timeout_ms: int) -> Answer:
+    async def _read_one(self, read: Get, timeout_ms: int) -> Result:
         [answer] = await self.execute((read,), timeout_ms=timeout_ms)
         return answer
 
@@ -319,18 +319,18 @@ class Node:
         timeout_ms: int,
         hops_left: int = MAX_HOPS,
         unreachable: frozenset[str] = NOWHERE,
-    ) -> list[Answer]:
+    ) -> list[Result]:
         """Executes the operations; returns the answers in order, within about `timeout_ms`.
 
         Operations on the same key are executed in order, except for reads with `nearest`. `hops_left` and
         `unreachable` (nodes that must not be tried) are part of a request from another node.
         """
         call = self.routing.new_call(timeout_ms, hops_left)
-        if len(operations) == 1 and self.is_first_owner(operations[0].key):
+        if len(operations) == 1 and self.is_primary(operations[0].key):
             return await self.owner.execute(call, operations, unreachable)
         # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
         # parts, each with as many pops as would still fit into the answer if they emptied the largest lists.
-        answers: list[Answer] = []
+        answers: list[Result] = []
         room = self.shard.max_answer_bytes - ROW_BYTES * len(operations)
         while (start := len(answers)) < len(operations):
             max_pops = max(0 if start else 1, room // self.shard.max_collection_bytes)
@@ -345,8 +345,8 @@ class Node:
 
     async def _execute_part(
         self, call: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
-    ) -> list[Answer]:
-        answers: list[Answer | None] = [None] * len(operations)
+    ) -> list[Result]:
+        answers: list[Result | None] = [None] * len(operations)
         pending = list(range(len(operations)))
         pauses = iter(WRONG_OWNER_RETRY_MS if call.hops_left == MAX_HOPS else ())
         while pending:
@@ -368,7 +368,7 @@ class Node:
         call: RequestBudget,
         operations: Sequence[Operation],
         pending: list[int],
-        answers: list[Answer | None],
+        answers: list[Result | None],
         unreachable: frozenset[str],
     ) -> frozenset[str]:
         """Tries each pending operation once, on the best remaining node; returns nodes that did not answer.
@@ -392,11 +392,11 @@ class Node:
         node_id: str | None,
         operations: Sequence[Operation],
         positions: list[int],
-        answers: list[Answer | None],
+        answers: list[Result | None],
         unreachable: frozenset[str],
     ) -> str | None:
         group = [operations[position] for position in positions]
-        results: Sequence[Answer | None]
+        results: Sequence[Result | None]
         failed = None
         if node_id is None:
             results = [_no_owner(operation, unreachable) for operation in group]
@@ -416,7 +416,7 @@ class Node:
 
     async def _execute_there(
         self, call: RequestBudget, node_id: str, operations: Sequence[Operation], unreachable: frozenset[str]
-    ) -> Sequence[Answer | None]:
+    ) -> Sequence[Result | None]:
         forward = partial(
             self.transport.forward, node_id, hops_left=call.hops_left - 1, unreachable=unreachable
         )
@@ -448,11 +448,11 @@ class Node:
         node_id: str,
         size: int,
         timeout_ms: int,
-        request: Callable[..., Awaitable[Result]],
+        request: Callable[..., Awaitable[T]],
         sent_bytes: int = 0,
         *,
         repeats: bool = True,
-    ) -> Result:
+    ) -> T:
         """Forwards `size` operations, with values of `sent_bytes`, to an owner: calls `request` with its
         `timeout_ms`.
 
@@ -477,7 +477,9 @@ class Node:
     def _see_what_to_keep(self) -> None:
         """Has the shard remember what is written while this node or another may be reading a snapshot."""
         warmup = self._warmup
-        if self._restored_until and (warmup.is_restoring or (warmup.doubts_all and not warmup.is_complete)):
+        if self._restored_until and (
+            warmup.is_restoring or (warmup.needs_read_repair and not warmup.is_complete)
+        ):
             self.shard.tombstones.keep(self._restored_until)
         else:
             self.shard.tombstones.release()
@@ -488,22 +490,24 @@ class Node:
             self.handoff.has_settled()
             self._on_settled()
 
-    def _with_origin(self, operation: Operation, answer: Answer) -> Answer:
+    def _with_origin(self, operation: Operation, answer: Result) -> Result:
         """Marks the answer if this node gave it as a replica."""
-        if not isinstance(answer, GetAnswer) or self.is_first_owner(operation.key):
+        if not isinstance(answer, GetResult) or self.is_primary(operation.key):
             return answer
         return replace(answer, from_replica=True)
 
 
-def _from_peer(answer: Answer) -> Answer | None:
+def _from_peer(answer: Result) -> Result | None:
     """Returns another node's answer; None if the next owner has to be asked."""
     return None if isinstance(answer, NotReady) else passed_on(answer)
 
 
 def _no_owner(operation: Operation, unreachable: frozenset[str]) -> NoOwnerReachable:
     tried = ", ".join(sorted(unreachable)) or "none known"
-    return NoOwnerReachable(f"no node that holds {shown(operation.key)} could be reached (tried: {tried})")
+    return NoOwnerReachable(
+        f"no node that holds {format_key(operation.key)} could be reached (tried: {tried})"
+    )
 
 
 def _wrong_owner(node_id: str, operation: Operation) -> WrongOwner:
-    return WrongOwner(f"{node_id} does not own {shown(operation.key)}, and this was forwarded too often")
+    return WrongOwner(f"{node_id} does not own {format_key(operation.key)}, and this was forwarded too often")

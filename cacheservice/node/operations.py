@@ -227,7 +227,7 @@ NO_WRITES: Final = (Get, Release, Renew, ReadCollection)
 
 
 @dataclass(slots=True, init=False)
-class GetAnswer:
+class GetResult:
     outcome: GetOutcome
     value: Value = b""
     version: int = 0
@@ -236,7 +236,7 @@ class GetAnswer:
     served_by: str = ""
     hops: int = 0
     from_replica: bool = False
-    """Whether the node that answered is not the first owner of the key."""
+    """Whether the node that answered is not the primary of the key."""
     lease: Lease | None = None
     load_failure: Failure | None = None
     hot_ms: int = 0
@@ -282,7 +282,7 @@ class GetAnswer:
 
 
 @dataclass(slots=True)
-class SetAnswer:
+class SetResult:
     stored: bool
     version: int
     replicas: int = 0
@@ -290,33 +290,33 @@ class SetAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteAnswer:
+class DeleteResult:
     outcome: DeleteOutcome
     version: int
 
 
 @dataclass(frozen=True, slots=True)
-class TouchAnswer:
+class TouchResult:
     touched: bool
     version: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class IncrementAnswer:
+class IncrementResult:
     value: int
     version: int
     """0 if `if_present` found no counter."""
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseAnswer:
+class ReleaseResult:
     released: bool
-    fallback: GetAnswer | None = None
+    fallback: GetResult | None = None
     """The entry to use instead, if there is one."""
 
 
 @dataclass(frozen=True, slots=True)
-class RenewAnswer:
+class RenewResult:
     renewed: bool
 
 
@@ -340,7 +340,7 @@ class CollectionRead:
     copy_ttl_ms: int | None = None
     """For how long the response stays true without a write; 0: for ever. None if no copy is to be kept."""
     owner_epoch: int = 0
-    """With `copy_ttl_ms`: the ring epoch of this node, if it is the key's first owner."""
+    """With `copy_ttl_ms`: the ring epoch of this node, if it is the key's primary."""
     values: list[bytes] | None = None
     """Those of a ValueJoin. They enter the response last, so that they are not copied with it."""
 
@@ -375,19 +375,19 @@ class CollectionWritten:
         self.replicas = replicas
 
 
-Result: TypeAlias = (
-    GetAnswer
-    | SetAnswer
-    | DeleteAnswer
-    | TouchAnswer
-    | IncrementAnswer
-    | ReleaseAnswer
-    | RenewAnswer
+Success: TypeAlias = (
+    GetResult
+    | SetResult
+    | DeleteResult
+    | TouchResult
+    | IncrementResult
+    | ReleaseResult
+    | RenewResult
     | CollectionRead
     | CollectionWritten
 )
 
-Answer: TypeAlias = Result | CacheServiceError
+Result: TypeAlias = Success | CacheServiceError
 """Result of one operation in a batch, or its error."""
 
 

@@ -10,7 +10,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import OutcomeUnknown
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Answer, Get, GetAnswer, Operation, may_repeat
+from cacheservice.node.operations import Get, GetResult, Operation, Result, may_repeat
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
@@ -94,14 +94,14 @@ class RequestRouting:
 
 def unknown(operation: Operation, failure: PeerUnreachable) -> OutcomeUnknown | None:
     """Returns the answer to an operation that may have been done and must not be repeated; else None."""
-    if failure.maybe_done and not may_repeat(operation):
+    if failure.maybe_executed and not may_repeat(operation):
         return OutcomeUnknown(f"{failure}; it may or may not have been done", node=failure.node_id)
     return None
 
 
-def passed_on(answer: Answer) -> Answer:
+def passed_on(answer: Result) -> Result:
     """Returns a forwarded answer with one more hop."""
-    if isinstance(answer, GetAnswer):
+    if isinstance(answer, GetResult):
         answer.hops += 1
     return answer
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.deferred import Deferred, MaybeDeferred, Result
+from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Get, Operation, Set
 from cacheservice.node.shard.columns import Reads, Removals, Row, Writes
@@ -22,7 +22,7 @@ Columns = TypeVar("Columns")
 Next = TypeVar("Next")
 
 
-async def there(soon: MaybeDeferred[Result]) -> Result:
+async def there(soon: MaybeDeferred[T]) -> T:
     """Waits for a result if it is deferred."""
     if isinstance(soon, Deferred):
         await soon.future
@@ -30,7 +30,7 @@ async def there(soon: MaybeDeferred[Result]) -> Result:
     return soon
 
 
-async def then(soon: Deferred[Result], step: Callable[[Result], MaybeDeferred[Next]]) -> Next:
+async def then(soon: Deferred[T], step: Callable[[T], MaybeDeferred[Next]]) -> Next:
     """Waits for a result, and for what follows from it."""
     await soon.future
     return await there(step(soon.result()))

@@ -105,7 +105,7 @@ class LateRestore:
             certain = self._own(self._certain(changes))
             self._left_out.read += len(rows)
             self._left_out.add(UNCERTAIN, len(changes) - len(certain))
-            self._left_out.add_refused(self._node.shard, certain, self._node.replica.fill_up(certain))
+            self._left_out.add_refused(self._node.shard, certain, self._node.replica.restore_if_room(certain))
             self.count += max(0, len(store) - before)
         return True
 

@@ -35,8 +35,8 @@ from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.in_flight import InFlight
 from cacheservice.rpc.parsing import LargeRequest, parsed
-from cacheservice.rpc.requests import Arrivals, PendingAnswer, is_awaitable
-from cacheservice.rpc.statuses import call_status, defect, no_room, overloaded
+from cacheservice.rpc.requests import PendingResponse, QueueDelayEstimator, is_awaitable
+from cacheservice.rpc.statuses import call_status, internal_error, no_room, overloaded
 from cacheservice.rpc.traces import HEADER, caller_context
 from cacheservice.v1.collections_pb2 import ListPopResponse
 
@@ -52,7 +52,8 @@ class Method(NamedTuple):
     """A servicer's method, with the type of its request and response streams.
 
     `work` gets the request, or an iterator of requests, and the call. It returns an iterator of responses, or
-    the response, or a PendingAnswer or an awaitable of it. A call needs a task only for what can be awaited.
+    the response, or a PendingResponse or an awaitable of it. A call needs a task only for what can be
+    awaited.
     """
 
     work: Callable[[Any, Any], Any]
@@ -78,7 +79,7 @@ class ServedCall:
         method: Method,
         call: Stream,
         in_flight: InFlight[ServedCall],
-        arrivals: Arrivals,
+        arrivals: QueueDelayEstimator,
         queue: FairQueue | None = None,
     ) -> None:
         """Leaves `in_flight` when it ends. Without a `queue`, the method begins once it has its request."""
@@ -278,7 +279,7 @@ class ServedCall:
         outer = attach(caller_context(traceparent)) if traceparent else None
         try:
             work = self.method.work(self.next_request(), self)
-            if isinstance(work, PendingAnswer):
+            if isinstance(work, PendingResponse):
                 self._pending = work.future
                 work.future.add_done_callback(partial(self._completed, work.answer))
             elif is_awaitable(work):
@@ -356,7 +357,9 @@ class ServedCall:
             self.end(error.status)
         else:
             self.end(
-                call_status(error.without_traceback() if isinstance(error, CacheServiceError) else defect())
+                call_status(
+                    error.without_traceback() if isinstance(error, CacheServiceError) else internal_error()
+                )
             )
 
     def end(self, status: CallStatus) -> None:

@@ -15,7 +15,7 @@ from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, CallStatus
 from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.in_flight import InFlight
-from cacheservice.rpc.requests import Arrivals
+from cacheservice.rpc.requests import QueueDelayEstimator
 
 START_SECONDS = 0.5
 """Time for which calls wait at a node that is starting."""
@@ -36,7 +36,7 @@ class Methods:
 
     def __init__(self, first: Collection[str] = ()) -> None:
         self._queue = FairQueue(time.monotonic, _soon)
-        self._arrivals = Arrivals()
+        self._arrivals = QueueDelayEstimator()
         self._first = first
         self.handlers: dict[str, Handler] = {}
         """Handlers by path."""

@@ -24,7 +24,7 @@ from cacheservice.rpc.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.parsing import LargeRequest, parsed
-from cacheservice.rpc.statuses import OVERLOAD_RETRY_MS, call_status, defect
+from cacheservice.rpc.statuses import OVERLOAD_RETRY_MS, call_status, internal_error
 
 MAX_AT_WORK = 64
 """Maximum number of a stream's requests that wait for other nodes. Then the node starts no more of them."""
@@ -43,7 +43,7 @@ LARGE_BYTES: Final = 64 * 1024
 
 _NOT_YET: Final = object()
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class Admission:
@@ -91,7 +91,7 @@ class Admission:
         self.count -= 1
 
 
-class PendingAnswer:
+class PendingResponse:
     """A request that waits for other nodes. Once `future` is done, `answer` creates its answer.
 
     That is a message, serialised or not, as the one who made this says. It must be called in any case.
@@ -102,7 +102,7 @@ class PendingAnswer:
         self.answer = answer
 
 
-MaybePending: TypeAlias = bytes | PendingAnswer
+MaybePending: TypeAlias = bytes | PendingResponse
 """An answer, or a request that is still waiting for it."""
 
 
@@ -113,7 +113,7 @@ def is_awaitable(result: object) -> bool:
 
 
 def completed(
-    later: Deferred[Result], answer: Callable[[Result], bytes], refused: Callable[[CacheServiceError], bytes]
+    later: Deferred[T], answer: Callable[[T], bytes], refused: Callable[[CacheServiceError], bytes]
 ) -> bytes:
     """Creates the answer to a finished request, from its result or its error."""
     try:
@@ -121,14 +121,14 @@ def completed(
     except CacheServiceError as error:
         return refused(error)
     except Exception:
-        return refused(defect())
+        return refused(internal_error())
 
 
 def _later(seconds: float, call: Callable[[], None]) -> None:
     asyncio.get_running_loop().call_later(seconds, call)
 
 
-class Arrivals:
+class QueueDelayEstimator:
     """Estimates when data arrived that is read now: nobody sees it arrive while the event loop is busy.
 
     In each turn, the event loop first learns which connections have data, and then reads one after the other.
@@ -197,7 +197,7 @@ class LateRequests:
     A request that is answered in time, and at once, costs one reading of the clock.
     """
 
-    def __init__(self, watch: Watch, arrivals: Arrivals) -> None:
+    def __init__(self, watch: Watch, arrivals: QueueDelayEstimator) -> None:
         self._watch = watch
         self._arrivals = arrivals
         self._waits = CallWaits(monotonic)
@@ -268,7 +268,7 @@ class ReceivedMessage:
 Refusal: TypeAlias = Callable[[Any, float, float], bytes | None]
 """Returns the answer to a request that would miss its deadline, or None for any other.
 
-Its arguments are the request, and the results of `Arrivals.wait`.
+Its arguments are the request, and the results of `QueueDelayEstimator.wait`.
 """
 
 
@@ -290,7 +290,7 @@ class DirectStream:
         begin: Callable[[Any], MaybePending],
         requests: Callable[[Any], Iterable[Any]] | None,
         on_end: Callable[[DirectStream], None],
-        arrivals: Arrivals,
+        arrivals: QueueDelayEstimator,
         refusal: Refusal,
         late: LateRequests | None,
         *,
@@ -410,7 +410,7 @@ class DirectStream:
                     answer = late.goes_on(request, answer, message.arrived, waited)
                 work.future.add_done_callback(partial(self._finished, answer))
         except Exception as error:
-            self._abort(error if isinstance(error, InvalidArgument) else defect())
+            self._abort(error if isinstance(error, InvalidArgument) else internal_error())
             return
         if self._is_paused:
             self._resume()
@@ -448,7 +448,7 @@ class DirectStream:
         except asyncio.CancelledError:
             pass
         except Exception:
-            self._abort(defect())
+            self._abort(internal_error())
         self._go_on()
 
     def _abort(self, error: CacheServiceError) -> None:

@@ -56,7 +56,7 @@ def call_status(error: CacheServiceError) -> CallStatus:
     return CallStatus(status_code(error), error.message, to_status(error).SerializeToString())
 
 
-def defect() -> InternalError:
+def internal_error() -> InternalError:
     """Logs the exception that is being handled, and returns the error to send instead."""
     _log.exception("bug while handling a request")
     return InternalError("internal error in the node; its log has the details")

@@ -12,10 +12,10 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.in_flight import InFlight
 from cacheservice.rpc.requests import (
-    Arrivals,
     DirectStream,
     LateRequests,
     MaybePending,
+    QueueDelayEstimator,
     Refusal,
     Watch,
     never,
@@ -25,8 +25,8 @@ from cacheservice.rpc.requests import (
 class Streams:
     """Serves streams until their callers end them, or `close` does."""
 
-    def __init__(self, arrivals: Arrivals | None = None) -> None:
-        self._arrivals = arrivals or Arrivals()
+    def __init__(self, arrivals: QueueDelayEstimator | None = None) -> None:
+        self._arrivals = arrivals or QueueDelayEstimator()
         self._open: InFlight[DirectStream] = InFlight()
         self._timers: dict[DirectStream, asyncio.TimerHandle] = {}
         """Timers that end streams at their deadlines. Few streams have one."""
@@ -63,7 +63,7 @@ class Streams:
             loop = asyncio.get_running_loop()
             if buffers is not None:
                 call.share.move(buffers)
-            call.is_patient = True
+            call.waits_for_memory = True
             call.respond()
             stream = DirectStream(
                 call,

@@ -65,7 +65,7 @@ from cacheservice.server.peers.other_replicas import OtherReplicas
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.process.learning import LearningThread
 from cacheservice.server.process.memory import NodeBuffers, settle_collector
-from cacheservice.server.process.supervision import for_ever
+from cacheservice.server.process.supervision import supervise
 from cacheservice.server.process.upkeep import keep_memory, keep_store
 from cacheservice.server.readiness import Readiness
 from cacheservice.server.reflection import FIRST, SERVICES, add_reflection
@@ -232,7 +232,7 @@ class NodeServer:
         )
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "store": partial(keep_store, self._node.shard, clock),
-            "catching up": self._node.keep_others_up,
+            "catching up": self._node.run_hinted_handoff,
             "handoff": self._node.handoff.run,
             "hot copies": self._node.hot_copies.run,
             "topics": self._topics.topics.run,
@@ -243,7 +243,7 @@ class NodeServer:
         if self._access.is_limited:
             loops["access"] = partial(self._access.run, self._server.end_calls, self._channels.end_refused)
             loops["quotas"] = Quotas(store, clock, self._access.quotas, self._access.evicted).run
-        self._loops = [asyncio.create_task(for_ever(name, work)) for name, work in loops.items()]
+        self._loops = [asyncio.create_task(supervise(name, work)) for name, work in loops.items()]
         return address
 
     async def join(self) -> None:
@@ -297,7 +297,7 @@ class NodeServer:
         """Treats all memory of the process as this node's, and keeps it within its limit."""
         settle_collector()
         store = self._node.shard.store
-        keeping = for_ever("memory", partial(keep_memory, store, self._buffers))
+        keeping = supervise("memory", partial(keep_memory, store, self._buffers))
         self._loops.append(asyncio.create_task(keeping))
 
     async def drain(self, seconds: float) -> Drained:

@@ -54,10 +54,10 @@ class _ReadPreferenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadPr
     READ_PREFERENCE_UNSPECIFIED: _ReadPreference.ValueType  # 0
     """As OWNER."""
     READ_PREFERENCE_OWNER: _ReadPreference.ValueType  # 1
-    """The key's first owner; another one only while that gives no answer."""
+    """The key's primary; another one only while that gives no answer."""
     READ_PREFERENCE_NEAREST: _ReadPreference.ValueType  # 2
     """The called node, if it is any of the key's owners; if it is none, an owner in its zone. A replica that
-    lacks the entry, or may have missed writes because it was away, asks the first owner, so a MISS is as
+    lacks the entry, or may have missed writes because it was away, asks the primary, so a MISS is as
     good as with OWNER. What was written or removed in the last moments, or while the replica could not be
     reached, may not be seen yet.
     """
@@ -68,10 +68,10 @@ class ReadPreference(_ReadPreference, metaclass=_ReadPreferenceEnumTypeWrapper):
 READ_PREFERENCE_UNSPECIFIED: ReadPreference.ValueType  # 0
 """As OWNER."""
 READ_PREFERENCE_OWNER: ReadPreference.ValueType  # 1
-"""The key's first owner; another one only while that gives no answer."""
+"""The key's primary; another one only while that gives no answer."""
 READ_PREFERENCE_NEAREST: ReadPreference.ValueType  # 2
 """The called node, if it is any of the key's owners; if it is none, an owner in its zone. A replica that
-lacks the entry, or may have missed writes because it was away, asks the first owner, so a MISS is as
+lacks the entry, or may have missed writes because it was away, asks the primary, so a MISS is as
 good as with OWNER. What was written or removed in the last moments, or while the replica could not be
 reached, may not be seen yet.
 """
@@ -249,7 +249,7 @@ Global___TouchOutcome: _TypeAlias = TouchOutcome  # noqa: Y015
 class LeaseOptions(_message.Message):
     """Asks, along with a read, to be the one who loads the value from its origin: one caller at a time is given
     the lease of a key (Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013), the others wait for its
-    Set, or go on with the stale value. Such reads are answered by the key's first owner, whatever their
+    Set, or go on with the stale value. Such reads are answered by the key's primary, whatever their
     read_preference.
     """
 
@@ -329,7 +329,7 @@ class GetRequest(_message.Message):
     """
     read_preference: Global___ReadPreference.ValueType
     """Which node answers; OWNER by default. With NEAREST a replica whose version is below known_version leaves
-    the answer to the first owner.
+    the answer to the primary.
     """
     @_builtins.property
     def lease(self) -> Global___LeaseOptions:
@@ -409,7 +409,7 @@ class GetResponse(_message.Message):
     hops: _builtins.int
     """How many nodes passed the request on before that one: 0 when the called node answered itself."""
     from_replica: _builtins.bool
-    """True: that node is not the key's first owner, whether it was preferred or that one gave no answer. What
+    """True: that node is not the key's primary, whether it was preferred or that one gave no answer. What
     was written in the last moments may be missing.
     """
     held_bytes: _builtins.int

@@ -228,7 +228,7 @@ Global___CollectionState: _TypeAlias = CollectionState  # noqa: Y015
 @_typing.final
 class CopyTerms(_message.Message):
     """What a near cache needs to keep the answer to a read, until Watch tells of a higher version of the key. It does not
-    cover the members' own values. Only the key's first owner sends it, of a collection that exists. Nodes of earlier
+    cover the members' own values. Only the key's primary sends it, of a collection that exists. Nodes of earlier
     versions never do.
     """
 

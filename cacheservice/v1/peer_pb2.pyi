@@ -1589,7 +1589,7 @@ class TopicsRequest(_message.Message):
 
     @_builtins.property
     def hand_back(self) -> Global___TopicPositions:
-        """Topics whose messages the sender has numbered, although the receiver is their first owner: because the rings
+        """Topics whose messages the sender has numbered, although the receiver is their primary: because the rings
         differed, or the receiver did not answer. Its subscribers may have missed these. Idempotent.
         """
 

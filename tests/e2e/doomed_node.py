@@ -61,6 +61,6 @@ def _die() -> None:
 if __name__ == "__main__":
     sys.addaudithook(_watch)
     # A busy disk takes seconds for an fsync, and no journal can keep its promise of a second then. What a
-    # killed process has written stays anyway; tests/unit/server/persistence/test_power_cut.py is about the fsync.
+    # killed process has written stays anyway; test_power_cut.py tests the fsync.
     patch("os.fsync", lambda _: time.sleep(SYNC_SECONDS)).start()
     main()

@@ -96,7 +96,7 @@ class Loss:
     entries: int
     of: int
     without_room: int
-    """How many entries did not fit into their first owner's memory while a pod was away."""
+    """How many entries did not fit into their primary's memory while a pod was away."""
     share_of_reads: float
     """Of all reads, those that ask for one of the lost entries."""
 
@@ -142,9 +142,9 @@ def _lost_by_update(pods: StatefulSet, objects: Sequence[Object], keys: Sequence
 
 
 def _without_room(held: dict[str, set[str]]) -> int:
-    """How many entries are too many for their first owner, while the pod that is missed most is away.
+    """How many entries are too many for their primary, while the pod that is missed most is away.
 
-    The pods' shares of the ring differ, and room on another pod is of no use: reads go to the first owner.
+    The pods' shares of the ring differ, and room on another pod is of no use: reads go to the primary.
     """
     room = max(map(len, held.values()))
     keys = {key for some in held.values() for key in some}
@@ -165,7 +165,7 @@ def _held(pods: StatefulSet, keys: Sequence[str]) -> dict[str, set[str]]:
 
 
 def _found(held: dict[str, set[str]]) -> set[str]:
-    """The keys that a reader finds: those that their first owner has."""
+    """The keys that a reader finds: those that their primary has."""
     ring = Ring(map(RingMember, held))
     return {key for node_id, keys in held.items() for key in keys if ring.owners(key, 1) == (node_id,)}
 

@@ -93,7 +93,7 @@ def test_a_closed_client_connects_again(shared_cluster: ClusterProcesses) -> Non
     assert client_threads() <= before
 
 
-def test_closing_waits_for_calls_under_way(shared_cluster: ClusterProcesses) -> None:
+def test_closing_waits_for_calls_in_flight(shared_cluster: ClusterProcesses) -> None:
     cache = SyncClient(shared_cluster.addresses, timeout=10)
     with ThreadPoolExecutor(16) as pool:
         calls = [pool.submit(cache.set, f"sync:{number}", b"v") for number in range(500)]

@@ -11,7 +11,7 @@ from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
     Delete,
-    DeleteAnswer,
+    DeleteResult,
     ReadCollection,
 )
 from cacheservice.server.codecs import collections as codec
@@ -130,7 +130,7 @@ class CollectionClient(ModelClient):
         if node is not None:
             self.confirmed[key].clear()
             answer = await self._execute(node, Delete(key))
-            assert answer is None or isinstance(answer, DeleteAnswer | Exception)
+            assert answer is None or isinstance(answer, DeleteResult | Exception)
 
 
 def check_collections(world: World, clients: list[CollectionClient]) -> None:

@@ -10,16 +10,16 @@ from random import Random
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.batches import Batches
 from cacheservice.node.operations import (
-    Answer,
     Delete,
-    DeleteAnswer,
+    DeleteResult,
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     Operation,
     ReadCollection,
+    Result,
     Set,
-    SetAnswer,
+    SetResult,
     WriteCollection,
 )
 from cacheservice.node.routing import MAX_HOPS
@@ -93,7 +93,7 @@ class ModelClient:
         """What the node finds; Violation when it should not."""
         may_miss, may_be_old = self._world.may_miss, self._world.may_be_old
         answer = await self._execute(node, Get(key))
-        if not isinstance(answer, GetAnswer):
+        if not isinstance(answer, GetResult):
             return None
         found = None if answer.outcome is GetOutcome.MISS else bytes(answer.value)
         is_strict = self._is_strict and not may_be_old
@@ -112,8 +112,8 @@ class ModelClient:
         tags = (f"{self.name}-{self._random.choice(TAGS)}",) if self._random.random() < 0.5 else ()
         self._tags[value] = tags
         answer = await self._execute(node, Set(key, value, tags=tags))
-        is_sure = isinstance(answer, SetAnswer) and answer.replicas >= 2
-        if isinstance(answer, SetAnswer):
+        is_sure = isinstance(answer, SetResult) and answer.replicas >= 2
+        if isinstance(answer, SetResult):
             self.weak += not is_sure
             self.versions[key] = max(self.versions.get(key, 0), answer.version if is_sure else 0)
         self._note(key, value, is_sure=is_sure)
@@ -121,7 +121,7 @@ class ModelClient:
     async def _delete(self, node: SimNode, key: str) -> None:
         answer = await self._execute(node, Delete(key))
         # A removal does not say on how many nodes it is: it counts as sure in quiet times only.
-        is_sure = isinstance(answer, DeleteAnswer) and self._world.is_whole()
+        is_sure = isinstance(answer, DeleteResult) and self._world.is_whole()
         self._note(key, None, is_sure=is_sure)
 
     async def _invalidate(self, node: SimNode) -> None:
@@ -167,18 +167,18 @@ class ModelClient:
         self._world.note(f"{_shown(operation)} at {node.node_id}: {_shown(answer)}")
         return answer
 
-    async def _done(self, node: SimNode, operation: Operation) -> list[Answer]:
+    async def _done(self, node: SimNode, operation: Operation) -> list[Result]:
         """By itself, or, if it is plain, as a batch of columns."""
         by_columns = self._random.random() < 0.5
         match operation:
             case Get(key) if by_columns:
                 reads = await there(Batches(node.node).get([key], TIMEOUT_MS))
                 assert reads.versions is not None
-                read = GetAnswer(GetOutcome(reads.outcomes[0] or 1), reads.values[0], reads.versions[0])
+                read = GetResult(GetOutcome(reads.outcomes[0] or 1), reads.values[0], reads.versions[0])
                 return [reads.errors.get(0, read)]
             case Set(key, value, tags=()) if by_columns:
                 writes = await there(Batches(node.node).set([key], [bytes(value)], [], [], TIMEOUT_MS))
-                return [writes.errors.get(0, SetAnswer(True, writes.versions[0], writes.replicas[0]))]
+                return [writes.errors.get(0, SetResult(True, writes.versions[0], writes.replicas[0]))]
             case _:
                 return await node.serve(operation, TIMEOUT_MS)
 
@@ -222,7 +222,7 @@ def _shown(what: object) -> str:
             return f"delete {key}"
         case ReadCollection() | WriteCollection():
             return f"{type(what.request).__name__} {what.request}".replace("\n", " ")
-        case GetAnswer():
+        case GetResult():
             return f"{what.value!r}, version {what.version}, from {what.served_by} by {what.hops} hops"
         case _:
             return str(what)

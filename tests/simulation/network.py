@@ -44,8 +44,8 @@ class Network:
         await asyncio.sleep(min(delay_ms, timeout_ms) / 1_000)
         if lost or (source, destination) in self.cut or destination in self.hung or source in self.hung:
             await asyncio.sleep(max(0.0, timeout_ms - delay_ms) / 1_000)
-            raise PeerUnreachable(destination, "timed out", maybe_done=True)
+            raise PeerUnreachable(destination, "timed out", maybe_executed=True)
         host = self.hosts.get(destination)
         if host is None:
-            raise PeerUnreachable(destination, "refused", maybe_done=False)
+            raise PeerUnreachable(destination, "refused", maybe_executed=False)
         return host

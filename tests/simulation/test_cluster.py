@@ -10,12 +10,12 @@ import pytest
 from cacheservice.membership import State
 from cacheservice.node.operations import (
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     Increment,
-    IncrementAnswer,
+    IncrementResult,
     Set,
-    SetAnswer,
+    SetResult,
 )
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.virtual_time import run
@@ -99,7 +99,7 @@ def test_losing_a_node_loses_no_acknowledged_write_and_fails_no_request(seed: in
         async def write(key: str, value: bytes) -> None:
             via = world.rng.choice([node for node in nodes if node.node_id != "n3"])
             [answer] = await via.node.execute([Set(key, value)], timeout_ms=TIMEOUT_MS)
-            assert isinstance(answer, SetAnswer), answer
+            assert isinstance(answer, SetResult), answer
             assert answer.stored
             latest[key] = value
             replicas[key] = answer.replicas
@@ -116,13 +116,13 @@ def test_losing_a_node_loses_no_acknowledged_write_and_fails_no_request(seed: in
         for key in entries:
             via = world.rng.choice([node for node in nodes if node.node_id != "n3"])
             [answer] = await via.node.execute([Get(key)], timeout_ms=TIMEOUT_MS)
-            assert isinstance(answer, GetAnswer), answer
+            assert isinstance(answer, GetResult), answer
             assert answer.outcome is GetOutcome.HIT, key
             assert answer.value == latest[key]
         await world.until_whole(20)
         answers = await nodes[0].node.execute([Get(key) for key in entries], timeout_ms=TIMEOUT_MS)
         expected = [latest[key] for key in entries]
-        assert [answer.value for answer in answers if isinstance(answer, GetAnswer)] == expected
+        assert [answer.value for answer in answers if isinstance(answer, GetResult)] == expected
 
     simulate(seed, 4, scenario, skew_ms=500)
 
@@ -136,14 +136,14 @@ def test_a_node_that_hung_for_a_while_does_not_bring_back_what_it_missed(seed: i
         paused = world.nodes["n3"]
         world.network.hung.add(paused.address)
         answers = await via.execute([Set(key, b"new") for key in keys], timeout_ms=TIMEOUT_MS)
-        assert all(isinstance(answer, SetAnswer) and answer.stored for answer in answers)
+        assert all(isinstance(answer, SetResult) and answer.stored for answer in answers)
         await asyncio.sleep(2)
         world.network.hung.clear()
         await asyncio.sleep(5)
         await world.until_whole(30)
         for node in world.nodes.values():
             answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
-            values = {answer.value for answer in answers if isinstance(answer, GetAnswer)}
+            values = {answer.value for answer in answers if isinstance(answer, GetResult)}
             assert values == {b"new"}
 
     simulate(seed, 4, scenario)
@@ -178,7 +178,7 @@ def test_a_node_that_comes_back_empty_serves_what_its_replicas_hold(seed: int) -
         await world.until_whole(20)
         for node in world.nodes.values():
             answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
-            assert [answer.value for answer in answers if isinstance(answer, GetAnswer)] == [b"v"] * 60
+            assert [answer.value for answer in answers if isinstance(answer, GetResult)] == [b"v"] * 60
 
     simulate(seed, 4, scenario)
 
@@ -191,7 +191,7 @@ def test_an_increment_is_never_done_twice(seed: int) -> None:
         sure = unsure = 0
         for _ in range(100):
             [answer] = await via.serve(Increment("counter", 1), TIMEOUT_MS)
-            if isinstance(answer, IncrementAnswer):
+            if isinstance(answer, IncrementResult):
                 sure += 1
                 assert answer.value <= sure + unsure
             else:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cacheservice.node.operations import CollectionOutcome, Get, GetAnswer
+from cacheservice.node.operations import CollectionOutcome, Get, GetResult
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.test_collections import simulate
@@ -35,7 +35,7 @@ async def call(world: World, request: Any, *, reaches_owner: bool = True) -> Any
 async def begin_load(world: World) -> pb.SetAddRequest:
     """Takes the lease, and returns the request that ends the load."""
     [answer] = await world.nodes["n1"].node.execute([Get(KEY, lease=True)], timeout_ms=TIMEOUT_MS)
-    assert isinstance(answer, GetAnswer)
+    assert isinstance(answer, GetResult)
     assert answer.lease is not None
     return pb.SetAddRequest(
         key=KEY, members=["old"], terms=pb.CollectionTerms(lease_token=answer.lease.token)

@@ -43,7 +43,7 @@ class Chaos:
         self._world = world
         self._random = random
         self._names = len(world.nodes)
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._in_flight: set[asyncio.Task[None]] = set()
 
     async def of_topology(self) -> None:
         """Crashes and stops, one at a time and only when the cluster is whole; between them nodes come and go
@@ -69,8 +69,8 @@ class Chaos:
             names = list(self._world.nodes)
             for name in names[: self._random.randint(1, 2 * len(names))]:
                 self._begin(partial(self._roll, name))
-                while self._under_way:
-                    await asyncio.wait(self._under_way)
+                while self._in_flight:
+                    await asyncio.wait(self._in_flight)
             if self._random.random() < 0.5:
                 await self._settled()
                 await self._crash()
@@ -96,15 +96,15 @@ class Chaos:
             await self._settled()
 
     async def end(self) -> None:
-        while self._under_way:
-            await asyncio.wait(self._under_way)
+        while self._in_flight:
+            await asyncio.wait(self._in_flight)
         self._world.network.cut.clear()
         self._world.network.loss = 0
         await self._settled()
 
     async def _settled(self) -> None:
-        while self._under_way:
-            await asyncio.wait(self._under_way)
+        while self._in_flight:
+            await asyncio.wait(self._in_flight)
         await self._world.until_whole(QUIET_SECONDS)
         await asyncio.sleep(self._random.uniform(0, 2))
 
@@ -113,8 +113,8 @@ class Chaos:
             await act()
 
         task = asyncio.create_task(doing())
-        self._under_way.add(task)
-        task.add_done_callback(self._under_way.discard)
+        self._in_flight.add(task)
+        task.add_done_callback(self._in_flight.discard)
 
     def _victim(self) -> SimNode | None:
         open_nodes = [node for node in self._world.nodes.values() if node.is_open]

@@ -50,7 +50,7 @@ async def full_world() -> World:
 
 
 def hit_ratio(world: World) -> float:
-    """Of reads by the same law, from what the first owner of each key holds."""
+    """Of reads by the same law, from what the primary of each key holds."""
     ring = next(iter(world.nodes.values())).ring
     shares = zip(KEYS, WEIGHTS, [0, *WEIGHTS], strict=False)
     held = [
@@ -80,7 +80,7 @@ def test_a_rolling_update_costs_no_hits_though_memory_is_full() -> None:
 
 
 def fill_tightly(world: World, entry: Entry, most: int) -> list[str]:
-    """Stores keys until a node would be the first owner of `most` without n3; second copies take the rest."""
+    """Stores keys until a node would be the primary of `most` without n3; second copies take the rest."""
     ring = world.nodes["n1"].ring
     keys: list[str] = []
     due: Counter[str] = Counter()
@@ -90,12 +90,12 @@ def fill_tightly(world: World, entry: Entry, most: int) -> list[str]:
     for place in (0, 1):
         for key in keys:
             shard = world.nodes[ring.owners(key, 2)[place]].node.shard
-            shard.take_in(Change.of(key, entry), if_room=True, cold=True)
+            shard.accept_handoff(Change.of(key, entry), if_room=True, cold=True)
     return keys
 
 
 @pytest.mark.parametrize("value_bytes", [100, 4_000])
-def test_nothing_is_lost_if_each_first_owner_has_just_enough_room(value_bytes: int) -> None:
+def test_nothing_is_lost_if_each_primary_has_just_enough_room(value_bytes: int) -> None:
     """Almost every second copy has to go for that, though the last ones are hard to find."""
     entry = Entry(bytes(value_bytes), 1, 0)
 

@@ -15,14 +15,14 @@ import pytest
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.operations import (
-    Answer,
     Delete,
-    DeleteAnswer,
+    DeleteResult,
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     Operation,
     Release,
+    Result,
     Set,
 )
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
@@ -42,7 +42,7 @@ LEASE_SECONDS = 11.0
 NO_ANSWER = (None,)
 HOUR_MS = 3_600_000
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class Origin:
@@ -111,7 +111,7 @@ class Caller:
         floor = self._origin.floor[key]
         read = Get(key, lease=True)
         [answer] = await self._on(node, self._read(node, read)) or NO_ANSWER
-        if not isinstance(answer, GetAnswer):
+        if not isinstance(answer, GetResult):
             self.unanswered += 1
             return None
         self.found[answer.outcome] += 1
@@ -126,7 +126,7 @@ class Caller:
         self._origin.values[key] += 1
         reached = self._origin.values[key]
         if self._random.random() < 0.5:
-            is_sure = isinstance(await self._do(node, Delete(key)), DeleteAnswer)
+            is_sure = isinstance(await self._do(node, Delete(key)), DeleteResult)
         else:
             kind, pattern = self._random.choice(((FenceKind.TAG, f"t-{key}"), (FenceKind.PREFIX, key)))
             removed = await self._on(node, node.node.invalidations.invalidate(kind, pattern, 1_000))
@@ -144,7 +144,7 @@ class Caller:
         ]
         return self._random.choice(running) if running else None
 
-    async def _read(self, node: SimNode, read: Get) -> list[Answer]:
+    async def _read(self, node: SimNode, read: Get) -> list[Result]:
         answers = await node.node.execute([read], timeout_ms=TIMEOUT_MS)
         return await node.node.await_leases([read], answers, WAIT_MS, WAIT_MS + TIMEOUT_MS)
 
@@ -163,13 +163,13 @@ class Caller:
         self._world.note(f"{key}: loaded {value}, {filled}")
         return value
 
-    async def _do(self, node: SimNode | None, operation: Operation) -> Answer | None:
+    async def _do(self, node: SimNode | None, operation: Operation) -> Result | None:
         if node is None:
             return None
         done = await self._on(node, node.node.execute([operation], timeout_ms=TIMEOUT_MS))
         return done[0] if done else None
 
-    async def _on(self, node: SimNode, work: Coroutine[Any, Any, Result]) -> Result | None:
+    async def _on(self, node: SimNode, work: Coroutine[Any, Any, T]) -> T | None:
         """What the node's work comes to; None when the node goes, stands still or errs before it is done."""
         task = node.spawn(work)
         done, _ = await asyncio.wait((task,), timeout=PATIENCE_SECONDS)

@@ -9,13 +9,13 @@ import pytest
 
 from cacheservice.node.operations import (
     Delete,
-    DeleteAnswer,
+    DeleteResult,
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     Operation,
     Set,
-    SetAnswer,
+    SetResult,
 )
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
@@ -50,7 +50,7 @@ class SimClient:
                 continue
             [answer] = await via.serve(operation, TIMEOUT_MS)
             outcome = value if isinstance(operation, Set) else None
-            if isinstance(answer, SetAnswer | DeleteAnswer):
+            if isinstance(answer, SetResult | DeleteResult):
                 self.possible[key] = {outcome}
             else:
                 self.possible.setdefault(key, {None}).add(outcome)
@@ -92,7 +92,7 @@ async def scenario(seed: int, skew_ms: int) -> list[str]:
             seen = set()
             for node in world.nodes.values():
                 [answer] = await node.node.execute([Get(key)], timeout_ms=TIMEOUT_MS)
-                assert isinstance(answer, GetAnswer)
+                assert isinstance(answer, GetResult)
                 seen.add(None if answer.outcome is GetOutcome.MISS else answer.value)
             assert len(seen) == 1, f"{key}: nodes answer {seen}"
             assert skew_ms or seen <= possible, f"{key}: {seen} is none of {possible}"

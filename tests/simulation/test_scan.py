@@ -20,7 +20,7 @@ class Hanging:
 
     async def scan(self, node_id: str, *_: object, timeout_ms: int) -> ScanResponse:
         await asyncio.sleep(timeout_ms / 1_000)
-        raise PeerUnreachable(node_id, "hangs", maybe_done=True)
+        raise PeerUnreachable(node_id, "hangs", maybe_executed=True)
 
 
 @pytest.mark.parametrize("timeout_ms", [500, 1_000, 2_000, 5_000])

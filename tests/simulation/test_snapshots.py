@@ -8,7 +8,7 @@ from itertools import compress
 
 import pytest
 
-from cacheservice.node.operations import Delete, Get, GetAnswer, GetOutcome, Increment, Set, SetAnswer
+from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Increment, Set, SetResult
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
@@ -58,17 +58,17 @@ async def write(world: World, keys: Sequence[str], value: bytes, tags: tuple[str
     compresses = world.namespaces.any_compressed
     writes = [Set(key, value + padding(key) if compresses else value, tags=tags) for key in keys]
     answers = await via.execute(writes, timeout_ms=TIMEOUT_MS)
-    assert all(isinstance(answer, SetAnswer) and answer.stored for answer in answers), answers
+    assert all(isinstance(answer, SetResult) and answer.stored for answer in answers), answers
     assert any(node.node.shard.compression.in_use() for node in world.nodes.values()) == compresses
 
 
 async def read(node: SimNode, keys: Sequence[str] = KEYS) -> list[bytes | None]:
     answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
-    assert all(isinstance(answer, GetAnswer) for answer in answers), answers
+    assert all(isinstance(answer, GetResult) for answer in answers), answers
     return [
         bytes(answer.value).removesuffix(padding(key)) if answer.outcome is GetOutcome.HIT else None
         for key, answer in zip(keys, answers, strict=True)
-        if isinstance(answer, GetAnswer)
+        if isinstance(answer, GetResult)
     ]
 
 

@@ -15,7 +15,7 @@ from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.pubsub.transport import Interest
 from tests.simulation.world import SimNode, World
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class TopicNode(SimNode):
@@ -67,14 +67,14 @@ class SimTransport:
     ) -> None:
         await self._ask(node_id, timeout_ms, lambda topics: topics.owner.hand_back(positions))
 
-    async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Topics], Result]) -> Result:
-        async def there(node: Node) -> Result:
+    async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Topics], T]) -> T:
+        async def there(node: Node) -> T:
             host = next(host for host in self._node.world.nodes.values() if host.node is node)
             assert isinstance(host, TopicNode)
             assert host.topics is not None
             return work(host.topics)
 
-        ask: Callable[..., Awaitable[Result]] = self._node._call
+        ask: Callable[..., Awaitable[T]] = self._node._call
         return await ask(node_id, timeout_ms, there)
 
 

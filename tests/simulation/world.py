@@ -34,7 +34,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.forwarding import Forwarding
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Answer, Change, Operation
+from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads, Row, Writes
@@ -54,7 +54,7 @@ NO_NAMESPACES = Namespaces()
 SAMPLE_BYTES = 1_500
 """From so much a dictionary is learned, because clients write little."""
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class SimNode:
@@ -124,14 +124,14 @@ class SimNode:
         self.spawn(self.node.hot_copies.run())
         self.spawn(self._keep_dictionaries())
 
-    async def serve(self, operation: Operation, timeout_ms: int) -> list[Answer]:
+    async def serve(self, operation: Operation, timeout_ms: int) -> list[Result]:
         """Executes a client's operation, as servers do."""
         done = self.node.begin((operation,), timeout_ms)
         return await there(self.forwarding.begin(operation, timeout_ms) if done is None else done)
 
     def forward(
         self, node_id: str, operations: Sequence[Operation], **options: Any
-    ) -> asyncio.Task[list[Answer]]:
+    ) -> asyncio.Task[list[Result]]:
         return self.spawn(self._forward(node_id, operations, **options))
 
     async def _forward(
@@ -143,8 +143,8 @@ class SimNode:
         unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
-    ) -> list[Answer]:
-        async def work(node: Node) -> list[Answer]:
+    ) -> list[Result]:
+        async def work(node: Node) -> list[Result]:
             done = node.begin(operations, timeout_ms, unreachable)
             if done is not None:
                 return await there(done)
@@ -172,7 +172,7 @@ class SimNode:
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda node: node.replica.take_copies(changes, self.node_id, epoch, timeout_ms),
+            lambda node: node.replica.apply_replicated(changes, self.node_id, epoch, timeout_ms),
         )
 
     async def fetch(
@@ -199,7 +199,7 @@ class SimNode:
         timeout_ms: int,
     ) -> list[int]:
         take = partial(
-            Replica.take_in,
+            Replica.accept_handoff,
             if_room=if_room,
             may_be_old=may_be_old,
             sender_entries=sender_entries,
@@ -221,10 +221,8 @@ class SimNode:
             node_id, timeout_ms, lambda node: node.handed_over(self.node_id, ring_epoch, absences)
         )
 
-    async def _ask(
-        self, node_id: str, timeout_ms: int, work: Callable[[Node], MaybeDeferred[Result]]
-    ) -> Result:
-        async def at_once(node: Node) -> Result:
+    async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Node], MaybeDeferred[T]]) -> T:
+        async def at_once(node: Node) -> T:
             return await there(work(node))
 
         return await self._call(node_id, timeout_ms, at_once)
@@ -247,18 +245,18 @@ class SimNode:
         for task in [*self.tasks, *self.forwarding.taken_over]:
             task.cancel()
 
-    async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[Result]]) -> Result:
+    async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
         """Has the node do the work, which it does even if this one no longer waits for it."""
         host = await self._reach(node_id, timeout_ms)
 
-        async def work_there() -> Result:
+        async def work_there() -> T:
             await self.world.network.running(host.address)
             return await work(host.node)
 
         task = host.spawn(work_there())
         done, _ = await asyncio.wait((task,), timeout=timeout_ms / 1_000)
         if not done or task.cancelled():
-            raise PeerUnreachable(node_id, "gave no answer", maybe_done=True)
+            raise PeerUnreachable(node_id, "gave no answer", maybe_executed=True)
         await self._answer(host, node_id, timeout_ms)
         return task.result()
 
@@ -270,14 +268,14 @@ class SimNode:
     async def _reach(self, node_id: str, timeout_ms: int) -> SimNode:
         address = self.addresses.get(node_id)
         if address is None:
-            raise PeerUnreachable(node_id, "unknown", maybe_done=False)
+            raise PeerUnreachable(node_id, "unknown", maybe_executed=False)
         return await self.world.network.travel(self.address, address, timeout_ms)
 
     async def _answer(self, host: SimNode, node_id: str, timeout_ms: int) -> None:
         try:
             await self.world.network.travel(host.address, self.address, timeout_ms)
         except PeerUnreachable as failure:
-            raise PeerUnreachable(node_id, str(failure), maybe_done=True) from None
+            raise PeerUnreachable(node_id, str(failure), maybe_executed=True) from None
 
     async def drain(self, seconds: float) -> None:
         """What server/app.py does when it is told to stop."""
@@ -321,7 +319,7 @@ class SimNode:
         if self.core.local.phase is Phase.WARMING:
             self.handle(Serve())
 
-    def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Work of this node, which ends with it."""
         task = asyncio.create_task(work)
         self.tasks.add(task)
@@ -380,7 +378,7 @@ class SimNode:
             await self.world.network.running(send.address)
             host.handle(Received("sim", sender, send.to_node, send.message))
         except PeerUnreachable as failure:
-            if not failure.maybe_done:
+            if not failure.maybe_executed:
                 self.handle(SendFailed(send.to_node))
         except CacheServiceError:
             self.handle(SendFailed(send.to_node))

@@ -227,7 +227,7 @@ def test_weight_is_a_share() -> None:
 
 
 @given(st.lists(st.text(min_size=1, max_size=5), max_size=20))
-def test_a_node_owns_keys_when_it_is_the_first_owner_of_each(keys: list[str]) -> None:
+def test_a_node_owns_keys_when_it_is_the_primary_of_each(keys: list[str]) -> None:
     ring = Ring(map(RingMember, "abc"))
     for node_id in "abcd":
         owned = [key for key in keys if ring.owners(key, 2)[0] == node_id]

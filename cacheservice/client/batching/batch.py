@@ -224,7 +224,7 @@ def values_in(columns: pb.GetResultColumns) -> list[bytes | None]:
 class HotReadBatch(ReadBatch):
     """Reads that any owner of a key may answer, for hot keys and hedged requests.
 
-    They are a kind of their own, because a replica may have to ask the first owner, and other reads should
+    They are a kind of their own, because a replica may have to ask the primary, and other reads should
     not wait for that.
     """
 

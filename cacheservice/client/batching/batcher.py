@@ -26,7 +26,7 @@ from cacheservice.client.batching.open_batches import (
     OpenSharedReads,
     OpenWrites,
 )
-from cacheservice.client.batching.operations import LookupBatch, OnceBatch, OperationBatch
+from cacheservice.client.batching.operations import LookupBatch, NonIdempotentBatch, OperationBatch
 from cacheservice.client.batching.reads import GiveBack, LeasedRead, LeasedReadBatch, Sharers
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import Overloaded
@@ -46,7 +46,7 @@ LEAST_KEYS: Final = 16
 _KINDS_OF_READS: Final = 4
 _WRITES: Final = 4
 _REMOVALS: Final = 5
-_PLACES: Final[dict[type[OperationBatch], int]] = {LookupBatch: 3, OperationBatch: 6, OnceBatch: 7}
+_PLACES: Final[dict[type[OperationBatch], int]] = {LookupBatch: 3, OperationBatch: 6, NonIdempotentBatch: 7}
 """Places of these batches among the open ones, which are in the order in which they leave."""
 
 
@@ -82,7 +82,7 @@ class Batcher:
             self._writes,
             self._removals,
             operations[OperationBatch],
-            operations[OnceBatch],
+            operations[NonIdempotentBatch],
         )
         """Open batches in the order in which they leave. The first four only read."""
         self._changed: dict[str, int] = {}
@@ -236,8 +236,8 @@ class Batcher:
         self,
         small: bool,
         large: bool,
-        under_way: int,
-        under_way_large: int = 0,
+        in_flight: int,
+        in_flight_large: int = 0,
         *,
         is_changing: bool = False,
         is_fed: bool = False,
@@ -247,7 +247,7 @@ class Batcher:
         `small` allows a combined batch, `large` that of a multi-key operation; if both are allowed and
         waiting, they take turns.
 
-        `under_way` and `under_way_large` are the numbers of operations in flight in batches of either class.
+        `in_flight` and `in_flight_large` are the numbers of operations in flight in batches of either class.
         About half of all operations should be in flight, so that the node and the client are both busy.
 
         `is_changing` tells whether changes are in flight. With several nodes, further ones are then
@@ -259,13 +259,13 @@ class Batcher:
         """
         if small and not self._small:
             if self.is_alone:
-                self._seal_half(under_way)
+                self._seal_half(in_flight)
             elif is_changing:
                 self._seal_reads()
             else:
                 self.seal()
         if large and self._large and (self._large_is_next or not (small and self._small)):
-            batch = self._take_large(under_way_large, is_fed=is_fed)
+            batch = self._take_large(in_flight_large, is_fed=is_fed)
             if batch is not None:
                 self._large_is_next = False
                 return [batch]
@@ -283,7 +283,7 @@ class Batcher:
         """Records the size of a value, from time to time, so that reads can be cut to ANSWER_BYTES."""
         self._bytes_a_read += (size - self._bytes_a_read) / 8
 
-    def _take_large(self, under_way: int, *, is_fed: bool) -> Batch | None:
+    def _take_large(self, in_flight: int, *, is_fed: bool) -> Batch | None:
         """Returns the first multi-key batch; joins reads with those behind it, up to half of all operations.
 
         Returns None while reads are being collected; see `take`.
@@ -297,10 +297,10 @@ class Batcher:
             return first.select(range(most))
         waiting = sum(len(batch.keys) for batch in self._large)
         has_room = waiting + len(first.keys) <= most
-        if is_fed and under_way > waiting and has_room and all(map(first.joins, self._large)):
+        if is_fed and in_flight > waiting and has_room and all(map(first.joins, self._large)):
             return None
         self._large.popleft()
-        most = min(most, (under_way + waiting + 1) // 2)
+        most = min(most, (in_flight + waiting + 1) // 2)
         reads, size = [first], len(first.keys)
         while self._large and size + len(self._large[0].keys) <= most:
             batch = self._large[0]
@@ -316,10 +316,10 @@ class Batcher:
             while batch:
                 self._small.append(batch.take(MAX_COMBINED))
 
-    def _seal_half(self, under_way: int) -> None:
+    def _seal_half(self, in_flight: int) -> None:
         batches = [batch for batch in self._open if batch]
         waiting = sum(len(batch) for batch in batches)
-        half = max(LEAST_KEYS, (under_way + waiting + 1) // 2)
+        half = max(LEAST_KEYS, (in_flight + waiting + 1) // 2)
         if len(batches) == 1 and waiting > half and batches[0] in (self._reads, self._leased):
             self._small.append(batches[0].take(half))
         else:

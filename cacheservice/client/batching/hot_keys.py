@@ -10,9 +10,9 @@ from random import random
 MAX_HOT = 1_000
 """Maximum number of keys. A node reports at most 40; the keys reported longest ago are forgotten first."""
 COMPANY = 3.0
-"""If at least this many callers share each read on average, a hot key is read only from its first owner.
+"""If at least this many callers share each read on average, a hot key is read only from its primary.
 
-They share one row, so the first owner hardly notices more of them. Another owner would only mean more
+They share one row, so the primary hardly notices more of them. Another owner would only mean more
 batches.
 """
 _FADING = 1 / 8
@@ -57,7 +57,7 @@ class KnownHotKeys:
     def lot(self, key: str) -> float:
         """Number from 0 to below 1 that selects the owner to read the hot key from.
 
-        It is 0, for the first owner, if many callers share each read; see COMPANY.
+        It is 0, for the primary, if many callers share each read; see COMPANY.
         """
         hot = self.entries.get(key)
         return 0.0 if hot is None or hot.callers >= COMPANY else hot.lot

@@ -59,9 +59,9 @@ class Dispatcher(Protocol):
     def answered(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
 
     def not_answered(
-        self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_done: bool = False
+        self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False
     ) -> None:
-        """Called with `maybe_done` if the node may have executed the batch."""
+        """Called with `maybe_executed` if the node may have executed the batch."""
 
     def opened(self, stream: NodeStream) -> None:
         """Called when the stream has a new connection."""
@@ -106,7 +106,7 @@ class NodeStream:
             self._loop.create_future, dispatcher.times, leased, dispatcher.give_back, nearest=nearest
         )
         self._is_traced = False
-        self._under_way: dict[int, Batch] = {}
+        self._in_flight: dict[int, Batch] = {}
         self._late: dict[int, LeasedReadBatch] = {}
         """Batches that other nodes were asked for instead, and whose leases may still arrive."""
         self._busy: Counter[Slot] = Counter()
@@ -146,7 +146,7 @@ class NodeStream:
 
     @property
     def is_idle(self) -> bool:
-        return not self._under_way and self._pending.is_empty
+        return not self._in_flight and self._pending.is_empty
 
     def read(self, key: str) -> asyncio.Future[bytes | None]:
         future = self._pending.read(key)
@@ -170,12 +170,12 @@ class NodeStream:
     def changes(self, key: str) -> bool:
         """Whether a single-key write or deletion of the key has not been answered yet."""
         return self._pending.changes(key) or any(
-            key in batch.changed for batch in self._under_way.values() if not batch.is_large
+            key in batch.changed for batch in self._in_flight.values() if not batch.is_large
         )
 
     def changing(self) -> set[str]:
         """Keys of all single-key writes and deletions that have not been answered yet."""
-        batches = (batch for batch in self._under_way.values() if not batch.is_large)
+        batches = (batch for batch in self._in_flight.values() if not batch.is_large)
         return self._pending.changing().union(*(batch.changed for batch in batches))
 
     def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> asyncio.Future[Any]:
@@ -206,7 +206,7 @@ class NodeStream:
 
     def check(self, now: float) -> None:
         """Passes on batches that have waited too long, and lets others overtake those that are slow."""
-        late = [number for number, batch in self._under_way.items() if batch.yields_at <= now]
+        late = [number for number, batch in self._in_flight.items() if batch.yields_at <= now]
         if late:
             self._dispatcher.doubt(self)
         for number in late:
@@ -216,10 +216,10 @@ class NodeStream:
                 if len(self._late) > MAX_LATE:
                     del self._late[next(iter(self._late))]
             why = DeadlineExceeded(f"{self.address} did not answer within {now - batch.sent_at:.2g} s")
-            self._give_back(batch, why, maybe_done=True)
+            self._give_back(batch, why, maybe_executed=True)
         for batch in self._pending.take_late(now):
             self._give_back(batch, Unavailable(f"{self.address} could not be reached in time"))
-        for batch in self._under_way.values():
+        for batch in self._in_flight.values():
             if batch.counts and now - batch.sent_at > SLOW_SECONDS:
                 self._no_longer_counts(batch)
         if self._may_send:
@@ -263,7 +263,7 @@ class NodeStream:
         self._end_unless_needed()
 
     def _end_unless_needed(self) -> None:
-        if self._call is not None and all(batch.may_repeat for batch in self._under_way.values()):
+        if self._call is not None and all(batch.may_repeat for batch in self._in_flight.values()):
             self._call.cancel()
 
     def ended(self) -> bool:
@@ -277,18 +277,18 @@ class NodeStream:
         had_answers, self._has_received = self._has_received, False
         return had_answers
 
-    def failed(self, error: CacheServiceError, *, maybe_done: bool = True) -> None:
+    def failed(self, error: CacheServiceError, *, maybe_executed: bool = True) -> None:
         """Passes on all batches that are in flight or waiting.
 
-        `maybe_done` tells whether the node may have executed those in flight.
+        `maybe_executed` tells whether the node may have executed those in flight.
         """
         self.is_usable = False
-        sent, waiting = list(self._under_way.values()), self._pending.take_all()
-        self._under_way.clear()
+        sent, waiting = list(self._in_flight.values()), self._pending.take_all()
+        self._in_flight.clear()
         self._late.clear()
         self._keys = {False: 0, True: 0}
         for batch in sent:
-            self._dispatcher.not_answered(self, batch, error, maybe_done=maybe_done)
+            self._dispatcher.not_answered(self, batch, error, maybe_executed=maybe_executed)
         for batch in waiting:
             self._dispatcher.not_answered(self, batch, error)
 
@@ -328,7 +328,7 @@ class NodeStream:
         if call is None or self._is_ending or call.stream.is_blocked:
             return
         has_just_received, self._has_just_received = self._has_just_received, False
-        if has_just_received and self._under_way and self._pending.is_alone:
+        if has_just_received and self._in_flight and self._pending.is_alone:
             # The node has work in the meantime, and gets fewer, larger messages.
             self._loop.call_soon(self._send)
             return
@@ -368,7 +368,7 @@ class NodeStream:
     @property
     def _is_fed(self) -> bool:
         """Whether multi-key reads are queued at the node, and no multi-key writes that wait for replicas."""
-        batches = self._under_way.values()
+        batches = self._in_flight.values()
         return self._busy[Slot.LARGE] > 1 and not any(batch.is_large and batch.changed for batch in batches)
 
     def _request(self, batches: list[Batch]) -> pb.ExchangeRequest:
@@ -377,7 +377,7 @@ class NodeStream:
         for batch in batches:
             self._last_id += 1
             batch.leaves(self._loop.time(), self.address)
-            self._under_way[self._last_id] = batch
+            self._in_flight[self._last_id] = batch
             self._busy[batch.slot] += 1
             self._keys[batch.is_large] += len(batch.keys)
         first = self._last_id - len(batches) + 1
@@ -397,7 +397,7 @@ class NodeStream:
     def receive(self, message: bytes) -> None:
         response = pb.ExchangeResponse.FromString(message)
         self.is_usable = self._has_received = True
-        if response.batch_id in self._under_way:
+        if response.batch_id in self._in_flight:
             columns = response.get
             if columns.compressed:
                 # If this fails, the connection ends, and the batch is passed on with all others.
@@ -424,7 +424,7 @@ class NodeStream:
             self.wake()
 
     def _forget(self, batch_id: int) -> Batch:
-        batch = self._under_way.pop(batch_id)
+        batch = self._in_flight.pop(batch_id)
         if batch.counts:
             self._no_longer_counts(batch)
         if self._is_ending:
@@ -437,10 +437,10 @@ class NodeStream:
         self._busy[batch.slot] -= 1
 
     def _hedge(self, batch_id: int) -> None:
-        batch = self._under_way.get(batch_id)
+        batch = self._in_flight.get(batch_id)
         if batch is not None:
             self._dispatcher.hedge(self, batch)
 
-    def _give_back(self, batch: Batch, error: CacheServiceError, *, maybe_done: bool = False) -> None:
+    def _give_back(self, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False) -> None:
         self.is_usable = False
-        self._dispatcher.not_answered(self, batch, error, maybe_done=maybe_done)
+        self._dispatcher.not_answered(self, batch, error, maybe_executed=maybe_executed)

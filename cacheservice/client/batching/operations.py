@@ -61,7 +61,7 @@ class LookupBatch(OperationBatch):
         return ()
 
 
-class OnceBatch(OperationBatch):
+class NonIdempotentBatch(OperationBatch):
     """Operations that must not be repeated if a node may have executed them."""
 
     __slots__ = ()

@@ -22,7 +22,7 @@ class Versioned(NamedTuple):
     ring_epoch: int
     """Epoch of the ring of the node that answered."""
     may_be_kept: bool
-    """Whether a near cache may keep it: it is fresh, and comes from the key's first owner."""
+    """Whether a near cache may keep it: it is fresh, and comes from the key's primary."""
 
 
 class VersionedReadBatch(ReadBatch):

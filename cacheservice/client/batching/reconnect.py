@@ -25,10 +25,10 @@ async def keep_open(node: NodeStream, stubs: NodeStubs) -> None:
         try:
             stream = await stubs.exchange(node.receive, node.wake, CONNECT_SECONDS)
         except ConnectFailed as error:
-            failure, maybe_done = error_of(error)
+            failure, maybe_executed = error_of(error)
         else:
-            failure, maybe_done = await _use(node, stream, backoff)
-        node.failed(failure, maybe_done=maybe_done)
+            failure, maybe_executed = await _use(node, stream, backoff)
+        node.failed(failure, maybe_executed=maybe_executed)
         await _pause(node, backoff.next())
 
 
@@ -41,10 +41,10 @@ async def _use(node: NodeStream, stream: ClientCall, backoff: Backoff) -> tuple[
     try:
         await stream.finished()
     except CallFailed as failure:
-        error, maybe_done = error_of(failure)
-        if type(error) is Unavailable and not maybe_done:
+        error, maybe_executed = error_of(failure)
+        if type(error) is Unavailable and not maybe_executed:
             error = NotReady(error.message)
-        return error, maybe_done
+        return error, maybe_executed
     else:
         return NotReady(f"{node.address} is about to stop"), False
     finally:

@@ -98,7 +98,7 @@ class Router:
             stream.trace()
 
     def stream(self, key: str) -> NodeStream:
-        """Returns the stream of the preferred node for the key: its first owner, if that is usable."""
+        """Returns the stream of the preferred node for the key: its primary, if that is usable."""
         stream = self._home
         if stream is None and self._ring is not None:
             stream = self._by_owners.get(self._ring.owners(key, self._copies))
@@ -125,7 +125,7 @@ class Router:
         """Returns the stream of one of the hot key's owners.
 
         It is the same for all callers of this client, so that they share a row. While a write or deletion of
-        the key by this client is unanswered, it is the first owner's, so that the client reads its own
+        the key by this client is unanswered, it is the primary's, so that the client reads its own
         writes.
         """
         first = self.stream(key)
@@ -139,7 +139,7 @@ class Router:
         return streams[int(lot * len(streams))] if streams else first
 
     def read(self, key: str) -> asyncio.Future[bytes | None]:
-        """Reads the key from its first owner; if it is hot, from one of its owners."""
+        """Reads the key from its primary; if it is hot, from one of its owners."""
         if self._hot.entries and key in self._hot:
             return self.hot_stream(key).read_hot(key)
         return self.stream(key).read(key)
@@ -196,7 +196,7 @@ class Router:
         *,
         best: Callable[[str], NodeStream] | None = None,
     ) -> dict[NodeStream, list[int]]:
-        """Groups the positions of the keys by the stream that `best` selects, by default the first owner's.
+        """Groups the positions of the keys by the stream that `best` selects, by default the primary's.
 
         If nodes were `tried`, they are left out, and so are keys for which no other node is left.
         """
@@ -288,7 +288,7 @@ class Router:
                 self.give_back(batch.keys[lease.index], lease.token)
 
     def not_answered(
-        self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_done: bool = False
+        self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False
     ) -> None:
         """Sends the batch to other nodes; fails it if none is left, or if its time is up.
 
@@ -300,7 +300,7 @@ class Router:
         """
         if not self._is_closed:
             sdk.unanswered(stream.address, len(batch.keys), error)
-        if maybe_done and not batch.may_repeat:
+        if maybe_executed and not batch.may_repeat:
             batch.fail(outcome_unknown(stream.address, error))
             return
         tried = batch.tried | {stream.address}

@@ -129,11 +129,11 @@ class Nodes:
                 await node.connect(left / 2 if untried else left)
                 return await rpc(node, min(attempt, deadline - loop.time()))
             except CallFailed as failure:
-                error, maybe_done = error_of(failure)
+                error, maybe_executed = error_of(failure)
                 if type(error) is DeadlineExceeded:
                     error = DeadlineExceeded(f"{address} did not answer within {attempt:.2g} s")
                     self.probe()
-                if not untried and rounds < _most_rounds(failure, error, maybe_done=maybe_done):
+                if not untried and rounds < _most_rounds(failure, error, maybe_executed=maybe_executed):
                     rounds += 1
                     untried = self._in_turn(loop.time(), first)
             no_answer = type(error) in NO_ANSWER
@@ -142,7 +142,7 @@ class Nodes:
                 sdk.unanswered(address, 1, error)
                 # A load balancer's address leads to the nodes even if all of them have moved.
                 untried.sort(key=self._of_members.__contains__)
-            if no_answer and maybe_done and not repeatable:
+            if no_answer and maybe_executed and not repeatable:
                 raise outcome_unknown(address, error)
             is_final = not isinstance(error, Unavailable | DeadlineExceeded) or isinstance(error, _FINAL)
             if is_final or not untried or loop.time() >= deadline:
@@ -199,14 +199,14 @@ class Nodes:
 def error_of(failure: CallFailed) -> tuple[CacheServiceError, bool]:
     """Returns the error of a call, and whether the node may have executed it: never if it says NotReady."""
     error = from_call(*failure.status)
-    return error, failure.maybe_done and type(error) is not NotReady
+    return error, failure.maybe_executed and type(error) is not NotReady
 
 
-def _most_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_done: bool) -> int:
+def _most_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed: bool) -> int:
     """Returns how often all addresses are tried again if the last one has failed in this way."""
     if isinstance(failure, ConnectFailed):
         return 1
-    if not maybe_done:
+    if not maybe_executed:
         return MAX_REFUSALS  # Its node is not ready, or about to stop.
     was_cut = type(error) is Unavailable
     return 1 if was_cut else 0

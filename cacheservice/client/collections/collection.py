@@ -20,7 +20,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
-from cacheservice.errors import InvalidArgument, Unimplemented, shown
+from cacheservice.errors import InvalidArgument, Unimplemented, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
@@ -111,7 +111,7 @@ def check_complete(key: str, received: int, expected: int) -> None:
     """Raises Unimplemented if an unlimited read was cut. Nodes of earlier versions ignore `unlimited`."""
     if received < expected:
         raise Unimplemented(
-            f"the node returned {received} of {expected} elements of {shown(key)}:"
+            f"the node returned {received} of {expected} elements of {format_key(key)}:"
             " upgrade the nodes, or read in pages with `count`"
         )
 

@@ -8,7 +8,7 @@ from typing import Any, Generic, cast
 from typing_extensions import TypeVar
 
 from cacheservice.client.values.arguments import checked_text
-from cacheservice.errors import UndecodableValue, shown
+from cacheservice.errors import UndecodableValue, format_key
 
 Member = TypeVar("Member", default=str)
 
@@ -45,5 +45,5 @@ class Members(Generic[Member]):
             return list(map(kind, texts))
         except Exception as error:
             # Its message says which text it was.
-            wrong = f"a member of {shown(self._key)} is not {kind.__name__}: {error}"
+            wrong = f"a member of {format_key(self._key)} is not {kind.__name__}: {error}"
             raise UndecodableValue(wrong, key=self._key) from error

@@ -10,7 +10,7 @@ from typing import Any
 from cacheservice.client.collections.calls import Pop
 from cacheservice.client.collections.collection import set_terms
 from cacheservice.client.loading.load import heard
-from cacheservice.errors import CacheServiceError, shown
+from cacheservice.errors import CacheServiceError, format_key
 from cacheservice.v1 import collections_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class Pops:
             if not popping.cancelled() and (push := _reversal(pop, popping.result())).elements:
                 await self._write(push)
         except CacheServiceError as error:
-            _log.error("elements of %s may be lost: a pop could not be undone: %s", shown(key), error)
+            _log.error("elements of %s may be lost: a pop could not be undone: %s", format_key(key), error)
         if earlier is not None:
             await asyncio.wait([earlier])
 

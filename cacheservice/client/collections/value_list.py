@@ -18,7 +18,7 @@ from cacheservice.client.collections.collection import (
 from cacheservice.client.collections.results import CollectionWrite, Popped, state_of
 from cacheservice.client.values.arguments import checked_int32, checked_not_one, checked_uint32
 from cacheservice.client.values.codecs import Value
-from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, shown
+from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, format_key
 from cacheservice.v1 import collections_pb2 as pb
 
 
@@ -67,7 +67,9 @@ class ValueList(Collection[Value]):
         try:
             response = await self._client._pop(pop)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
-                raise OutcomeUnknown(f"elements of {shown(self.key)} were removed, but the answer was lost")
+                raise OutcomeUnknown(
+                    f"elements of {format_key(self.key)} were removed, but the answer was lost"
+                )
             return Popped(*state_of(response), await self._decode_popped(pop, response.elements))
         except (CacheServiceError, GeneratorExit):
             raise  # The pop itself has failed, or the event loop is gone.

@@ -12,21 +12,21 @@ from cacheservice.client.loading.call_keys import CallKeys, signature_of
 from cacheservice.errors import LoadFailed
 
 Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
+T = TypeVar("T")
 Removed = TypeVar("Removed")
 
 Read = Callable[[str, tuple[str, ...], Callable[[], Any]], Any]
 """Reads through the cache, given the key, the tags, and the call of the function itself."""
 
 
-class Cached(Generic[Arguments, Result, Removed]):
+class Cached(Generic[Arguments, T, Removed]):
     """A function whose results are cached. `invalidate` removes the result for some arguments.
 
     This class only exists for type checkers. The decorator really returns a function of the same kind (async
     or not), because frameworks and other decorators expect one, or a CachedMethod within a class.
     """
 
-    def __call__(self, *arguments: Arguments.args, **keywords: Arguments.kwargs) -> Result:
+    def __call__(self, *arguments: Arguments.args, **keywords: Arguments.kwargs) -> T:
         raise NotImplementedError
 
     def key(self, *arguments: Arguments.args, **keywords: Arguments.kwargs) -> str:
@@ -37,18 +37,18 @@ class Cached(Generic[Arguments, Result, Removed]):
         """Removes the cached result for these arguments. Returns whether there was one."""
         raise NotImplementedError
 
-    def __get__(self, instance: Any, owner: Any = None) -> Cached[..., Result, Removed]:
+    def __get__(self, instance: Any, owner: Any = None) -> Cached[..., T, Removed]:
         raise NotImplementedError
 
 
 def cached(
-    function: Callable[Arguments, Result],
+    function: Callable[Arguments, T],
     key: str | Callable[..., str],
     tags: Iterable[str],
     ignore: Iterable[str],
     read: Read,
     remove: Callable[[str], Removed],
-) -> Cached[Arguments, Result, Removed]:
+) -> Cached[Arguments, T, Removed]:
     """Wraps the function to read through the cache. The wrapper is async if `read` is.
 
     `key`, `tags` and `ignore` are those of CallKeys. Raises TypeError if the results cannot be cached.
@@ -57,8 +57,8 @@ def cached(
     keys = CallKeys(function, key, tags, ignore)
     call = _through_cache(function, keys, read, remove, ())
     if _is_in_class(function):
-        return cast("Cached[Arguments, Result, Removed]", CachedMethod(call, function, keys, read, remove))
-    return cast("Cached[Arguments, Result, Removed]", call)
+        return cast("Cached[Arguments, T, Removed]", CachedMethod(call, function, keys, read, remove))
+    return cast("Cached[Arguments, T, Removed]", call)
 
 
 class CachedMethod:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cacheservice.client.loading.leases import described
 from cacheservice.error_copies import detached
-from cacheservice.errors import LoadFailed, shown
+from cacheservice.errors import LoadFailed, format_key
 from cacheservice.v1 import cache_pb2 as pb
 
 MAX_ERRORS = 1_000
@@ -30,7 +30,8 @@ class LastErrors:
     def failed(self, key: str, failure: pb.LoadFailure) -> LoadFailed:
         """Returns the error, whose cause is the loader's own one if it was raised in this process."""
         failed = LoadFailed(
-            f"{shown(key)} could not be loaded: {failure.error}", retry_after_ms=str(failure.retry_after_ms)
+            f"{format_key(key)} could not be loaded: {failure.error}",
+            retry_after_ms=str(failure.retry_after_ms),
         )
         error = self._errors.get(key)
         if error is not None and described(error) == failure.error:

@@ -13,7 +13,7 @@ from cacheservice.client.batching.operations import OperationBatch
 from cacheservice.client.batching.reads import LeasedRead
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Load
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable, shown
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.otel import apart
 from cacheservice.v1 import cache_pb2 as pb
@@ -89,7 +89,7 @@ class LeaseKeeper:
         try:
             response = await send(0)
         except CacheServiceError as failure:
-            _log.debug("could not release the lease of %s: %s", shown(key), failure)
+            _log.debug("could not release the lease of %s: %s", format_key(key), failure)
             if isinstance(failure, Overloaded):
                 self._keep(self._again(send))
             return None
@@ -204,7 +204,7 @@ class LeaseKeeper:
         return answers
 
     async def _not_filled(self, request: pb.SetRequest, error: CacheServiceError) -> None:
-        _log.warning("loaded %s, but could not cache it: %s", shown(request.key), error)
+        _log.warning("loaded %s, but could not cache it: %s", format_key(request.key), error)
         await self.release(request.key, request.lease_token)
 
 

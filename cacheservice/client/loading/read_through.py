@@ -25,7 +25,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.values import Values
 from cacheservice.error_copies import copy_error
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, shown
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, format_key
 from cacheservice.futures import shield_quietly
 
 _log = logging.getLogger(__name__)
@@ -226,7 +226,7 @@ class ReadThrough:
         try:
             await self._remove_unreadable(key)
         except CacheServiceError as error:
-            _log.debug("could not remove the cached value of %s: %s", shown(key), error)
+            _log.debug("could not remove the cached value of %s: %s", format_key(key), error)
 
     async def wait(self, begun: LoadPlan, seconds: float | None) -> list[Load]:
         """Waits for the values that others are loading, until there are loads that are left to this caller.
@@ -308,7 +308,7 @@ class ReadThrough:
         value = None if data is None else self._values.read(key, data, _UNREADABLE)
         if value is _UNREADABLE:
             bound = "what the codec can decode again"
-            raise InvalidArgument.of("value", bound, f"what it cannot, for {shown(key)}")
+            raise InvalidArgument.of("value", bound, f"what it cannot, for {format_key(key)}")
         return value
 
     async def give_up(self, loads: Sequence[Load], error: BaseException | None) -> dict[str, Any] | None:
@@ -359,7 +359,7 @@ class ReadThrough:
         try:
             await remove(key)
         except CacheServiceError as error:
-            _log.warning("could not remove %s after its writer failed: %s", shown(key), error)
+            _log.warning("could not remove %s after its writer failed: %s", format_key(key), error)
         finally:
             if load is not None:
                 await self.give_up([load], None)
@@ -445,4 +445,4 @@ class ReadThrough:
 
 def _named(loads: Sequence[Load]) -> str:
     others = f" and {len(loads) - 1} other keys" if len(loads) > 1 else ""
-    return f"{shown(loads[0].key)}{others}"
+    return f"{format_key(loads[0].key)}{others}"

@@ -40,7 +40,7 @@ from cacheservice.errors import (
     RecursiveLoad,
     ResourceExhausted,
     Unavailable,
-    shown,
+    format_key,
 )
 from cacheservice.otel import apart
 from cacheservice.v1 import cache_pb2 as pb
@@ -66,7 +66,7 @@ other process may be waiting for this one, which would be a deadlock."""
 
 _NO_CACHE = (Unavailable, DeadlineExceeded, ResourceExhausted)
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -104,7 +104,7 @@ class SingleFlight:
         self._leases = LeaseKeeper(call_owner, execute)
         self.give_back = self._leases.give_back
         self._circuit = CacheBreaker()
-        self.under_way: WeakValueDictionary[str, Load] = WeakValueDictionary()
+        self.in_flight: WeakValueDictionary[str, Load] = WeakValueDictionary()
         self._waits: dict[str, _Wait] = {}
         self._limited_until = 0.0
         """Until when to believe that the nodes limit loads, by the monotonic clock."""
@@ -143,7 +143,7 @@ class SingleFlight:
             return self._unanswered([key])
         return found if found.is_answer and not found.token else self._sorted({key: found})
 
-    async def ask(self, read: Callable[[Result], Awaitable[Any]], what: Result, keys: Iterable[str]) -> Any:
+    async def ask(self, read: Callable[[T], Awaitable[Any]], what: T, keys: Iterable[str]) -> Any:
         """Returns what the nodes answer to `read(what)`, perhaps for some keys only.
 
         Returns None if there is no answer, or none to expect. Raises RecursiveLoad as `acquire` does.
@@ -175,7 +175,7 @@ class SingleFlight:
         """Starts loads without leases, except for keys that others in this process are loading."""
         acquired = Acquired()
         for key in keys:
-            if key in self.under_way:
+            if key in self.in_flight:
                 acquired.awaited.append(key)
             else:
                 acquired.loads.append(self._begin(key))
@@ -221,7 +221,7 @@ class SingleFlight:
         began = now()
         patience = TURN_SECONDS if around or seconds == math.inf else math.inf
         while (left := began + seconds - now()) > 0:
-            load = self.under_way.get(key)
+            load = self.in_flight.get(key)
             if load is not None:
                 self._refuse_cycle(key, around)
                 done, load = load.done, None
@@ -242,7 +242,7 @@ class SingleFlight:
                 is_over = now() - began + FIRST_PAUSE_SECONDS >= patience
                 if is_over or not found.is_awaited:
                     raise self._errors.failed(key, found.failure)
-        raise DeadlineExceeded(f"{shown(key)} was not loaded by others within {seconds:g} s")
+        raise DeadlineExceeded(f"{format_key(key)} was not loaded by others within {seconds:g} s")
 
     async def _from_elsewhere(self, key: str, left: float) -> LeasedRead | Load | None:
         """Waits for another process's load. All callers in this process share one call.
@@ -275,7 +275,7 @@ class SingleFlight:
             found = _result(wait.task)
         except _NO_CACHE as error:
             _log.debug("loading without the cache: %s", error)
-            return None if key in self.under_way else self._begin(key)
+            return None if key in self.in_flight else self._begin(key)
         if found.token and not wait.is_claimed:
             wait.is_claimed = True
             return self._begin(key, found)
@@ -338,7 +338,7 @@ class SingleFlight:
         if tasks:
             await asyncio.wait(tasks)
         await self._leases.close()
-        for load in self.under_way.values():
+        for load in self.in_flight.values():
             # Loads in threads continue, and must not keep the client's connections alive.
             load.lost = _forget
 
@@ -346,8 +346,8 @@ class SingleFlight:
         """Continues the loads of a closed client in this one, which runs on `loop`."""
         for load in loads:
             load.done, load.lost = loop.create_future(), self._lost
-            self.under_way[load.key] = load
-        if self.under_way:
+            self.in_flight[load.key] = load
+        if self.in_flight:
             loop.call_soon_threadsafe(self._renew_from_now_on)
 
     def _begin(self, key: str, found: LeasedRead | None = None) -> Load:
@@ -359,12 +359,12 @@ class SingleFlight:
             current = found if found.is_answer else None
             load = Load(key, found.token, current, done, self._lost, found.lease_ms / 1_000)
             self._renew_from_now_on()
-        self.under_way[key] = load
+        self.in_flight[key] = load
         return load
 
     def _end(self, load: Load) -> None:
-        if self.under_way.get(load.key) is load:
-            del self.under_way[load.key]
+        if self.in_flight.get(load.key) is load:
+            del self.in_flight[load.key]
 
     def _lost(self, key: str, token: bytes, done: asyncio.Future[Ended]) -> None:
         def give_up() -> None:
@@ -377,14 +377,14 @@ class SingleFlight:
 
     def _around(self) -> list[Load]:
         """Returns this client's loads whose loaders the caller runs in."""
-        return [load for load in loads_around() if self.under_way.get(load.key) is load]
+        return [load for load in loads_around() if self.in_flight.get(load.key) is load]
 
     def _refuse_cycle(self, key: str, around: Sequence[Load]) -> None:
         """Raises RecursiveLoad if the key's load waits, even indirectly, for a load in `around`."""
         own = {load.key for load in around}
         seen, ahead = {key}, [key]
         while own and ahead:
-            load = self.under_way.get(ahead.pop())
+            load = self.in_flight.get(ahead.pop())
             new = set(load.awaits) - seen if load else set()
             _refuse(own & new)
             seen |= new
@@ -402,7 +402,7 @@ class SingleFlight:
                 await self._leases.renew(due)
 
     def _renewal_pause(self) -> float | None:
-        lengths = [load.lease_seconds for load in self.under_way.values() if load.token]
+        lengths = [load.lease_seconds for load in self.in_flight.values() if load.token]
         if not lengths:
             return None
         return min(LONGEST_RENEWAL_PAUSE_SECONDS, min(lengths) / RENEWALS_IN_A_LEASE)
@@ -411,7 +411,7 @@ class SingleFlight:
         now = time.monotonic()
         due = [
             load
-            for load in self.under_way.values()
+            for load in self.in_flight.values()
             if load.token and now - load.renewed >= load.lease_seconds / (RENEWALS_IN_A_LEASE + 1)
         ]
         for load in due:
@@ -467,7 +467,7 @@ class SingleFlight:
         return found
 
 
-def _result(shared: asyncio.Future[Result]) -> Result:
+def _result(shared: asyncio.Future[T]) -> T:
     """Returns the result of a future that several callers wait for, or raises a copy of its exception."""
     error = shared.exception()
     if error is not None:
@@ -483,7 +483,8 @@ def _refuse(keys: Iterable[str]) -> None:
     """Raises RecursiveLoad for the first of the keys, if there are any."""
     for key in keys:
         raise RecursiveLoad(
-            f"the loader of {shown(key)} asks for {shown(key)} itself, or for a value that is being loaded"
+            f"the loader of {format_key(key)} asks for {format_key(key)} itself, or for a value that is
+            being loaded"
             " from it, and would wait for ever; `get` reads what is cached without loading",
             key=key,
         )

@@ -17,7 +17,7 @@ from cacheservice.errors import CacheServiceError
 class NearReads:
     """Reads that look for a copy first, and keep copies of what the nodes return.
 
-    Keys of which copies are kept are read from their first owner, even if a replica is nearer.
+    Keys of which copies are kept are read from their primary, even if a replica is nearer.
     """
 
     def __init__(self, option: NearCache, nodes: Nodes, differs: Callable[[str, int], None]) -> None:

@@ -23,7 +23,7 @@ try:
 except ModuleNotFoundError:
     from asyncio import new_event_loop  # type: ignore[assignment]
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 _LAST_EVENTS_SECONDS = 0.05
 
@@ -32,7 +32,7 @@ class Interrupted(Exception):
     """The connections were closed while the call waited for another caller's load. It must be repeated."""
 
 
-class ThreadCall(Generic[Result]):
+class ThreadCall(Generic[T]):
     """A call that a thread makes and waits for. It runs in a copy of the thread's context.
 
     With `is_wait`, the call only waits for values that others are loading, which can take any time. It then
@@ -42,7 +42,7 @@ class ThreadCall(Generic[Result]):
     __slots__ = ("_error", "_finished", "_result", "context", "is_wait", "start")
 
     def __init__(
-        self, start: Callable[[Client[Any]], Coroutine[Any, Any, Result]], *, is_wait: bool = False
+        self, start: Callable[[Client[Any]], Coroutine[Any, Any, T]], *, is_wait: bool = False
     ) -> None:
         self.start = start
         self.is_wait = is_wait
@@ -53,17 +53,17 @@ class ThreadCall(Generic[Result]):
         else:
             self._finished = threading.Lock()
             self._finished.acquire()
-        self._result: Result | None = None
+        self._result: T | None = None
         self._error: BaseException | None = None
 
-    def result(self) -> Result:
+    def result(self) -> T:
         """Waits for the result. Raises the call's exception."""
         self._finished.acquire()
         if self._error is not None:
             raise self._error
         return self._result  # type: ignore[return-value]
 
-    def finish(self, task: asyncio.Task[Result]) -> None:
+    def finish(self, task: asyncio.Task[T]) -> None:
         try:
             self._result = task.result()
         except asyncio.CancelledError as error:
@@ -73,23 +73,23 @@ class ThreadCall(Generic[Result]):
         self._finished.release()
 
 
-class AwaitedCall(ThreadCall[Result]):
+class AwaitedCall(ThreadCall[T]):
     """A call that a coroutine waits for, in an event loop of its own."""
 
     __slots__ = ("_ended", "_loop")
 
     def __init__(
-        self, start: Callable[[Client[Any]], Coroutine[Any, Any, Result]], *, is_wait: bool = False
+        self, start: Callable[[Client[Any]], Coroutine[Any, Any, T]], *, is_wait: bool = False
     ) -> None:
         super().__init__(start, is_wait=is_wait)
         self._loop = asyncio.get_running_loop()
         self._ended = self._loop.create_future()
 
-    async def wait(self) -> Result:
+    async def wait(self) -> T:
         await self._ended
         return self.result()
 
-    def finish(self, task: asyncio.Task[Result]) -> None:
+    def finish(self, task: asyncio.Task[T]) -> None:
         super().finish(task)
         with suppress(RuntimeError):  # The loop was closed, and its coroutine with it.
             self._loop.call_soon_threadsafe(self._wake)
@@ -113,7 +113,7 @@ class Background:
         self._client = client
         self._process = os.getpid()
         flights = client.loads, client.collection_loads
-        self._loads = [flight.under_way for flight in flights]
+        self._loads = [flight.in_flight for flight in flights]
         self._lock = threading.RLock()
         """Reentrant, because a signal handler may fork the process while its thread begins a call."""
         self._waiting: deque[ThreadCall[Any]] = deque()
@@ -121,7 +121,7 @@ class Background:
         self._is_beginning = False
         """Whether a call is between the lines of `begin` that wake the event loop."""
         self._is_stopped = False
-        self._under_way: set[asyncio.Task[Any]] = set()
+        self._in_flight: set[asyncio.Task[Any]] = set()
         self._waits: set[asyncio.Task[Any]] = set()
         """Calls in progress that may wait for any length of time."""
         self._loop = new_event_loop()
@@ -146,7 +146,7 @@ class Background:
 
     def read(self, keys: list[str]) -> list[bytes | None] | None:
         """Lets the calling thread read the values by itself if it is alone. Returns None if it is not."""
-        if self._lone is None or self._under_way or self._waiting or self.is_stopped:
+        if self._lone is None or self._in_flight or self._waiting or self.is_stopped:
             return None
         return self._lone.read(keys)
 
@@ -196,8 +196,8 @@ class Background:
         while self._waiting:
             call = self._waiting.popleft()
             task = self._start(call)
-            self._under_way.add(task)
-            task.add_done_callback(self._under_way.discard)
+            self._in_flight.add(task)
+            task.add_done_callback(self._in_flight.discard)
             if call.is_wait:
                 self._waits.add(task)
                 task.add_done_callback(self._waits.discard)
@@ -230,8 +230,8 @@ class Background:
             self._begin_waiting()
             for wait in self._waits:
                 wait.cancel()
-            if self._under_way:
-                await asyncio.wait(self._under_way)
+            if self._in_flight:
+                await asyncio.wait(self._in_flight)
             if self._lone is not None:
                 self._lone.close()
         # gRPC still uses the loop for a moment, to report the end of all calls.

@@ -44,7 +44,7 @@ from cacheservice.errors import CacheServiceError, DeadlineExceeded
 from cacheservice.otel import Telemetry, sdk
 
 Default = TypeVar("Default")
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -325,7 +325,7 @@ class SyncClient(SyncTypedKeys[Value]):
         tags: Iterable[str] = (),
         cache_if: Callable[[Any], bool] | None = None,
         wait: Duration = None,
-    ) -> Callable[[Callable[Arguments, Result]], Cached[Arguments, Result, bool]]:
+    ) -> Callable[[Callable[Arguments, T]], Cached[Arguments, T, bool]]:
         """Decorator that caches the results of a function under a key made from its arguments.
 
         The function runs in the calling thread. See `Client.cached` for the options.
@@ -341,7 +341,7 @@ class SyncClient(SyncTypedKeys[Value]):
             load = partial(called_here, call)
             return self._loaded(checked_key(key), load, replace(terms, tags=tags), seconds)
 
-        def decorate(function: Callable[Arguments, Result]) -> Cached[Arguments, Result, bool]:
+        def decorate(function: Callable[Arguments, T]) -> Cached[Arguments, T, bool]:
             return cached(function, key, tags, ignore, read, self.delete)
 
         return decorate
@@ -426,8 +426,8 @@ class SyncClient(SyncTypedKeys[Value]):
         return SyncSubscription(self._run, topic, timeout)
 
     def call(
-        self, work: Callable[[Client[Value]], Coroutine[Any, Any, Result]], *, is_repeatable: bool = False
-    ) -> Result:
+        self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
+    ) -> T:
         """Runs a coroutine with the Client behind this one, and returns its result.
 
             cache.call(lambda client: client.get("user:1"))
@@ -439,8 +439,8 @@ class SyncClient(SyncTypedKeys[Value]):
         return self._run(work, is_wait=is_repeatable)
 
     async def acall(
-        self, work: Callable[[Client[Value]], Coroutine[Any, Any, Result]], *, is_repeatable: bool = False
-    ) -> Result:
+        self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
+    ) -> T:
         """Like `call`, but for coroutines: it can be awaited in every event loop, and blocks none."""
         while True:
             call = AwaitedCall(work, is_wait=is_repeatable)
@@ -461,14 +461,10 @@ class SyncClient(SyncTypedKeys[Value]):
         unsaved, others = self._unsaved.split(keys)
         return merged(loader(others) if others else {}, unsaved)
 
-    def _step(
-        self, step: Callable[[ReadThrough], Coroutine[Any, Any, Result]], *, is_wait: bool = False
-    ) -> Result:
+    def _step(self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         return self._run(lambda cache: step(cache.read_through), is_wait=is_wait)
 
-    def _run(
-        self, start: Callable[[Client[Value]], Coroutine[Any, Any, Result]], *, is_wait: bool = False
-    ) -> Result:
+    def _run(self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         while True:
             call = ThreadCall(start, is_wait=is_wait)
             self._begin(call)

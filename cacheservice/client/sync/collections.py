@@ -28,7 +28,7 @@ from cacheservice.client.values.arguments import Duration, called_here
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class SyncTypedKeys(ABC, Generic[Value]):
@@ -58,8 +58,8 @@ class SyncTypedKeys(ABC, Generic[Value]):
 
     @abstractmethod
     def _run(
-        self, start: Callable[[Client[Value]], Coroutine[Any, Any, Result]], *, is_wait: bool = False
-    ) -> Result: ...
+        self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False
+    ) -> T: ...
 
 
 class BlockingCalls(Generic[Value]):
@@ -99,18 +99,16 @@ class BlockingCalls(Generic[Value]):
     async def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
         return self._client.get_many(keys)
 
-    def _step(
-        self, step: Callable[[ReadThrough], Coroutine[Any, Any, Result]], *, is_wait: bool = False
-    ) -> Result:
+    def _step(self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         return self._client._run(lambda cache: step(cache._collection_loading()), is_wait=is_wait)
 
 
-def _now(call: Coroutine[Any, Any, Result]) -> Result:
+def _now(call: Coroutine[Any, Any, T]) -> T:
     """Returns the result of a coroutine that never waits."""
     try:
         call.send(None)
     except StopIteration as done:
-        result: Result = done.value
+        result: T = done.value
         return result
     raise RuntimeError("a call of a blocking client has waited for an event loop")
 

@@ -128,7 +128,7 @@ class LoneReads:
         rows_by_address: dict[str, list[int]] = {}
         for row, key in enumerate(keys):
             rows_by_address.setdefault(self._reader(key, placement), []).append(row)
-        # Only hot keys are read from others than their first owner, to whom this makes no difference.
+        # Only hot keys are read from others than their primary, to whom this makes no difference.
         request = self._of_nearest if self._hot.entries else self._of_first
         # A signal handler that forks the process closes the connections at any point from here on.
         batches: list[tuple[LoneStream, str, list[int]]] = []
@@ -160,7 +160,7 @@ class LoneReads:
         return values
 
     def _reader(self, key: str, placement: Placement) -> str:
-        """Returns the address of the key's first owner; for a hot key, that of any of its owners."""
+        """Returns the address of the key's primary; for a hot key, that of any of its owners."""
         if placement.is_one_node:
             return placement.addresses[0]
         if self._hot.entries and key in self._hot and (readers := placement.readers(key)):

@@ -12,7 +12,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any, TypeAlias
 
-from cacheservice.errors import InvalidArgument, shown
+from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 
 
@@ -23,7 +23,7 @@ def checked_text(name: str, text: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidArgument.of(name, "text that UTF-8 can express", shown(text)) from None
+        raise InvalidArgument.of(name, "text that UTF-8 can express", format_key(text)) from None
     return text
 
 
@@ -189,7 +189,7 @@ def checked_milliseconds(name: str, duration: Duration) -> int:
 
 
 def is_nearest(read_preference: str) -> bool:
-    """Whether the owner in the client's zone may answer reads, instead of the first owner."""
+    """Whether the owner in the client's zone may answer reads, instead of the primary."""
     if read_preference not in ("owner", "nearest"):
         raise ValueError(f"read_preference must be 'owner' or 'nearest', not {read_preference!r}")
     return read_preference == "nearest"

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from cacheservice.client.values.arguments import checked_not_one
-from cacheservice.errors import InvalidArgument, shown
+from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.limits import MAX_KEY_BYTES
 
 
@@ -18,7 +18,7 @@ def checked_key(key: object) -> str:
     try:
         length = len(key.encode())
     except UnicodeEncodeError:
-        raise InvalidArgument.of("key", "text that UTF-8 can express", shown(key)) from None
+        raise InvalidArgument.of("key", "text that UTF-8 can express", format_key(key)) from None
     if not 1 <= length <= MAX_KEY_BYTES:
         raise InvalidArgument.of("key", f"1 to {MAX_KEY_BYTES} bytes of UTF-8", f"{length} bytes")
     return key

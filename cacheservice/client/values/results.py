@@ -40,7 +40,7 @@ class Lookup(Generic[Value]):
     hops: int
     """Number of nodes that forwarded the request."""
     from_replica: bool
-    """Whether that node is not the key's first owner. The most recent writes may then be missing."""
+    """Whether that node is not the key's primary. The most recent writes may then be missing."""
     size: int = 0
     """Size of the value as it was sent to the node, in bytes."""
     held_size: int = 0

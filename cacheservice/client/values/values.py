@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from cacheservice.client.values.arguments import checked_uint64
 from cacheservice.client.values.codecs import Codec, Value
-from cacheservice.errors import InvalidArgument, UndecodableValue, shown
+from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
 
 COMPRESSED = b"\xc1CSz"
 """Marker of a compressed value. A zlib stream (RFC 1950) follows."""
@@ -99,7 +99,7 @@ class Values(Generic[Value]):
         except Exception as error:
             by = "decompression" if self._codec is None else type(self._codec).__name__
             raise UndecodableValue(
-                f"the value of {shown(key)} cannot be decoded by {by}: {_described(error)}", key=key
+                f"the value of {format_key(key)} cannot be decoded by {by}: {_described(error)}", key=key
             ) from error
         decoded: Value = value
         return decoded
@@ -149,7 +149,7 @@ class Values(Generic[Value]):
         try:
             data = codec.encode(value)
         except Exception as error:
-            got = f"{type(value).__name__} for {shown(key)}: {_described(error)}"
+            got = f"{type(value).__name__} for {format_key(key)}: {_described(error)}"
             raise InvalidArgument.of("value", f"what {name} can encode", got) from error
         if not isinstance(data, bytes):
             raise TypeError(f"{name} must encode to bytes, not to {type(data).__name__}")

@@ -15,7 +15,7 @@ from cacheservice.frontends.grpc.single_operations import SingleOperations
 from cacheservice.frontends.grpc.watch import Watches
 from cacheservice.node import operations as ops
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Answer, Operation
+from cacheservice.node.operations import Operation, Result
 from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.rpc.context import Context, stream_of, time_left_ms
@@ -116,7 +116,7 @@ class CacheServicer(CacheServiceServicer):
     async def RenewLeases(self, request: pb.RenewLeasesRequest, context: Context) -> pb.RenewLeasesResponse:
         answers = await self._execute_batch("leases", request.leases, decode.renew, context)
         return pb.RenewLeasesResponse(
-            renewed=[isinstance(answer, ops.RenewAnswer) and answer.renewed for answer in answers],
+            renewed=[isinstance(answer, ops.RenewResult) and answer.renewed for answer in answers],
             ring_epoch=self._node.ring_epoch(),
         )
 
@@ -161,7 +161,7 @@ class CacheServicer(CacheServiceServicer):
                 kind, pattern, time_left_ms(context, self._default_timeout_ms)
             )
 
-    async def _read(self, reads: Sequence[ops.Get], wait_ms: int, context: Context) -> list[Answer]:
+    async def _read(self, reads: Sequence[ops.Get], wait_ms: int, context: Context) -> list[Result]:
         """Executes the reads. Callers that wait for another's load do not count as in progress."""
         timeout_ms = time_left_ms(context, self._default_timeout_ms)
         with self._admission:
@@ -174,7 +174,7 @@ class CacheServicer(CacheServiceServicer):
         return answers
 
     async def _results(
-        self, response: Results, answers: Sequence[Answer], fill: Callable[[Any, Any], None]
+        self, response: Results, answers: Sequence[Result], fill: Callable[[Any, Any], None]
     ) -> Any:
         """Adds a result for each answer to the new response, with turns for others in between.
 
@@ -184,7 +184,7 @@ class CacheServicer(CacheServiceServicer):
         parts: encode.SerializedParts = []
         size = 0
         for answer in answers:
-            if isinstance(answer, ops.GetAnswer) and isinstance(answer.value, memoryview):
+            if isinstance(answer, ops.GetResult) and isinstance(answer.value, memoryview):
                 # One serialised message after the other means the same as one with all their results.
                 parts += [response.SerializeToString(), *encode.get_result_in_parts(answer)]
                 response = type(response)()
@@ -195,7 +195,7 @@ class CacheServicer(CacheServiceServicer):
                 size += ERROR_BYTES
             else:
                 fill(result.response, answer)
-                size += RESULT_BYTES + (len(answer.value) if isinstance(answer, ops.GetAnswer) else 0)
+                size += RESULT_BYTES + (len(answer.value) if isinstance(answer, ops.GetResult) else 0)
             if size >= BYTES_A_TURN:
                 size = 0
                 await asyncio.sleep(0)
@@ -206,7 +206,7 @@ class CacheServicer(CacheServiceServicer):
 
     async def _execute_batch(
         self, field: str, items: Sequence[Any], to_operation: Callable[[Any], Operation], context: Context
-    ) -> list[Answer]:
+    ) -> list[Result]:
         """Executes a batch. Invalid and forbidden elements get an error without affecting the others."""
         decode.batch_size(field, items)
         permit = self._single.permit(context, len(items))

@@ -14,7 +14,7 @@ from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.frontends.grpc.exchange_caller import Denied, ExchangeCaller, Rights, SentDictionaries
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.operations import Answer, GetAnswer, Operation, ReleaseAnswer
+from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.rpc.http2.memory_budget import COPIES, SMALL_BYTES, ConnectionBudget, MemoryBudget
@@ -23,10 +23,10 @@ from cacheservice.rpc.requests import (
     Admission,
     LargeMessage,
     MaybePending,
-    PendingAnswer,
+    PendingResponse,
     completed,
 )
-from cacheservice.rpc.statuses import OVERLOAD_RETRY_MS, defect, no_room, too_late
+from cacheservice.rpc.statuses import OVERLOAD_RETRY_MS, internal_error, no_room, too_late
 from cacheservice.server.auth.rights import hide_compressed_sizes
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode
@@ -71,7 +71,7 @@ class BatchExecutor(Protocol):
 
     def delete(self, keys: Sequence[str], timeout_ms: int) -> MaybeDeferred[Removals]: ...
 
-    def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Answer]]: ...
+    def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]: ...
 
 
 class Encoded:
@@ -125,19 +125,19 @@ class Exchange:
             result, refused, encode = self._execute(request, caller)
             if isinstance(result, Deferred):
                 self._admission.goes_on()
-                return PendingAnswer(
+                return PendingResponse(
                     result.future, partial(self._completed, batch_id, result, refused, encode)
                 )
             return self._answer(batch_id, refused, encode, result)
         except CacheServiceError as error:
             return self._refused(batch_id, error)
         except Exception:
-            return self._refused(batch_id, defect())
+            return self._refused(batch_id, internal_error())
 
     def refusal(self, request: pb.ExchangeRequest, waited: float, expected: float) -> bytes | None:
         """Refuses a batch whose caller would get no answer in time, and tells all others what time is left.
 
-        `waited` and `expected` are the results of Arrivals.wait.
+        `waited` and `expected` are the results of QueueDelayEstimator.wait.
         """
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         if expected * 1_000 >= timeout_ms:
@@ -290,12 +290,12 @@ def _encode_removals(removals: Removals) -> Encoded:
     return Encoded(codec.removals(removals))
 
 
-def _encode_answers(batch: decode.Decoded, rights: Rights | None, answers: Sequence[Answer]) -> Encoded:
+def _encode_answers(batch: decode.Decoded, rights: Rights | None, answers: Sequence[Result]) -> Encoded:
     if rights is not None and not rights.may_read(""):
         hide_compressed_sizes(answers)
     return Encoded(codec.results(batch.with_refusals(answers)))
 
 
-def _without_values(answers: Sequence[Answer]) -> list[Answer]:
+def _without_values(answers: Sequence[Result]) -> list[Result]:
     """Replaces the answers that may have a value by errors."""
-    return [no_room() if isinstance(answer, GetAnswer | ReleaseAnswer) else answer for answer in answers]
+    return [no_room() if isinstance(answer, GetResult | ReleaseResult) else answer for answer in answers]

@@ -20,7 +20,7 @@ from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer
 
-_Answer = peer_pb2.PeerServiceExchangeResponse
+_Response = peer_pb2.PeerServiceExchangeResponse
 
 
 class PeerServicer(PeerServiceServicer):
@@ -56,15 +56,15 @@ class PeerServicer(PeerServiceServicer):
         response.ring_epoch = self._node.ring_epoch()
         return response
 
-    async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Answer:
+    async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.invalidate.header)
         decode.batch_size("fences", request.invalidate.fences)
         fences = list(map(peer_codec.fence_from_proto, request.invalidate.fences))
         removed = await self._node.invalidations.take(fences)
-        return _Answer(invalidate=peer_pb2.InvalidateResponse(removed=removed))
+        return _Response(invalidate=peer_pb2.InvalidateResponse(removed=removed))
 
-    async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Answer:
+    async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.scan.header)
         scan = request.scan
         page = await self._cluster_scan.page_here(scan.scan, frozenset(scan.unreachable), scan.ring_epoch)
-        return _Answer(scan=page)
+        return _Response(scan=page)

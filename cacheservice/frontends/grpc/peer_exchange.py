@@ -23,13 +23,13 @@ from cacheservice.errors import (
 from cacheservice.node.batches import LocalBatches
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Answer, Change
+from cacheservice.node.operations import Change, Result
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.answer_size import beyond
 from cacheservice.node.shard.columns import Errors, Writes, rows_of
 from cacheservice.node.shard.traffic import CALLER
-from cacheservice.rpc.requests import Admission, MaybePending, PendingAnswer, completed
-from cacheservice.rpc.statuses import defect
+from cacheservice.rpc.requests import Admission, MaybePending, PendingResponse, completed
+from cacheservice.rpc.statuses import internal_error
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import copies, decode, encode
 from cacheservice.server.codecs import peer as peer_codec
@@ -93,8 +93,8 @@ MAX_COPY_OVERHEAD = 4 * 1024
 _EXPIRING = frozenset(("forward", "owned", "scan", "topics"))
 """Kinds of requests that are of no use to anybody after their timeout."""
 
-_Answer = peer_pb2.PeerServiceExchangeResponse
-Slow = Callable[[peer_pb2.PeerServiceExchangeRequest], Coroutine[Any, Any, _Answer]]
+_Response = peer_pb2.PeerServiceExchangeResponse
+Slow = Callable[[peer_pb2.PeerServiceExchangeRequest], Coroutine[Any, Any, _Response]]
 
 
 class PeerExchange:
@@ -145,31 +145,31 @@ class PeerExchange:
                 case "owned":
                     return self._begin_owned(request)
                 case "fetch":
-                    response = _Answer(fetch=self._fetch(request.fetch))
+                    response = _Response(fetch=self._fetch(request.fetch))
                 case "held":
                     return self._held(request)
                 case "hand_over":
                     return self._hand_over(request, expander)
                 case "handed_over":
-                    response = _Answer(handed_over=self._handed_over(request.handed_over))
+                    response = _Response(handed_over=self._handed_over(request.handed_over))
                 case "reading":
-                    response = _Answer(reading=self._reading(request.reading))
+                    response = _Response(reading=self._reading(request.reading))
                 case "fences":
-                    response = _Answer(fences=self._fences(request.fences))
+                    response = _Response(fences=self._fences(request.fences))
                 case "forward":
                     return self._begin_forward(request)
                 case "topics":
                     self.check(request.topics.header)
-                    response = _Answer(topics=self._topics(request.topics))
+                    response = _Response(topics=self._topics(request.topics))
                 case "invalidate" | "scan" as kind:
-                    slow = Deferred[_Answer](create_task(self._slow[kind](request)))
+                    slow = Deferred[_Response](create_task(self._slow[kind](request)))
                     return self._pending(request, slow, lambda response: response)
                 case _:
                     raise InvalidArgument.of("request", "present", "none")
         except CacheServiceError as error:
             return self._refused(request, error.without_traceback())
         except Exception:
-            return self._refused(request, defect())
+            return self._refused(request, internal_error())
         return self._addressed(request, response)
 
     def refusal(
@@ -202,8 +202,8 @@ class PeerExchange:
         CALLER.set(request.owned.header.caller)
         done = self._owned.begin(request.owned.batch, request.timeout_ms or self._default_timeout_ms)
         if isinstance(done, Deferred):
-            return self._pending(request, done, lambda writes: _Answer(owned=codec.writes(writes)))
-        return self._addressed(request, _Answer(owned=done))
+            return self._pending(request, done, lambda writes: _Response(owned=codec.writes(writes)))
+        return self._addressed(request, _Response(owned=done))
 
     def _begin_forward(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
         """Executes the operations at once if this node owns them all, and else passes some on."""
@@ -228,12 +228,14 @@ class PeerExchange:
         self,
         request: peer_pb2.PeerServiceExchangeRequest,
         later: Deferred[Any],
-        to_response: Callable[[Any], _Answer],
-    ) -> PendingAnswer:
+        to_response: Callable[[Any], _Response],
+    ) -> PendingResponse:
         def answer(result: Any) -> bytes:
             return self._addressed(request, to_response(result))
 
-        return PendingAnswer(later.future, partial(completed, later, answer, partial(self._refused, request)))
+        return PendingResponse(
+            later.future, partial(completed, later, answer, partial(self._refused, request))
+        )
 
     def _replicate(
         self, request: peer_pb2.PeerServiceExchangeRequest, expander: CopyExpander
@@ -243,7 +245,7 @@ class PeerExchange:
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         held = _take(
             self._changes(request, request.replicate.copies, expander),
-            lambda changes: self._node.replica.take_copies(
+            lambda changes: self._node.replica.apply_replicated(
                 changes, header.from_node, header.ring_epoch, timeout_ms
             ),
         )
@@ -263,21 +265,21 @@ class PeerExchange:
     ) -> MaybePending:
         sent = request.hand_over
         self.check(sent.header)
-        take_in = partial(
-            self._node.replica.take_in,
+        accept_handoff = partial(
+            self._node.replica.accept_handoff,
             if_room=sent.if_room,
             may_be_old=sent.may_be_old,
             sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
         changes = self._changes(request, sent.copies, expander)
-        return self._versions(request, _take(changes, take_in), _taken_in)
+        return self._versions(request, _take(changes, accept_handoff), _taken_in)
 
     def _versions(
         self,
         request: peer_pb2.PeerServiceExchangeRequest,
         held: MaybeDeferred[list[int]],
-        to_response: Callable[[list[int]], _Answer],
+        to_response: Callable[[list[int]], _Response],
     ) -> MaybePending:
         """Answers with versions, now or when they are on the disk."""
         if isinstance(held, Deferred):
@@ -336,7 +338,7 @@ class PeerExchange:
         return response.SerializeToString()
 
     def _refused(self, request: peer_pb2.PeerServiceExchangeRequest, error: CacheServiceError) -> bytes:
-        return self._addressed(request, _Answer(error=to_status(error)))
+        return self._addressed(request, _Response(error=to_status(error)))
 
 
 def _take(
@@ -352,16 +354,16 @@ def _take(
     return _with_refused(changes, held)
 
 
-def _known(versions: list[int]) -> _Answer:
-    return _Answer(held=peer_pb2.HeldResponse(versions=versions))
+def _known(versions: list[int]) -> _Response:
+    return _Response(held=peer_pb2.HeldResponse(versions=versions))
 
 
-def _replicated(versions: list[int]) -> _Answer:
-    return _Answer(replicate=peer_pb2.ReplicateResponse(versions=versions))
+def _replicated(versions: list[int]) -> _Response:
+    return _Response(replicate=peer_pb2.ReplicateResponse(versions=versions))
 
 
-def _taken_in(versions: list[int]) -> _Answer:
-    return _Answer(hand_over=peer_pb2.HandOverResponse(versions=versions))
+def _taken_in(versions: list[int]) -> _Response:
+    return _Response(hand_over=peer_pb2.HandOverResponse(versions=versions))
 
 
 def _with_refused(changes: Sequence[Change | None], held: Sequence[int]) -> list[int]:
@@ -370,9 +372,9 @@ def _with_refused(changes: Sequence[Change | None], held: Sequence[int]) -> list
     return [0 if change is None else next(versions) for change in changes]
 
 
-def _forwarded(batch: decode.Decoded, answers: Sequence[Answer]) -> _Answer:
+def _forwarded(batch: decode.Decoded, answers: Sequence[Result]) -> _Response:
     """Returns the answers to forwarded operations, with the errors of invalid ones in their places."""
-    response = _Answer()
+    response = _Response()
     forward = response.forward
     add = forward.results.add
     for answer in batch.with_refusals(answers):

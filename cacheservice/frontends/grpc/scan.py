@@ -1,4 +1,4 @@
-"""Scans of the whole cluster. Nodes take turns, and each lists the entries that it is the first owner of."""
+"""Scans of the whole cluster. Nodes take turns, and each lists the entries that it is the primary of."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class ClusterScan:
     async def page_here(
         self, request: pb.ScanRequest, skipped: Collection[str], epoch: int
     ) -> pb.ScanResponse:
-        """Returns a page of the entries whose first owner, apart from the nodes in `skipped`, is this node.
+        """Returns a page of the entries whose primary, apart from the nodes in `skipped`, is this node.
 
         The owners are those of the ring with that epoch.
         """

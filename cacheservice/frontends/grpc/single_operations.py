@@ -10,17 +10,17 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.forwarding import Forwarding
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Answer, Get, GetAnswer, Operation
+from cacheservice.node.operations import Get, GetResult, Operation, Result
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.rpc.context import Context, stream_of, time_left_ms
 from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.requests import Admission, PendingAnswer
+from cacheservice.rpc.requests import Admission, PendingResponse
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rights import hide_compressed_sizes
 
-EncodeAnswer: TypeAlias = Callable[[Any, int], Any]
+EncodeResult: TypeAlias = Callable[[Any, int], Any]
 """Creates a response from an answer and the epoch of the ring."""
 
 
@@ -53,7 +53,7 @@ class SingleOperations:
         if CALLER.get() != self._caller:
             CALLER.set(self._caller)
 
-    def execute(self, operation: Operation, encode: EncodeAnswer, context: Context) -> Any:
+    def execute(self, operation: Operation, encode: EncodeResult, context: Context) -> Any:
         """Executes the operation if the caller may. The results are those of Method.work."""
         if self._is_limited:
             self.permit(context)(operation)
@@ -71,21 +71,21 @@ class SingleOperations:
             done = self._forwarding.begin(operation, timeout_ms)
         if isinstance(done, Deferred):
             self._admission.goes_on()
-            return PendingAnswer(done.future, partial(self._completed, done, encode))
+            return PendingResponse(done.future, partial(self._completed, done, encode))
         return self.answer(done, encode)
 
-    def answer(self, answers: Sequence[Answer], encode: EncodeAnswer) -> Any:
+    def answer(self, answers: Sequence[Result], encode: EncodeResult) -> Any:
         """Creates the response from the only answer. Raises that if it is an error."""
         [answer] = answers
         if isinstance(answer, CacheServiceError):
             raise answer
         return encode(answer, self._ownership.ring_epoch())
 
-    def _completed(self, done: Deferred[list[Answer]], encode: EncodeAnswer) -> Any:
+    def _completed(self, done: Deferred[list[Result]], encode: EncodeResult) -> Any:
         self._admission.ended()
         return self.answer(done.result(), encode)
 
 
-def _without_compressed_size(encode: EncodeAnswer, answer: GetAnswer, ring_epoch: int) -> Any:
+def _without_compressed_size(encode: EncodeResult, answer: GetResult, ring_epoch: int) -> Any:
     hide_compressed_sizes((answer,))
     return encode(answer, ring_epoch)

@@ -35,7 +35,7 @@ class ClusterView:
     """For the same nodes, how often each has been away, by its own count."""
 
     def owners(self, key: str) -> tuple[str, ...]:
-        """Returns the nodes that should hold `key`, the first owner first."""
+        """Returns the nodes that should hold `key`, the primary first."""
         return self.ring.owners(key, self.ring.replication_factor)
 
     def holders(self, key: str) -> tuple[str, ...]:
@@ -132,7 +132,7 @@ def _may_have_missed_something(before: Member | None, now: Member) -> bool:
 NOWHERE: frozenset[str] = frozenset()
 
 
-def patience_ms(limit_ms: int, size: int) -> int:
+def timeout_for_size_ms(limit_ms: int, size: int) -> int:
     """Returns how long to wait for the answer to a request of `size` bytes: a second more for each MiB.
 
     Large requests take turns. To send them to yet another node instead would only make all of them slower.
@@ -146,7 +146,7 @@ def attempt_ms(left_ms: int, limit_ms: int, size: int = 0, *, may_repeat: bool =
     So another owner can still be asked if the attempt fails. What must not be repeated gets all but the time
     to tell the caller: to give up earlier would only leave its outcome unknown.
     """
-    return max(1, min(patience_ms(limit_ms, size), left_ms // 2 if may_repeat else left_ms * 9 // 10))
+    return max(1, min(timeout_for_size_ms(limit_ms, size), left_ms // 2 if may_repeat else left_ms * 9 // 10))
 
 
 class RequestBudget:
@@ -231,7 +231,7 @@ class Peers:
 
         A very short timeout says nothing about the peer, and is ignored.
         """
-        if failure.maybe_done and waited_ms < LEAST_PATIENCE_MS:
+        if failure.maybe_executed and waited_ms < LEAST_PATIENCE_MS:
             return
         self._breaker.failed(failure.node_id, self._clock.now_ms())
         self._on_failed(failure.node_id)

@@ -6,18 +6,18 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol
 
-from cacheservice.node.operations import Answer, Change, Operation
+from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Fence
 
 
 class PeerUnreachable(Exception):
-    """A peer did not answer. `maybe_done`: it may have received and executed the request."""
+    """A peer did not answer. `maybe_executed`: it may have received and executed the request."""
 
-    def __init__(self, node_id: str, why: str, *, maybe_done: bool) -> None:
+    def __init__(self, node_id: str, why: str, *, maybe_executed: bool) -> None:
         super().__init__(f"{node_id}: {why}")
         self.node_id = node_id
-        self.maybe_done = maybe_done
+        self.maybe_executed = maybe_executed
 
 
 class Transport(Protocol):
@@ -32,7 +32,7 @@ class Transport(Protocol):
         unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
-    ) -> Coroutine[Any, Any, list[Answer]] | asyncio.Future[list[Answer]]:
+    ) -> Coroutine[Any, Any, list[Result]] | asyncio.Future[list[Result]]:
         """Executes the operations on the node; returns the answers in the same order.
 
         Unless they are sent `alone`, answers may lack room because of other callers' values.
@@ -100,7 +100,7 @@ class Transport(Protocol):
         ...
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        """Removes what the fences cover; returns how many removed entries the node was the first owner of."""
+        """Removes what the fences cover; returns how many removed entries the node was the primary of."""
         ...
 
     async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:

@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.errors import TooFewMembers, WrongOwner, shown
+from cacheservice.errors import TooFewMembers, WrongOwner, format_key
 from cacheservice.limits import MAX_BATCH, MAX_COMBINED_BYTES
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -57,7 +57,7 @@ class Numbering:
         self.sequence = 0
         self.sessions: dict[Session, None] = {}
         self.told = 0
-        """The last number of which the first owner knows, while that is another node."""
+        """The last number of which the primary knows, while that is another node."""
 
     @property
     def position(self) -> MessagePosition:
@@ -67,7 +67,7 @@ class Numbering:
 class TopicOwner:
     """This node's topics. Every owner of a topic accepts messages, so that the next one can stand in.
 
-    Subscribers are with the first owner, if they can reach it. Whoever else has accepted messages tells it so
+    Subscribers are with the primary, if they can reach it. Whoever else has accepted messages tells it so
     (see `hand_back`), and it tells those who may have missed them.
     """
 
@@ -94,7 +94,7 @@ class TopicOwner:
         """The one that was used last is last."""
         self._sessions: dict[str, Session] = {}
         self._strays: dict[str, None] = {}
-        """Topics with messages of which their first owner does not know yet."""
+        """Topics with messages of which their primary does not know yet."""
         self._has_strays = asyncio.Event()
         self._spawn = spawn
         self.published = 0
@@ -117,7 +117,7 @@ class TopicOwner:
                 min_members=str(self._min_members),
             )
         if not self._owns(topic):
-            raise WrongOwner(f"this node does not own the topic {shown(topic)}")
+            raise WrongOwner(f"this node does not own the topic {format_key(topic)}")
         numbering = self._numbering(topic)
         numbering.sequence += 1
         self.published += 1
@@ -162,7 +162,7 @@ class TopicOwner:
         """
         for topic, _ in positions:
             if not self._owns(topic):
-                raise WrongOwner(f"this node does not own the topic {shown(topic)}")
+                raise WrongOwner(f"this node does not own the topic {format_key(topic)}")
         for topic, position in positions:
             if topic not in self._topics and self._peers.view.owners(topic)[0] == self._peers.node_id:
                 continue  # Whoever subscribes now is told that the numbering is another one.

@@ -97,7 +97,7 @@ class Link:
 
 
 class Subscriptions:
-    """Keeps each topic with subscribers subscribed, at the first owner that can be reached."""
+    """Keeps each topic with subscribers subscribed, at the primary that can be reached."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class Subscriptions:
         self._feeds: dict[str, Feed] = {}
         self._links: dict[str, Link] = {}
         self._away: dict[Feed, None] = {}
-        """Topics that are not subscribed at their first owner."""
+        """Topics that are not subscribed at their primary."""
         self.count = 0
         """Number of subscribers."""
 
@@ -185,7 +185,7 @@ class Subscriptions:
             self._place(feed)
 
     def _place(self, feed: Feed) -> None:
-        """Moves the topic to its first owner that can be reached."""
+        """Moves the topic to its primary that can be reached."""
         owners = self._peers.view.owners(feed.topic)
         if not owners:
             return
@@ -294,7 +294,7 @@ class Subscriptions:
             return
 
     async def _keep_returning(self) -> None:
-        """Moves topics back to their first owner when it answers again."""
+        """Moves topics back to their primary when it answers again."""
         while True:
             await asyncio.sleep(RENEW_MS / 1_000)
             away: dict[str, list[Feed]] = {}

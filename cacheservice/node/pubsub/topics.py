@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, WrongOwner, shown
+from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, WrongOwner, format_key
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -30,7 +30,7 @@ WRONG_OWNER_PAUSE_MS = 50
 class Topics:
     """The topics of a cluster, as one of its nodes sees them.
 
-    A topic is numbered by its first owner on the ring, or by the next one while that does not answer. A node
+    A topic is numbered by its primary on the ring, or by the next one while that does not answer. A node
     with subscribers of a topic subscribes there once for all of them.
 
     A message reaches each subscriber at most once, because nothing is sent again. Subscribers are told of a
@@ -99,7 +99,7 @@ class Topics:
                 return count
             except PeerUnreachable as failure:
                 self._peers.failed(failure, left)
-                if failure.maybe_done:
+                if failure.maybe_executed:
                     why = f"{failure}; subscribers may or may not get the message"
                     raise OutcomeUnknown(why, node=owner) from None
                 unreachable.add(owner)
@@ -132,10 +132,10 @@ class Topics:
                 self.subscriptions.remove(subscriber)
 
     def _owner(self, topic: str, unreachable: set[str]) -> str:
-        """Returns the first owner that may answer."""
+        """Returns the primary that may answer."""
         owners = [owner for owner in self._peers.view.owners(topic) if owner not in unreachable]
         if not owners:
-            raise NoOwnerReachable(f"no node that owns the topic {shown(topic)} could be reached")
+            raise NoOwnerReachable(f"no node that owns the topic {format_key(topic)} could be reached")
         for owner in owners:
             if owner == self._peers.node_id or not self._peers.is_avoided(owner):
                 return owner

@@ -48,5 +48,5 @@ class TopicTransport(Protocol):
     async def hand_back(
         self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
     ) -> None:
-        """Tells the first owner of topics that others have numbered messages, up to the positions."""
+        """Tells the primary of topics that others have numbered messages, up to the positions."""
         ...

@@ -170,18 +170,18 @@ class Handoff:
         self._complete.clear()
         self._progress = HandoffProgress()
         self.refused = 0
-        await self._transfer.bring_level(self._node_id, self._shard.removals(), takes=False)
+        await self._transfer.anti_entropy(self._node_id, self._shard.removals(), takes=False)
         begin = 0
         for position, found in self._shard.store.walk():
             changes = self._shard.changes_in(found)
-            self.refused += len(await self._transfer.bring_level(self._node_id, changes, takes=False))
+            self.refused += len(await self._transfer.anti_entropy(self._node_id, changes, takes=False))
             if self._view is not None:
                 self._progress.advance(begin, position, self._view)
                 begin = position
         self._complete.set()
 
     def is_spare(self, key: str) -> bool:
-        """Whether the first owner of the key is another node, which has received the entry from here."""
+        """Whether the primary of the key is another node, which has received the entry from here."""
         view, before = self._view, self._level_with
         if view is None or before is None or not view.ring.members:
             return False
@@ -244,7 +244,7 @@ class Handoff:
         for node_id in (member.node_id for member in view.ring.members):
             if node_id != self._node_id and node_id not in self._told:
                 if not await self._tell_fences(node_id):
-                    raise PeerUnreachable(node_id, "did not take the fences", maybe_done=True)
+                    raise PeerUnreachable(node_id, "did not take the fences", maybe_executed=True)
                 await self._transport.handed_over(
                     node_id, view.ring.epoch, view.absences[node_id], timeout_ms=TIMEOUT_MS
                 )
@@ -334,10 +334,10 @@ class Handoff:
         Raises PeerUnreachable if one does not answer, but only in the last pass, where it matters.
         """
         if which is _PASSES[-1]:
-            giving = [self._transfer.bring_level(*item) for item in by_node.items()]
+            giving = [self._transfer.anti_entropy(*item) for item in by_node.items()]
         elif asks_first:
             giving = [
-                self._transfer.bring_level(node_id, some, takes=False, if_room=which.if_room)
+                self._transfer.anti_entropy(node_id, some, takes=False, if_room=which.if_room)
                 for node_id, some in by_node.items()
             ]
         else:
@@ -363,7 +363,7 @@ class Handoff:
                 foreign = [change for change in some if self._node_id not in view.owners(change.key)]
                 new_owners.sort(foreign, by_node)
                 await asyncio.gather(
-                    *(self._transfer.bring_level(*item, takes=False) for item in by_node.items())
+                    *(self._transfer.anti_entropy(*item, takes=False) for item in by_node.items())
                 )
                 if not self._is_current(view) or self._view is None or self._view.before is not None:
                     return False

@@ -1,6 +1,6 @@
-"""Makes replicas keep the entries that are read often from their first owner.
+"""Makes replicas keep the entries that are read often from their primary.
 
-Reads go to the first owner of a key, so a replica sees no reads of its copies. Once its memory is full, it
+Reads go to the primary of a key, so a replica sees no reads of its copies. Once its memory is full, it
 would evict the copies of hot entries as early as any others, and if the owner died, these entries would be
 lost.
 """
@@ -76,4 +76,4 @@ class HotCopies:
             await self._tell(node_id, hot)
 
     async def _tell(self, node_id: str, changes: list[Change]) -> None:
-        await self._transfer.bring_level(node_id, changes, takes=False, if_room=False, are_used=True)
+        await self._transfer.anti_entropy(node_id, changes, takes=False, if_room=False, are_used=True)

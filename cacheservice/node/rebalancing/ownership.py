@@ -37,7 +37,7 @@ class Warmup:
         """Keys whose versions here came from nodes that had not owned them all the time."""
         self._view = view
         self.is_complete = False
-        self.doubts_all = False
+        self.needs_read_repair = False
         """Whether others may have later versions of any key, because this node has restored a snapshot."""
         self.is_restoring = False
         """Whether this node restores entries while it serves, or has yet to compare them with the others'.
@@ -82,7 +82,7 @@ class Warmup:
         """Whether this node owns all the keys in all the rings, and there is no doubt about its versions."""
         return (
             bool(rings)
-            and not self.doubts_all
+            and not self.needs_read_repair
             and self._doubtful.isdisjoint(keys)
             and all(ring.holds(self._node_id, keys, ring.replication_factor) for ring in rings)
         )
@@ -96,8 +96,8 @@ class Warmup:
                 self._rings = []
 
     def trust(self) -> None:
-        """Ends `doubts_all`. If the warm-up is not complete, the node is still certain of nothing."""
-        self.doubts_all = False
+        """Ends `needs_read_repair`. If the warm-up is not complete, the node is still certain of nothing."""
+        self.needs_read_repair = False
         if not self.is_complete:
             self._rings = []
 
@@ -176,7 +176,7 @@ class Ownership:
         return self._peers.view.ring.epoch
 
     def owns(self, keys: Collection[str]) -> bool:
-        """Whether this node is the first owner of all the keys, and certainly up to date."""
+        """Whether this node is the primary of all the keys, and certainly up to date."""
         ring = self._peers.view.ring
         if len(ring.members) < 2:
             is_owner = bool(ring.members) and ring.members[0].node_id == self._node_id
@@ -185,7 +185,7 @@ class Ownership:
         return is_owner and self.is_sure_of(keys)
 
     def may_write(self, keys: Collection[str]) -> bool:
-        """Whether this node is the first owner of all the keys, certainly up to date, and accepts writes."""
+        """Whether this node is the primary of all the keys, certainly up to date, and accepts writes."""
         return self.owns(keys) and self.refusal() is None
 
     def is_sure_of(self, keys: Iterable[str]) -> bool:

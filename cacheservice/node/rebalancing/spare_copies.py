@@ -27,10 +27,10 @@ few were left in every segment, searches would pause, and entries would be lost 
 
 
 class SpareCopies:
-    """Drops copies of entries that their first owner has, too, the coldest first.
+    """Drops copies of entries that their primary has, too, the coldest first.
 
     While a node is away, the others cannot hold every entry twice. The only copy of an entry that is read is
-    worth more than the second copy of another, because reads go to the first owner.
+    worth more than the second copy of another, because reads go to the primary.
     """
 
     def __init__(self, shard: Shard, is_spare: Callable[[str], bool]) -> None:
@@ -52,7 +52,7 @@ class SpareCopies:
         self._running_out.clear()
 
     def are_refused(self, key: str) -> bool:
-        """Whether the room in the key's part of the store is kept for what this node is first owner of."""
+        """Whether the room in the key's part of the store is kept for what this node is primary of."""
         return self._shard.store.part_of(key) in self._running_out
 
     def make_room(self, key: str, size: int) -> None:

@@ -52,7 +52,7 @@ class Transfer:
         await asyncio.gather(*carriers)
         return refused
 
-    async def bring_level(
+    async def anti_entropy(
         self,
         node_id: str,
         changes: Sequence[Change],

@@ -32,7 +32,7 @@ class InvalidationResult:
     """Result of an invalidation."""
 
     removed: int
-    """Removed entries, each counted only by its first owner."""
+    """Removed entries, each counted only by its primary."""
     unreachable: tuple[str, ...]
     """Nodes that may still hold some entries; they get the fence as soon as they answer.
 
@@ -65,7 +65,7 @@ class Invalidations:
         self._sweeps = sweeps
         self._transport = transport
         self._peers = peers
-        self._under_way: set[asyncio.Task[int]] = set()
+        self._in_flight: set[asyncio.Task[int]] = set()
         self._noted = 0
         self._own: dict[int, Fence] = {}
         """Fences that were made or restored here, by number, until all nodes have them."""
@@ -119,7 +119,7 @@ class Invalidations:
     async def take(self, fences: Iterable[Fence]) -> int:
         """Records the fences and removes what they cover.
 
-        Returns how many of the removed entries this node is the first owner of.
+        Returns how many of the removed entries this node is the primary of.
         """
         removed = 0
         fate = None
@@ -143,8 +143,8 @@ class Invalidations:
         The fence is already recorded, so nobody would remove the entries later.
         """
         sweep = asyncio.create_task(self._sweep(fence))
-        self._under_way.add(sweep)
-        sweep.add_done_callback(self._under_way.discard)
+        self._in_flight.add(sweep)
+        sweep.add_done_callback(self._in_flight.discard)
         return asyncio.shield(sweep)
 
     async def _sweep(self, fence: Fence) -> int:
@@ -162,7 +162,7 @@ class Invalidations:
                 # Another node may hold an older entry without this tag, and must learn of the removal. The
                 # tombstone has the version of the removed entry, so that a newer one which this node has
                 # missed survives.
-                self._shard.bury(key, version)
+                self._shard.add_tombstone(key, version)
             return self._peers.view.ring.owns(self._node_id, (key,))
 
         try:

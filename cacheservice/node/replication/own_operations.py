@@ -6,26 +6,26 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from cacheservice.errors import CacheServiceError, OutcomeUnknown, TooFewReplicas, shown
+from cacheservice.errors import CacheServiceError, OutcomeUnknown, TooFewReplicas, format_key
 from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import (
     NO_WRITES,
-    Answer,
     Change,
     CollectionOutcome,
     CollectionRead,
     CollectionWritten,
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     NotStored,
     Operation,
     ReadCollection,
-    ReleaseAnswer,
-    RenewAnswer,
+    ReleaseResult,
+    RenewResult,
+    Result,
     Set,
-    SetAnswer,
+    SetResult,
     WriteCollection,
     may_repeat,
 )
@@ -47,9 +47,9 @@ class OwnOperations:
 
     def begin(
         self, call: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str] = NOWHERE
-    ) -> MaybeDeferred[list[Answer]]:
+    ) -> MaybeDeferred[list[Result]]:
         """Executes the operations in order. Nodes in `unreachable` get no copies."""
-        answers: list[Answer] = []
+        answers: list[Result] = []
         changes: list[Change] = []
         positions: list[int] = []
         refusal = self._ownership.refusal()
@@ -67,7 +67,7 @@ class OwnOperations:
         is_full = False
         for position, operation in enumerate(operations):
             change = None
-            answer: Answer
+            answer: Result
             # The first large answer always fits, so that a caller who repeats the rest makes progress.
             is_limited = used > ROW_BYTES * position
             if is_limited and not is_full and position not in left_out:
@@ -98,7 +98,7 @@ class OwnOperations:
                 changes.append(change)
                 positions.append(len(answers))
             answers.append(answer)
-        done: MaybeDeferred[list[Answer]] = answers
+        done: MaybeDeferred[list[Result]] = answers
         if changes and self._ownership.has_replicas:
             waited_for = {
                 operation.key
@@ -137,7 +137,7 @@ class OwnOperations:
         if holders < operation.min_replicas:
             raise _too_few(operation, holders, "was not written, since it could only be")
 
-    def _read_alone(self, operation: Operation, refusal: CacheServiceError) -> Answer:
+    def _read_alone(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Answers a read while this node refuses writes.
 
         A miss is refused if the caller wants the lease, because it could not store the loaded value here.
@@ -153,8 +153,8 @@ class OwnOperations:
 
 
 def _with_copies(
-    operations: Sequence[Operation], answers: list[Answer], positions: list[int], written: Written
-) -> list[Answer]:
+    operations: Sequence[Operation], answers: list[Result], positions: list[int], written: Written
+) -> list[Result]:
     """Completes the answers at `positions`, which are those to writes."""
     for position, (version, copies) in zip(positions, written, strict=True):
         answers[position] = _written(operations[position], answers[position], version, 1 + copies)
@@ -165,9 +165,9 @@ def _unsafe(
     journal: Journal,
     operations: Sequence[Operation],
     positions: Sequence[int],
-    answers: list[Answer],
+    answers: list[Result],
     failure: str,
-) -> list[Answer]:
+) -> list[Result]:
     """Replaces the answers to writes that should be on the disk, and are not, by errors.
 
     They have been made, so that callers must not simply repeat a counter or a condition.
@@ -178,19 +178,19 @@ def _unsafe(
     return answers
 
 
-def _written(operation: Operation, answer: Answer, version: int, replicas: int) -> Answer:
+def _written(operation: Operation, answer: Result, version: int, replicas: int) -> Result:
     """Returns the answer to a write that now has `version` on `replicas` nodes."""
-    if isinstance(answer, (CacheServiceError, GetAnswer, ReleaseAnswer, RenewAnswer, CollectionRead)):
+    if isinstance(answer, (CacheServiceError, GetResult, ReleaseResult, RenewResult, CollectionRead)):
         return answer
     if isinstance(answer, CollectionWritten):
         return _collection_written(operation, answer, version, replicas)
-    if not isinstance(answer, SetAnswer) or not isinstance(operation, Set):
+    if not isinstance(answer, SetResult) or not isinstance(operation, Set):
         return replace(answer, version=version)
     if operation.lease_token and version != answer.version:
-        return SetAnswer(False, version, reason=NotStored.LEASE_VOID)
+        return SetResult(False, version, reason=NotStored.LEASE_VOID)
     if replicas < operation.min_replicas:
         return _too_few(operation, replicas, "was written, but is only")
-    return SetAnswer(answer.stored, version, replicas, answer.reason)
+    return SetResult(answer.stored, version, replicas, answer.reason)
 
 
 def _collection_written(
@@ -206,7 +206,7 @@ def _collection_written(
 
 def _too_few(operation: Set, replicas: int, state: str) -> TooFewReplicas:
     return TooFewReplicas(
-        f"{shown(operation.key)} {state} on {replicas} of {operation.min_replicas} nodes",
+        f"{format_key(operation.key)} {state} on {replicas} of {operation.min_replicas} nodes",
         replicas=str(replicas),
         min_replicas=str(operation.min_replicas),
     )

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.peers import Peers, RequestBudget, patience_ms
+from cacheservice.node.cluster.peers import Peers, RequestBudget, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.operations import Answer, Change, Operation, bytes_in, keys_of
+from cacheservice.node.operations import Change, Operation, Result, bytes_in, keys_of
 from cacheservice.node.rebalancing.outgoing import batches
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.replication.hints import Hints
@@ -47,7 +47,7 @@ async def replay(
         left = dict.fromkeys(keys)
         try:
             for batch, size in batches(_known(left, change_of)):
-                await transport.replicate(node_id, batch, timeout_ms=patience_ms(timeout_ms, size))
+                await transport.replicate(node_id, batch, timeout_ms=timeout_for_size_ms(timeout_ms, size))
                 for change in batch:
                     del left[change.key]
         except (PeerUnreachable, asyncio.CancelledError) as failure:
@@ -109,10 +109,10 @@ class Owner:
 
     async def execute(
         self, call: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
-    ) -> list[Answer]:
+    ) -> list[Result]:
         """Executes the operations in order. Nodes in `unreachable` get no copies."""
         if not self._ownership.may_answer():
-            await self._consult(call, operations)
+            await self._read_repair(call, operations)
         done = self.begin(call, operations, unreachable)
         if not isinstance(done, Deferred):
             return done
@@ -128,7 +128,7 @@ class Owner:
         """
         changes, targets = sent.changes, sent.targets
         if any(made.missed for made in copies):
-            await self._have_others_stand_in(sent, copies)
+            await self._write_to_fallbacks(sent, copies)
         newer: dict[int, Change] = {}
         versions = [change.version for change in changes]
         for position, (change, made) in enumerate(zip(changes, copies, strict=True)):
@@ -140,7 +140,7 @@ class Owner:
                     *(self._fetch(node_id, [change.key], timeout_ms) for node_id in targets[position])
                 )
             elif made.latest > change.version:
-                outdone = self.shard.outdo(change, made.latest)
+                outdone = self.shard.bump_version(change, made.latest)
                 if outdone is not None:
                     newer[position] = outdone
                     versions[position] = outdone.version
@@ -169,7 +169,7 @@ class Owner:
                 if self._replicator.hints.take_gap(node_id):
                     self._on_gap()
 
-    async def _consult(self, call: RequestBudget, operations: Sequence[Operation]) -> None:
+    async def _read_repair(self, call: RequestBudget, operations: Sequence[Operation]) -> None:
         """Read repair: fetches newer versions from the other holders, if this node may have missed some.
 
         Owners that did not answer recently are asked all the same, because a miss costs the caller a query;
@@ -199,7 +199,7 @@ class Owner:
     def _other_holders(self, keys: Sequence[str]) -> list[list[str]]:
         return self._peers.view.other_holders(keys, self._node_id)
 
-    async def _have_others_stand_in(self, sent: Sent, copies: list[CopyCounts]) -> None:
+    async def _write_to_fallbacks(self, sent: Sent, copies: list[CopyCounts]) -> None:
         """Sends changes whose replica did not answer to the next nodes of the ring.
 
         They will own these keys if that replica is dead.

@@ -42,7 +42,7 @@ class Replica:
         self._on_stray = on_stray
         self._spare_copies = spare_copies
 
-    def take_copies(
+    def apply_replicated(
         self, changes: Sequence[Change], sender: str, ring_epoch: int, timeout_ms: int
     ) -> MaybeDeferred[list[int]]:
         """Stores what another node wrote; returns the version of each key afterwards, like `Shard.merge`.
@@ -82,7 +82,7 @@ class Replica:
                 self._shard.store.warm(key)
         return self._once_on_disk(keys, self._shard.versions(keys), timeout_ms)
 
-    def take_in(
+    def accept_handoff(
         self,
         changes: Sequence[Change],
         *,
@@ -91,9 +91,9 @@ class Replica:
         sender_entries: int,
         timeout_ms: int,
     ) -> MaybeDeferred[list[int]]:
-        """Stores what another node handed over; returns versions like `take_copies`.
+        """Stores what another node handed over; returns versions like `apply_replicated`.
 
-        With `if_room`, or if this node is not the first owner of a key, the entry replaces spare copies at
+        With `if_room`, or if this node is not the primary of a key, the entry replaces spare copies at
         most, and evicts nothing else. `may_be_old` tells that other nodes may have later versions. This
         node prepares to hold as many entries as the sender.
         """
@@ -114,7 +114,7 @@ class Replica:
         return journal.hold(versions, timeout_ms, partial(_without_unsafe, journal, keys))
 
     def replay(self, changes: Sequence[Change]) -> list[int]:
-        """Stores what was in this node's journal; returns versions like `take_copies`.
+        """Stores what was in this node's journal; returns versions like `apply_replicated`.
 
         Unlike `put_back`, it makes room if necessary, because an earlier value must not stay.
         """
@@ -124,7 +124,7 @@ class Replica:
     def put_back(
         self, changes: Sequence[Change], *, if_room: bool = True, may_be_old: bool = True
     ) -> list[int]:
-        """Stores what was in a snapshot, as if another node had handed it over; see `take_in`."""
+        """Stores what was in a snapshot, as if another node had handed it over; see `accept_handoff`."""
         if may_be_old:
             self._warmup.doubt([change.key for change in changes])
         self._look_for_strays(changes)
@@ -132,12 +132,14 @@ class Replica:
             return [self._take_in(change, if_room=if_room) for change in changes]
         return self._shard.merge_many(changes, cold=if_room)
 
-    def fill_up(self, changes: Sequence[Change]) -> list[int]:
+    def restore_if_room(self, changes: Sequence[Change]) -> list[int]:
         """Like `put_back`, for a node that serves: new keys take only the room that is free."""
         shard = self._shard
         if self._has_room(changes):
             return shard.merge_many(changes, cold=True)
-        return [shard.take_in(change, if_room=not shard.holds(change.key), cold=True) for change in changes]
+        return [
+            shard.accept_handoff(change, if_room=not shard.holds(change.key), cold=True) for change in changes
+        ]
 
     def _has_room(self, changes: Sequence[Change]) -> bool:
         """Whether it is certain that all of them fit."""
@@ -148,7 +150,7 @@ class Replica:
     def _take_in(self, change: Change, *, if_room: bool) -> int:
         key, packed = change.key, change.packed
         if packed is None or self._shard.holds(key):
-            return self._shard.take_in(change, if_room=if_room)
+            return self._shard.accept_handoff(change, if_room=if_room)
         # It may be refused, but an earlier entry must not take its place.
         self._shard.tombstones.written(key, change.version)
         is_first = self._peers.view.ring.owns(self._node_id, (key,))
@@ -156,7 +158,7 @@ class Replica:
             return 0
         if is_first or not if_room:
             self._spare_copies.make_room(key, len(packed))
-        return self._shard.take_in(change, if_room=if_room or not is_first, cold=if_room)
+        return self._shard.accept_handoff(change, if_room=if_room or not is_first, cold=if_room)
 
     def _look_for_strays(self, changes: Sequence[Change]) -> None:
         """Reports entries from nodes with a different view that do not belong on this node."""

@@ -7,12 +7,12 @@ from typing import Final
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
 from cacheservice.node.operations import (
-    Answer,
     CollectionRead,
     CollectionWritten,
-    GetAnswer,
+    GetResult,
     Operation,
-    ReleaseAnswer,
+    ReleaseResult,
+    Result,
     WriteCollection,
 )
 
@@ -49,13 +49,13 @@ def is_pop(operation: Operation) -> bool:
     return isinstance(operation, WriteCollection) and operation.is_pop
 
 
-def answer_bytes(operation: Operation, answer: Answer) -> int:
+def answer_bytes(operation: Operation, answer: Result) -> int:
     """Returns the approximate size of the values or elements in the answer to the operation."""
-    if isinstance(answer, GetAnswer):
+    if isinstance(answer, GetResult):
         return len(answer.value)
     if isinstance(answer, CollectionRead):
         return answer.size
-    if isinstance(answer, ReleaseAnswer) and answer.fallback is not None:
+    if isinstance(answer, ReleaseResult) and answer.fallback is not None:
         return len(answer.fallback.value)
     if isinstance(answer, CollectionWritten) and is_pop(operation):
         return int(answer.response.ByteSize())
@@ -72,11 +72,11 @@ def end_of_part(operations: Sequence[Operation], start: int, max_pops: int) -> i
     return len(operations)
 
 
-def within(operations: Sequence[Operation], answers: list[Answer], max_bytes: int) -> list[Answer]:
+def within(operations: Sequence[Operation], answers: list[Result], max_bytes: int) -> list[Result]:
     """Replaces the reads that do not fit into one answer with errors. Popped elements always stay."""
     sizes = [answer_bytes(operation, answer) for operation, answer in zip(operations, answers, strict=True)]
     if sum(sizes) + ROW_BYTES * len(sizes) > max_bytes:
-        reads = [row for row, answer in enumerate(answers) if isinstance(answer, (GetAnswer, CollectionRead))]
+        reads = [row for row, answer in enumerate(answers) if isinstance(answer, (GetResult, CollectionRead))]
         read_sizes = [sizes[row] for row in reads]
         # The answers to writes come first, as a single value.
         room = max_bytes - ROW_BYTES * (len(answers) - len(reads) - 1)

@@ -156,7 +156,7 @@ class Collections:
             return True
         # A replica does not know the leases of the owner that it stands in for, and that one may be alive.
         # But a caller whose version did not match will try again, and must not lose the owner's collection.
-        return operation.if_version is None and not leases.is_first_owner(operation.key)
+        return operation.if_version is None and not leases.is_primary(operation.key)
 
     def _remove(self, key: str) -> Change:
         version = self._entries.reading()

@@ -13,7 +13,7 @@ from itertools import repeat
 from typing import TypeVar
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.operations import Answer, DeleteAnswer, GetAnswer, SetAnswer
+from cacheservice.node.operations import DeleteResult, GetResult, Result, SetResult
 from cacheservice.node.shard.answer_size import ROW_BYTES, beyond, too_large
 from cacheservice.node.shard.leases import Failure, Lease
 from cacheservice.store import Dictionary
@@ -55,7 +55,7 @@ class Reads:
     hot: tuple[int, ...]
     """Positions of the hot keys, from 0."""
     hot_ms: int
-    """Time for which they all count as hot; see GetAnswer."""
+    """Time for which they all count as hot; see GetResult."""
     compressed: dict[int, Dictionary] | None
     """Dictionaries of the values that are compressed, by position; only if they were requested as held."""
 
@@ -115,8 +115,8 @@ class Reads:
         self.hot_ms = max(self.hot_ms, part.hot_ms)
 
     @classmethod
-    def of(cls, answers: Sequence[Answer], *, values_only: bool = False) -> Reads:
-        found = [answer if isinstance(answer, GetAnswer) else None for answer in answers]
+    def of(cls, answers: Sequence[Result], *, values_only: bool = False) -> Reads:
+        found = [answer if isinstance(answer, GetResult) else None for answer in answers]
         from_replica = [read is not None and read.from_replica for read in found]
         return cls(
             [read.outcome if read else 0 for read in found],
@@ -192,8 +192,8 @@ class Writes:
         self.errors.update((rows[row], error) for row, error in part.errors.items())
 
     @classmethod
-    def of(cls, answers: Sequence[Answer]) -> Writes:
-        done = [answer if isinstance(answer, SetAnswer) else None for answer in answers]
+    def of(cls, answers: Sequence[Result]) -> Writes:
+        done = [answer if isinstance(answer, SetResult) else None for answer in answers]
         return cls(
             [write.version if write else 0 for write in done],
             [write.replicas if write else 0 for write in done],
@@ -219,8 +219,8 @@ class Removals:
     errors: Errors = field(default_factory=dict)
 
     @classmethod
-    def of(cls, answers: Sequence[Answer]) -> Removals:
-        done = [answer if isinstance(answer, DeleteAnswer) else None for answer in answers]
+    def of(cls, answers: Sequence[Result]) -> Removals:
+        done = [answer if isinstance(answer, DeleteResult) else None for answer in answers]
         return cls(
             [removal.outcome if removal else 0 for removal in done],
             [removal.version if removal else 0 for removal in done],
@@ -245,7 +245,7 @@ def _for_all(durations: Sequence[int]) -> Iterable[int]:
     return durations if len(durations) > 1 else repeat(durations[0] if durations else 0)
 
 
-def _errors(answers: Sequence[Answer]) -> Errors:
+def _errors(answers: Sequence[Result]) -> Errors:
     return {
         position: answer for position, answer in enumerate(answers) if isinstance(answer, CacheServiceError)
     }

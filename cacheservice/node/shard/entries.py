@@ -199,7 +199,7 @@ class VersionedEntries:
             self.journal.let_go(key, version)
         return is_dropped
 
-    def take_in(self, change: Change, *, if_room: bool, cold: bool = False) -> int:
+    def accept_handoff(self, change: Change, *, if_room: bool, cold: bool = False) -> int:
         """Like `merge`, but with `if_room` it returns 0 for an entry that would evict another one."""
         packed = change.packed if if_room else None
         if packed is not None and not self.store.has_room(change.key, len(packed)):
@@ -214,7 +214,7 @@ class VersionedEntries:
         """Whether this node holds an entry or a tombstone for the key."""
         return self.version(key) > 0
 
-    def outdo(self, change: Change, version: int) -> Change | None:
+    def bump_version(self, change: Change, version: int) -> Change | None:
         """Gives a change made here a version above `version`; returns None if it was overwritten since.
 
         Used when a replica holds a later version: this node missed a write, and its own write, which was made
@@ -256,11 +256,11 @@ class VersionedEntries:
     def remove(self, key: str, version: int) -> None:
         """Removes the entry, if there is one, at a new version."""
         self.store.delete(key)
-        self.bury(key, version)
+        self.add_tombstone(key, version)
         if self.on_change is not None:
             self.on_change(key, version)
 
-    def bury(self, key: str, version: int) -> None:
+    def add_tombstone(self, key: str, version: int) -> None:
         """Records a tombstone for the key."""
         self.tombstones.add(key, version)
         if self.journal is not None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from cacheservice.errors import NotOnDisk
-from cacheservice.node.deferred import CALL_WAITS, DISK, Deferred, MaybeDeferred, Result
+from cacheservice.node.deferred import CALL_WAITS, DISK, Deferred, MaybeDeferred, T
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 
@@ -129,9 +129,7 @@ class Journal:
             self.is_awaited.set()
         return is_concerned
 
-    def hold(
-        self, done: MaybeDeferred[Result], timeout_ms: int, without: Callable[[Result, str], Result]
-    ) -> Deferred[Result]:
+    def hold(self, done: MaybeDeferred[T], timeout_ms: int, without: Callable[[T, str], T]) -> Deferred[T]:
         """Defers the result of changes that were noted just now until they are on the disk.
 
         If they are not there after three quarters of `timeout_ms`, which leaves time to say so, or cannot be
@@ -157,7 +155,11 @@ class _HeldResult:
     """A result that waits for the disk, and perhaps for other nodes."""
 
     def __init__(
-        self, done: Any, on_disk: asyncio.Future[str], patience_ms: int, without: Callable[[Any, str], Any]
+        self,
+        done: Any,
+        on_disk: asyncio.Future[str],
+        timeout_for_size_ms: int,
+        without: Callable[[Any, str], Any],
     ) -> None:
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -169,7 +171,7 @@ class _HeldResult:
         if self._waits is not None:
             self._waits.begin(DISK)
         self._timer = loop.call_later(
-            patience_ms / 1_000, self._disk_settled, f"no answer within {patience_ms:,} ms"
+            timeout_for_size_ms / 1_000, self._disk_settled, f"no answer within {timeout_for_size_ms:,} ms"
         )
         on_disk.add_done_callback(self._told)
         if isinstance(done, Deferred):

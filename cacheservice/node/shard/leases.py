@@ -114,7 +114,7 @@ class Leases:
         self.stats = LeaseStats()
         self.may_exist = False
         """Whether `settle` can have anything to do. Only it resets this."""
-        self.is_first_owner: Callable[[str], bool] = lambda _: True
+        self.is_primary: Callable[[str], bool] = lambda _: True
         """Whether callers ask this node first for the lease of a key. The node sets it."""
         self._clock = clock
         self._random = random

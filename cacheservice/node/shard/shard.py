@@ -19,25 +19,25 @@ from cacheservice.node.operations import (
     Change,
     CollectionRead,
     Delete,
-    DeleteAnswer,
     DeleteOutcome,
+    DeleteResult,
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     Increment,
-    IncrementAnswer,
+    IncrementResult,
     NotStored,
     Operation,
     ReadCollection,
     Release,
-    ReleaseAnswer,
+    ReleaseResult,
     Renew,
-    RenewAnswer,
-    Result,
+    RenewResult,
     Set,
-    SetAnswer,
+    SetResult,
+    Success,
     Touch,
-    TouchAnswer,
+    TouchResult,
     Value,
     WriteCollection,
 )
@@ -111,7 +111,7 @@ class Shard(VersionedEntries):
         self._hourly_reads = HourlyReads(clock.now_ms())
         self._traffic = Traffic(namespaces.by_name, random, clock.now_ms(), self._hot, self._hourly_reads)
 
-    def get(self, operation: Get) -> GetAnswer:
+    def get(self, operation: Get) -> GetResult:
         now = self._clock.now_ms()
         packed = self.store.get(operation.key, now)
         if packed is not None and is_plain(packed):
@@ -276,7 +276,7 @@ class Shard(VersionedEntries):
                 changes.append(change)
         return outcomes, changes
 
-    def apply(self, operation: Operation) -> tuple[Result, Change | None]:
+    def apply(self, operation: Operation) -> tuple[Success, Change | None]:
         """Executes the operation as the owner of the key; the change, if any, is for the replicas.
 
         Raises EntryTooLarge, CollectionTooLarge, WrongKind, NotACounter or CounterOverflow, and then has
@@ -302,7 +302,7 @@ class Shard(VersionedEntries):
                 return self._release(operation), None
             case Renew(key, token):
                 lease_ms = self.namespaces.of(key).lease_ms
-                return RenewAnswer(self.leases.renew(key, token, lease_ms)), None
+                return RenewResult(self.leases.renew(key, token, lease_ms)), None
             case WriteCollection():
                 return self._collections.write(operation)
 
@@ -347,14 +347,14 @@ class Shard(VersionedEntries):
 
     def _result(
         self, outcome: GetOutcome, packed: Packed | None, now: int, known_version: int = 0
-    ) -> GetAnswer:
+    ) -> GetResult:
         if packed is None:
-            return GetAnswer(outcome, served_by=self._node_id)
+            return GetResult(outcome, served_by=self._node_id)
         value: Value = b""
         if len(packed) >= VIEWED_BYTES:
             packed, value = parted(packed)
         entry = unpack(packed)
-        return GetAnswer(
+        return GetResult(
             outcome,
             b"" if entry.version == known_version else value or entry.value,
             entry.version,
@@ -363,7 +363,7 @@ class Shard(VersionedEntries):
             self._node_id,
         )
 
-    def _set(self, operation: Set) -> tuple[SetAnswer, Change | None]:
+    def _set(self, operation: Set) -> tuple[SetResult, Change | None]:
         key = operation.key
         now = self._clock.now_ms()
         packed = self.store.peek(key, now)
@@ -376,7 +376,7 @@ class Shard(VersionedEntries):
         if reason is not None:
             if operation.lease_token:
                 self.leases.refuse(key, operation.lease_token)
-            return SetAnswer(False, held, reason=reason), None
+            return SetResult(False, held, reason=reason), None
         entry = self._entry(
             key,
             b"",
@@ -394,7 +394,7 @@ class Shard(VersionedEntries):
             entry.collection, value = True, NO_IDS + bytes(value)
             entry.stale_ms = entry.stale_if_error_ms = 0
             expire_with_fields(entry, value, len(NO_IDS), now, self._clock.wall_ms())
-        return SetAnswer(True, entry.version), self._write(key, entry, value)
+        return SetResult(True, entry.version), self._write(key, entry, value)
 
     def _why_not(self, operation: Set, held: int) -> NotStored | None:
         """Returns why the value must not be stored beside an entry of version `held` (0: none)."""
@@ -407,7 +407,7 @@ class Shard(VersionedEntries):
         token = operation.lease_token
         return self.why_void(operation.key, token, operation.tags) if token else None
 
-    def _release(self, operation: Release) -> ReleaseAnswer:
+    def _release(self, operation: Release) -> ReleaseResult:
         key = operation.key
         now = self._clock.now_ms()
         retry_ms = self.namespaces.of(key).retry_ms
@@ -419,36 +419,36 @@ class Shard(VersionedEntries):
         if packed is not None and outcome is GetOutcome.MISS and operation.error:
             outcome = GetOutcome.STALE
         if packed is None or outcome is GetOutcome.MISS:
-            return ReleaseAnswer(released)
-        return ReleaseAnswer(released, self._result(outcome, self.compression.expand(packed), now))
+            return ReleaseResult(released)
+        return ReleaseResult(released, self._result(outcome, self.compression.expand(packed), now))
 
-    def _delete(self, operation: Delete) -> tuple[DeleteAnswer, Change | None]:
+    def _delete(self, operation: Delete) -> tuple[DeleteResult, Change | None]:
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
         held = version_of(packed) if packed is not None else 0
         outcome = DeleteOutcome.DELETED if packed and is_there(packed, now) else DeleteOutcome.NOT_FOUND
         if operation.if_version and outcome is DeleteOutcome.NOT_FOUND:
-            return DeleteAnswer(outcome, 0), None
+            return DeleteResult(outcome, 0), None
         if operation.if_version and held != operation.if_version:
-            return DeleteAnswer(DeleteOutcome.CONFLICT, held), None
+            return DeleteResult(DeleteOutcome.CONFLICT, held), None
         version = self._versions.next()
         self.remove(operation.key, version)
-        return DeleteAnswer(outcome, version), Change(operation.key, version, None)
+        return DeleteResult(outcome, version), Change(operation.key, version, None)
 
-    def _touch(self, operation: Touch) -> tuple[TouchAnswer, Change | None]:
+    def _touch(self, operation: Touch) -> tuple[TouchResult, Change | None]:
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
         current = unpack(self.compression.expand(packed)) if packed else None
         if current is None or current.absent or not current.is_fresh(now):
-            return TouchAnswer(False), None
+            return TouchResult(False), None
         expires, _, _ = self._terms(operation.key, operation.ttl_ms, 0, now)
         version = self._versions.next()
         entry = replace(current, version=version, expires=expires)
         if entry.collection:
             expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, self._clock.wall_ms())
-        return TouchAnswer(True, entry.version), self._write(operation.key, entry)
+        return TouchResult(True, entry.version), self._write(operation.key, entry)
 
-    def _increment(self, operation: Increment) -> tuple[IncrementAnswer, Change | None]:
+    def _increment(self, operation: Increment) -> tuple[IncrementResult, Change | None]:
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
         if packed and is_collection(packed) and (error := self._collections.no_plain_value(packed)):
@@ -456,7 +456,7 @@ class Shard(VersionedEntries):
         held = unpack(self.compression.expand(packed)) if packed else None
         current = held if held is not None and held.is_fresh(now) and not held.absent else None
         if current is None and operation.if_present:
-            return IncrementAnswer(0, 0), None
+            return IncrementResult(0, 0), None
         value = None if current is None else current.value
         total = added(operation.key, value, operation.initial, operation.delta)
         ttl_ms = 0 if operation.if_present else operation.ttl_ms
@@ -469,7 +469,7 @@ class Shard(VersionedEntries):
             expires=current.expires if current and (current.expires or not ttl_ms) else expires,
             tags=tags,
         )
-        return IncrementAnswer(total, entry.version), self._write(operation.key, entry)
+        return IncrementResult(total, entry.version), self._write(operation.key, entry)
 
     def _entry(
         self,

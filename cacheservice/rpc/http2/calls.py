@@ -29,20 +29,20 @@ _OF_PROXIES: Final = (CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILAB
 class CallFailed(Exception):
     """The call ended with a status other than OK, or without a status.
 
-    `maybe_done`: whether the server may have processed the call.
+    `maybe_executed`: whether the server may have processed the call.
     """
 
-    def __init__(self, status: CallStatus, *, maybe_done: bool = True) -> None:
+    def __init__(self, status: CallStatus, *, maybe_executed: bool = True) -> None:
         super().__init__(status.message)
         self.status = status
-        self.maybe_done = maybe_done
+        self.maybe_executed = maybe_executed
 
 
 class ConnectFailed(CallFailed):
     """The connection could not be established; nothing was sent."""
 
     def __init__(self, why: str, code: int = UNAVAILABLE) -> None:
-        super().__init__(CallStatus(code, why), maybe_done=False)
+        super().__init__(CallStatus(code, why), maybe_executed=False)
 
     @classmethod
     def late(cls, target: str, timeout: float) -> ConnectFailed:
@@ -52,7 +52,7 @@ class ConnectFailed(CallFailed):
 def failure_of(end: End) -> CallFailed | None:
     """Returns the reason why a call has failed; None if it has not."""
     status = status_of(end)
-    return None if status.code == OK else CallFailed(status, maybe_done=not end.was_refused)
+    return None if status.code == OK else CallFailed(status, maybe_executed=not end.was_refused)
 
 
 class UnaryCall:
@@ -167,7 +167,7 @@ class ClientCall:
         failure = failure_of(end)
         if failure is not None and not self._is_accepted and failure.status.code not in _OF_PROXIES:
             # The server has read no message, for instance because it does not know the caller.
-            failure.maybe_done = False
+            failure.maybe_executed = False
         self._finish(failure)
 
     def _finish(self, failure: CallFailed | None) -> None:

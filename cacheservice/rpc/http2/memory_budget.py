@@ -224,7 +224,11 @@ class ConnectionBudget:
         """
         buffers = self.buffers
         more = size - self._wanted.get(stream, 0)
-        if buffers.refusal and not stream.is_patient and buffers.wanted + more > MOST_WANTED * buffers.limit:
+        if (
+            buffers.refusal
+            and not stream.waits_for_memory
+            and buffers.wanted + more > MOST_WANTED * buffers.limit
+        ):
             return False
         buffers.wanted += more
         self._wanted[stream] = size

@@ -62,7 +62,7 @@ class Stream:
         self.has_ended = False
         self.is_gzip = False
         """Whether compressed messages use gzip."""
-        self.is_patient = False
+        self.waits_for_memory = False
         """Whether messages wait for memory for as long as it takes, instead of being refused."""
         self.has_one_request = False
         """Whether a server waits for a single message and the end of the client's data."""

@@ -16,7 +16,7 @@ from cacheservice.errors import (
     Overloaded,
     PermissionDenied,
     Unauthenticated,
-    shown,
+    format_key,
 )
 from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.operations import Operation
@@ -149,7 +149,9 @@ class Access:
         if self._ties_ids and not (caller := self.caller(call)).may_be(node_id):
             self.refuse(caller.name)
             ids = ", ".join(caller.node_ids)
-            raise PermissionDenied(f"the caller has a certificate for node {ids}, not for {shown(node_id)}")
+            raise PermissionDenied(
+                f"the caller has a certificate for node {ids}, not for {format_key(node_id)}"
+            )
 
     def checking_senders(self, call: Stream, begin: BeginRequest) -> BeginRequest:
         """Returns a function that does the same, but refuses requests in the name of another node."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import assert_never
 
 from cacheservice.node import operations as ops
-from cacheservice.node.operations import Answer, Operation
+from cacheservice.node.operations import Operation, Result
 from cacheservice.server.auth.rules import Action
 from cacheservice.v1.collections_pb2 import ListPushRequest
 
@@ -37,12 +37,12 @@ def required_rights(operation: Operation) -> Sequence[tuple[Action, str]]:
             assert_never(operation)
 
 
-def hide_compressed_sizes(answers: Sequence[Answer]) -> None:
+def hide_compressed_sizes(answers: Sequence[Result]) -> None:
     """Clears `held_bytes`, for a caller that may not read all keys.
 
     Dictionaries have excerpts of other callers' values. A caller could write guesses under its own keys, and
     find those values by how well the guesses compress (as in CRIME, Rizzo and Duong, 2012).
     """
     for answer in answers:
-        if isinstance(answer, ops.GetAnswer):
+        if isinstance(answer, ops.GetResult):
             answer.held_bytes = 0

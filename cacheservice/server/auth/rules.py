@@ -22,7 +22,7 @@ from pydantic import (
     model_validator,
 )
 
-from cacheservice.errors import CacheServiceError, PermissionDenied, shown
+from cacheservice.errors import CacheServiceError, PermissionDenied, format_key
 from cacheservice.files import WatchedFile
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.budgets import Accounts
@@ -67,13 +67,13 @@ class Permission:
             same = self._error("this key, like others of the batch")
             for row, key in enumerate(keys):
                 if not self.allows(key):
-                    denied[row] = self._error(shown(key)) if len(denied) < MAX_DISTINCT_ERRORS else same
+                    denied[row] = self._error(format_key(key)) if len(denied) < MAX_DISTINCT_ERRORS else same
         return denied
 
     def check(self, key: str) -> None:
         """Raises PermissionDenied unless the caller may do it."""
         if not self.allows(key):
-            raise self._error(shown(key))
+            raise self._error(format_key(key))
 
     def _error(self, what: str) -> PermissionDenied:
         why = f"{self._caller} may not {self._action} {what}"

@@ -9,7 +9,7 @@ from typing import Final, TypeVar, cast
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
-from cacheservice.node.operations import Answer
+from cacheservice.node.operations import Result
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs.decode import Bounds
@@ -165,7 +165,7 @@ def removals(result: Removals) -> pb.ExchangeResponse:
     return pb.ExchangeResponse(delete=columns, errors=_errors(result.errors))
 
 
-def results(answers: Iterable[Answer]) -> pb.ExchangeResponse:
+def results(answers: Iterable[Result]) -> pb.ExchangeResponse:
     """Encodes the answers to operations of any kind."""
     response = pb.ExchangeResponse()
     response.operations.SetInParent()

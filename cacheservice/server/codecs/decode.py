@@ -15,13 +15,13 @@ from cacheservice.node.collections.held import MAX_IDS_BYTES
 from cacheservice.node.operations import (
     TO_COPY,
     TO_LOAD,
-    Answer,
     Delete,
     Get,
     Increment,
     Operation,
     Release,
     Renew,
+    Result,
     Set,
     Touch,
     Value,
@@ -202,7 +202,7 @@ class Decoded:
                     _in_batch(error, field, position) if field else error.without_traceback()
                 )
 
-    def with_refusals(self, answers: Sequence[Answer]) -> list[Answer]:
+    def with_refusals(self, answers: Sequence[Result]) -> list[Result]:
         """Merges the answers to `operations` with the errors of invalid elements, in the batch's order."""
         if not self._refused:
             return list(answers)

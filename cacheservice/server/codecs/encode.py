@@ -11,14 +11,14 @@ from cacheservice.node.collections.held import start_of
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
-    DeleteAnswer,
-    GetAnswer,
-    IncrementAnswer,
-    ReleaseAnswer,
-    RenewAnswer,
-    Result,
-    SetAnswer,
-    TouchAnswer,
+    DeleteResult,
+    GetResult,
+    IncrementResult,
+    ReleaseResult,
+    RenewResult,
+    SetResult,
+    Success,
+    TouchResult,
 )
 from cacheservice.node.shard.leases import Failure
 from cacheservice.node.shard.sweeps import Page
@@ -38,21 +38,21 @@ SerializedParts: TypeAlias = list[bytes | memoryview]
 """A serialised response in parts, some of which are views of values. So these are not copied."""
 
 
-def get(result: GetAnswer, ring_epoch: int = 0) -> pb.GetResponse:
+def get(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse:
     response = pb.GetResponse()
     response.ring_epoch = ring_epoch
     fill_get(response, result)
     return response
 
 
-def get_in_parts(result: GetAnswer, ring_epoch: int = 0) -> pb.GetResponse | SerializedParts:
+def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | SerializedParts:
     """Same as `get`, but in parts if the value is a view."""
     if isinstance(result.value, bytes):
         return get(result, ring_epoch)
     return [_up_to_value(result, ring_epoch), result.value]
 
 
-def get_result_in_parts(result: GetAnswer) -> SerializedParts:
+def get_result_in_parts(result: GetResult) -> SerializedParts:
     """Returns an element of BatchGetResponse.results whose value is a view."""
     size = len(result.value)
     others = _up_to_value(result)
@@ -60,13 +60,13 @@ def get_result_in_parts(result: GetAnswer) -> SerializedParts:
     return [_RESULTS + varint(len(response) + size) + response, result.value]
 
 
-def _up_to_value(result: GetAnswer, ring_epoch: int = 0) -> bytes:
+def _up_to_value(result: GetResult, ring_epoch: int = 0) -> bytes:
     """Returns a serialised GetResponse with everything but the value's bytes, which come last."""
     others = get(replace(result, value=b""), ring_epoch)
     return others.SerializeToString() + _VALUE + varint(len(result.value))
 
 
-def fill_get(response: pb.GetResponse, result: GetAnswer) -> None:
+def fill_get(response: pb.GetResponse, result: GetResult) -> None:
     """Sets the fields of a new response, in its place: adding it to a larger one later would copy it."""
     response.outcome = int(result.outcome)  # type: ignore[assignment]
     value = result.value
@@ -98,7 +98,7 @@ def load_failure(failure: Failure) -> pb.LoadFailure:
     )
 
 
-def release(result: ReleaseAnswer, ring_epoch: int = 0) -> pb.ReleaseLeaseResponse:
+def release(result: ReleaseResult, ring_epoch: int = 0) -> pb.ReleaseLeaseResponse:
     return pb.ReleaseLeaseResponse(
         outcome=pb.RELEASE_LEASE_OUTCOME_RELEASED if result.released else pb.RELEASE_LEASE_OUTCOME_UNKNOWN,
         fallback=get(result.fallback) if result.fallback else None,
@@ -106,13 +106,13 @@ def release(result: ReleaseAnswer, ring_epoch: int = 0) -> pb.ReleaseLeaseRespon
     )
 
 
-def set_(result: SetAnswer, ring_epoch: int = 0) -> pb.SetResponse:
+def set_(result: SetResult, ring_epoch: int = 0) -> pb.SetResponse:
     response = pb.SetResponse(ring_epoch=ring_epoch)
     fill_set(response, result)
     return response
 
 
-def fill_set(response: pb.SetResponse, result: SetAnswer) -> None:
+def fill_set(response: pb.SetResponse, result: SetResult) -> None:
     """See `fill_get`."""
     response.outcome = pb.SET_OUTCOME_STORED if result.stored else pb.SET_OUTCOME_NOT_STORED
     response.version = result.version
@@ -121,19 +121,19 @@ def fill_set(response: pb.SetResponse, result: SetAnswer) -> None:
         response.reason = result.reason.value  # type: ignore[assignment]
 
 
-def delete(result: DeleteAnswer, ring_epoch: int = 0) -> pb.DeleteResponse:
+def delete(result: DeleteResult, ring_epoch: int = 0) -> pb.DeleteResponse:
     response = pb.DeleteResponse(ring_epoch=ring_epoch)
     fill_delete(response, result)
     return response
 
 
-def fill_delete(response: pb.DeleteResponse, result: DeleteAnswer) -> None:
+def fill_delete(response: pb.DeleteResponse, result: DeleteResult) -> None:
     """See `fill_get`."""
     response.outcome = result.outcome.value  # type: ignore[assignment]
     response.version = result.version
 
 
-def touch(result: TouchAnswer, ring_epoch: int = 0) -> pb.TouchResponse:
+def touch(result: TouchResult, ring_epoch: int = 0) -> pb.TouchResponse:
     return pb.TouchResponse(
         outcome=pb.TOUCH_OUTCOME_TOUCHED if result.touched else pb.TOUCH_OUTCOME_NOT_FOUND,
         version=result.version,
@@ -141,31 +141,31 @@ def touch(result: TouchAnswer, ring_epoch: int = 0) -> pb.TouchResponse:
     )
 
 
-def increment(result: IncrementAnswer, ring_epoch: int = 0) -> pb.IncrementResponse:
+def increment(result: IncrementResult, ring_epoch: int = 0) -> pb.IncrementResponse:
     return pb.IncrementResponse(
         value=result.value, version=result.version, not_found=not result.version, ring_epoch=ring_epoch
     )
 
 
-def fill_operation_result(result: peer_pb2.OperationResult | pb.KeyResult, answer: Result) -> None:
+def fill_operation_result(result: peer_pb2.OperationResult | pb.KeyResult, answer: Success) -> None:
     """See `fill_get`."""
     if isinstance(answer, (CollectionRead, CollectionWritten)):
         collections.fill_result(result.collection, answer)
         return
     match answer:
-        case GetAnswer():
+        case GetResult():
             fill_get(result.get, answer)
-        case SetAnswer():
+        case SetResult():
             fill_set(result.set, answer)
-        case DeleteAnswer():
+        case DeleteResult():
             fill_delete(result.delete, answer)
-        case TouchAnswer():
+        case TouchResult():
             result.touch.CopyFrom(touch(answer))
-        case IncrementAnswer():
+        case IncrementResult():
             result.increment.CopyFrom(increment(answer))
-        case ReleaseAnswer():
+        case ReleaseResult():
             result.release.CopyFrom(release(answer))
-        case RenewAnswer(renewed):
+        case RenewResult(renewed):
             result.renewed = renewed
 
 

@@ -6,26 +6,26 @@ from typing import Final
 
 from cacheservice.node.operations import (
     TO_COPY,
-    Answer,
     Delete,
-    DeleteAnswer,
     DeleteOutcome,
+    DeleteResult,
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     Increment,
-    IncrementAnswer,
+    IncrementResult,
     NotStored,
     Operation,
     ReadCollection,
     Release,
-    ReleaseAnswer,
+    ReleaseResult,
     Renew,
-    RenewAnswer,
+    RenewResult,
+    Result,
     Set,
-    SetAnswer,
+    SetResult,
     Touch,
-    TouchAnswer,
+    TouchResult,
     WriteCollection,
 )
 from cacheservice.node.shard.leases import Failure, Lease
@@ -92,36 +92,36 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             collections.fill_operation(message.collection, operation.request)
 
 
-def answer_from_proto(result: peer_pb2.OperationResult) -> Answer:
+def answer_from_proto(result: peer_pb2.OperationResult) -> Result:
     match result.WhichOneof("result"):
         case "get":
             return _get_from_proto(result.get)
         case "set":
             stored = result.set.outcome == cache_pb2.SET_OUTCOME_STORED
             reason = NotStored(result.set.reason) if result.set.reason else None
-            return SetAnswer(stored, result.set.version, result.set.replicas, reason)
+            return SetResult(stored, result.set.version, result.set.replicas, reason)
         case "delete":
-            return DeleteAnswer(DeleteOutcome(result.delete.outcome), result.delete.version)
+            return DeleteResult(DeleteOutcome(result.delete.outcome), result.delete.version)
         case "touch":
             touched = result.touch.outcome == cache_pb2.TOUCH_OUTCOME_TOUCHED
-            return TouchAnswer(touched, result.touch.version)
+            return TouchResult(touched, result.touch.version)
         case "increment":
-            return IncrementAnswer(result.increment.value, result.increment.version)
+            return IncrementResult(result.increment.value, result.increment.version)
         case "release":
             released = result.release.outcome == cache_pb2.RELEASE_LEASE_OUTCOME_RELEASED
             has_fallback = result.release.HasField("fallback")
-            return ReleaseAnswer(released, _get_from_proto(result.release.fallback) if has_fallback else None)
+            return ReleaseResult(released, _get_from_proto(result.release.fallback) if has_fallback else None)
         case "renewed":
-            return RenewAnswer(result.renewed)
+            return RenewResult(result.renewed)
         case "collection":
             return collections.answer_from_proto(result.collection)
         case _:
             return from_status(result.error)
 
 
-def _get_from_proto(get: cache_pb2.GetResponse) -> GetAnswer:
+def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
     failure = get.load_failure if get.HasField("load_failure") else None
-    return GetAnswer(
+    return GetResult(
         _OUTCOMES[get.outcome],
         get.value,
         get.version,

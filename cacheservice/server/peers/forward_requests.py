@@ -7,7 +7,7 @@ from typing import Final
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Answer, Operation, ReadCollection, Set, WriteCollection
+from cacheservice.node.operations import Operation, ReadCollection, Result, Set, WriteCollection
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.server.codecs.columns import listed
 from cacheservice.server.codecs.peer import answer_from_proto, fill_operation
@@ -72,7 +72,7 @@ class ForwardRequests:
     ) -> PeerRequest:
         """Creates a request with the operations; see `Transport.forward`.
 
-        Its answers are an Answer for each. Raises PeerUnreachable from `answer` if the node does not answer.
+        Its answers are an Result for each. Raises PeerUnreachable from `answer` if the node does not answer.
         """
         rows = list(operations)
         size = 0
@@ -91,5 +91,5 @@ class ForwardRequests:
         return PeerRequest(kind, rows, size, timeout_ms, way.request, _answers, way.failed)
 
 
-def _answers(response: peer_pb2.PeerServiceExchangeResponse) -> list[Answer]:
+def _answers(response: peer_pb2.PeerServiceExchangeResponse) -> list[Result]:
     return [answer_from_proto(result) for result in listed(response.forward.results)]

@@ -15,7 +15,7 @@ from cacheservice.errors import (
     NodeIdMismatch,
     PermissionDenied,
     ProtocolMismatch,
-    shown,
+    format_key,
 )
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL, Member, Membership, Phase, State
 from cacheservice.membership.messages import (
@@ -42,7 +42,7 @@ from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.refusals import Refusals
 from cacheservice.server.peers.seeds import Seeds
-from cacheservice.server.process.supervision import for_ever
+from cacheservice.server.process.supervision import supervise
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import from_call
 
@@ -110,7 +110,7 @@ class Gossip:
 
     def start(self) -> None:
         loops = {"gossip": self._run_timer, "seeds": self._seeds.watch}
-        self._loops = [asyncio.create_task(for_ever(name, work)) for name, work in loops.items()]
+        self._loops = [asyncio.create_task(supervise(name, work)) for name, work in loops.items()]
 
     def complaints(self) -> str:
         """Describes why the seeds did not answer, for the log."""
@@ -365,7 +365,7 @@ class Gossip:
         peer = stub(channel, peer_pb2.DESCRIPTOR, "PeerService")
         response: peer_pb2.GossipResponse = await peer.Gossip(request, timeout=left)
         if not self._channels.is_node(names, response.sender.node_id):
-            raise PermissionDenied(f"{has}, but answers as node {shown(response.sender.node_id)}")
+            raise PermissionDenied(f"{has}, but answers as node {format_key(response.sender.node_id)}")
         return response
 
     def _is_at(self, send: Send) -> bool:

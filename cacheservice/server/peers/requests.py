@@ -114,13 +114,13 @@ def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
     """Converts errors that mean that the peer did not answer to PeerUnreachable, and returns all others."""
     match error:
         case StreamEnded():
-            return PeerUnreachable(node_id, str(error), maybe_done=error.was_sent)
+            return PeerUnreachable(node_id, str(error), maybe_executed=error.was_sent)
         case TimeoutError():
-            return PeerUnreachable(node_id, "no answer in time", maybe_done=was_sent)
+            return PeerUnreachable(node_id, "no answer in time", maybe_executed=was_sent)
         case NotReady() | ClusterIdMismatch() | NodeIdMismatch():
-            return PeerUnreachable(node_id, error.message, maybe_done=False)
+            return PeerUnreachable(node_id, error.message, maybe_executed=False)
         case Unavailable() | DeadlineExceeded():
-            return PeerUnreachable(node_id, error.message, maybe_done=True)
+            return PeerUnreachable(node_id, error.message, maybe_executed=True)
         case _:
             return error
 
@@ -158,7 +158,7 @@ class RequestBatcher:
         self._loop = asyncio.get_running_loop()
         self._call: OpenCall | None = None
         self._pending: list[PeerRequest] = []
-        self._under_way: dict[int, list[PeerRequest]] = {}
+        self._in_flight: dict[int, list[PeerRequest]] = {}
         self._counted: dict[int, tuple[str, float]] = {}
         """Kind and send time, by id, of messages that hold back others of their kind; the oldest first."""
         self._timer: asyncio.TimerHandle | None = None
@@ -178,7 +178,7 @@ class RequestBatcher:
     @property
     def asked(self) -> list[PeerRequest]:
         """All unanswered requests."""
-        return [*(each for some in self._under_way.values() for each in some), *self._pending]
+        return [*(each for some in self._in_flight.values() for each in some), *self._pending]
 
     def ask(self, request: PeerRequest) -> asyncio.Future[list[Any]]:
         """Queues the request and returns the future of its answers, one per row.
@@ -241,7 +241,7 @@ class RequestBatcher:
         try:
             while self._pending and not stream.is_blocked and (requests := self._take()):
                 self._last_id += 1
-                self._under_way[self._last_id] = requests
+                self._in_flight[self._last_id] = requests
                 for each in requests:
                     each.was_sent = True
                 if requests[0].kind:
@@ -298,7 +298,7 @@ class RequestBatcher:
 
     def receive(self, message: bytes) -> None:
         response = peer_pb2.PeerServiceExchangeResponse.FromString(message)
-        requests = self._under_way.pop(response.request_id, [])
+        requests = self._in_flight.pop(response.request_id, [])
         self._let_others_pass(response.request_id)
         error: CacheServiceError | None = None
         rows: list[Any] = []
@@ -333,19 +333,20 @@ class RequestBatcher:
                 break
             self._let_others_pass(request_id)
 
-    def ended(self, why: str, *, maybe_done: bool) -> None:
+    def ended(self, why: str, *, maybe_executed: bool) -> None:
         """Fails all unanswered requests, because the stream has ended.
 
-        `maybe_done` tells whether the peer may have processed those that were sent. A node that stops in an
+        `maybe_executed` tells whether the peer may have processed those that were sent. A node that
+        stops in an
         orderly way first answers everything that it has read, so it has not processed the others.
         """
         self._call = self._compressor = None
         requests = self.asked
-        self._under_way.clear()
+        self._in_flight.clear()
         self._counted.clear()
         self._pending.clear()
         for request in requests:
-            request.fail(StreamEnded(why, was_sent=request.was_sent and maybe_done))
+            request.fail(StreamEnded(why, was_sent=request.was_sent and maybe_executed))
 
 
 class PeerHeaders:

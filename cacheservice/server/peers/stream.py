@@ -42,7 +42,7 @@ class PeerStream:
             await asyncio.wait((self._task,))
             # A task that is cancelled before its first step does not run its `finally` block.
             self._requests.is_kept = False
-            self._requests.ended("the connection was closed", maybe_done=False)
+            self._requests.ended("the connection was closed", maybe_executed=False)
 
     async def _run(self) -> None:
         """Serves until the stream ends. Reopens it if requests arrived while it was closing."""
@@ -68,6 +68,6 @@ class PeerStream:
         except CallFailed as failure:
             why = from_call(*failure.status).message
         finally:
-            self._requests.ended(why, maybe_done=was_done)
+            self._requests.ended(why, maybe_executed=was_done)
             if stream is not None:
                 await stream.close()

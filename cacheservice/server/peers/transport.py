@@ -12,7 +12,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import OWNERS, REPLICAS, WaitingFor
-from cacheservice.node.operations import Answer, Change, Operation
+from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.shard.traffic import CALLER
@@ -91,7 +91,7 @@ class GrpcTransport:
         unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
-    ) -> asyncio.Future[list[Answer]]:
+    ) -> asyncio.Future[list[Result]]:
         request = self._forwards.of(node_id, operations, hops_left, unreachable, timeout_ms, alone=alone)
         if self._awaits_disk is not None:
             self._set_apart(request, [operation.key for operation in operations])
@@ -248,7 +248,7 @@ class GrpcTransport:
         *,
         timeout_ms: int,
     ) -> cache_pb2.ScanResponse:
-        """Requests a page of the entries whose first owner is the node, in the ring with `ring_epoch`.
+        """Requests a page of the entries whose primary is the node, in the ring with `ring_epoch`.
 
         Raises PeerUnreachable if it does not answer.
         """
@@ -285,13 +285,13 @@ class GrpcTransport:
         try:
             return await self._ask(node_id, purpose, request)
         except CacheServiceError as error:
-            raise PeerUnreachable(node_id, error.message, maybe_done=False) from None
+            raise PeerUnreachable(node_id, error.message, maybe_executed=False) from None
 
     async def _ask(self, node_id: str, purpose: str, request: PeerRequest) -> list[Any]:
         """Returns the peer's answer. Raises the peer's error, or PeerUnreachable without an answer."""
         address = self._addresses.get(node_id)
         if address is None:
-            raise PeerUnreachable(node_id, _NO_ADDRESS, maybe_done=False)
+            raise PeerUnreachable(node_id, _NO_ADDRESS, maybe_executed=False)
         try:
             with WaitingFor(OWNERS if purpose == FORWARDS else REPLICAS):
                 stream = self._channels.streams[address, node_id, _stream_for(purpose, request)]

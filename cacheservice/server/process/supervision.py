@@ -11,7 +11,7 @@ _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 1.0
 
 
-async def for_ever(name: str, work: Callable[[], Awaitable[None]]) -> None:
+async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
     """Runs `work`, which should never return, and restarts it after a pause if it fails.
 
     Without expiry or gossip, a node would look healthy but not be. All failures are logged.

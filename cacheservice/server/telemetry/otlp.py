@@ -23,7 +23,7 @@ from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from cacheservice.otel import SCOPE
-from cacheservice.server.process.supervision import for_ever
+from cacheservice.server.process.supervision import supervise
 
 _log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class Push:
         self._collect = collect
         self._resource = resource
         self._interval = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or DEFAULT_INTERVAL_MS) / 1_000
-        self._task = asyncio.create_task(for_ever("the push of metrics", self._run))
+        self._task = asyncio.create_task(supervise("the push of metrics", self._run))
 
     async def close(self) -> None:
         self._task.cancel()

@@ -13,7 +13,7 @@ from cacheservice.node.deferred import CALL_WAITS, CallWaits
 from cacheservice.node.shard.sampler import Sampler
 from cacheservice.node.shard.traffic import CALLER
 from cacheservice.rpc.context import seconds_since_arrival
-from cacheservice.rpc.requests import LATE_SECONDS, MaybePending, PendingAnswer, is_awaitable
+from cacheservice.rpc.requests import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.series import DurationHistograms
 from cacheservice.server.telemetry.slow_calls import Described, SlowCalls, first_key
@@ -47,8 +47,8 @@ def until_end(answer: Callable[[], Any], ended: Callable[[BaseException | None],
 
 def _after(response: Any, ended: Callable[[BaseException | None], None]) -> Any:
     """The same for a method that has been called."""
-    if isinstance(response, PendingAnswer):
-        return PendingAnswer(response.future, partial(until_end, response.answer, ended))
+    if isinstance(response, PendingResponse):
+        return PendingResponse(response.future, partial(until_end, response.answer, ended))
     if is_awaitable(response):
         return UntilEnd(response, ended)
     ended(None)
@@ -71,7 +71,7 @@ def timed(durations: DurationHistograms, method: str, work: UnaryMethod) -> Unar
         except Exception as error:
             ended(started, context, error)
             raise
-        if isinstance(response, PendingAnswer) or is_awaitable(response):
+        if isinstance(response, PendingResponse) or is_awaitable(response):
             return _after(response, partial(ended, started, context))
         succeeded.add(perf_counter() - started)
         return response
@@ -107,7 +107,7 @@ class _Watched:
         except Exception:
             self._ended(request, context, waits, queued)
             raise
-        if isinstance(response, PendingAnswer) or is_awaitable(response):
+        if isinstance(response, PendingResponse) or is_awaitable(response):
             self._waits = CallWaits(self._slow_calls.now)
             return _after(response, partial(self._ended, request, context, waits, queued))
         self._ended(request, context, waits, queued)
@@ -149,7 +149,7 @@ class TimedBatches:
         weight = sampler.weight
         started = perf_counter()
         work = self._begin(request, caller)
-        if isinstance(work, PendingAnswer):
+        if isinstance(work, PendingResponse):
             # Requests to owners, and waiting for others' loads, need a task; copies to replicas do not.
             waited = self._others if isinstance(work.future, asyncio.Task) else self._replicas
             work.future.add_done_callback(lambda _: waited.add(perf_counter() - started, weight))

@@ -23,7 +23,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from cacheservice.limits import MAX_TRACES
 from cacheservice.otel import SCOPE, traceparent
 from cacheservice.rpc.context import Context, stream_of
-from cacheservice.rpc.requests import MaybePending, PendingAnswer
+from cacheservice.rpc.requests import MaybePending, PendingResponse
 from cacheservice.rpc.traces import HEADER, TRACES, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
@@ -109,7 +109,7 @@ class Tracing:
     def batches(self, method: str, kind: str, begin: Callable[..., MaybePending]) -> Any:
         """Returns a function that does the same as `begin`, in a span for each traced caller.
 
-        `kind` is the field of the request that tells what it asks for; see PendingAnswer for the results.
+        `kind` is the field of the request that tells what it asks for; see PendingResponse for the results.
         """
 
         def traced(request: Any, *more: Any) -> MaybePending:
@@ -147,7 +147,7 @@ class Tracing:
 
 async def _settled(response: Any) -> Any:
     """Returns the response of a unary method, whatever it returned; see Method.work."""
-    if isinstance(response, PendingAnswer):
+    if isinstance(response, PendingResponse):
         # If the caller hangs up, the future is cancelled, too. Its error, if any, comes from `answer`.
         with suppress(Exception, asyncio.CancelledError):
             await response.future

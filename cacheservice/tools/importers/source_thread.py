@@ -15,7 +15,7 @@ LAST_SECONDS: Final = 3.0
 CLOSE_SECONDS: Final = 0.2
 _LOOK_SECONDS: Final = 0.05
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 class ImportStopped(Exception):
@@ -41,7 +41,7 @@ class SourceThread:
         if self._stopped_at is None:
             self._stopped_at = time.monotonic()
 
-    async def run(self, work: Callable[[], Result]) -> Result:
+    async def run(self, work: Callable[[], T]) -> T:
         """Returns its result. After `stop`, raises ImportStopped if that takes more than LAST_SECONDS."""
         working = self._begin(work)
         try:
@@ -64,8 +64,8 @@ class SourceThread:
         since = self._stopped_at
         return since is not None and time.monotonic() - max(since, self._begun) > LAST_SECONDS
 
-    def _begin(self, work: Callable[[], Result]) -> asyncio.Future[Result]:
-        done: Future[Result] = Future()
+    def _begin(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        done: Future[T] = Future()
 
         def do() -> None:
             if done.set_running_or_notify_cancel():

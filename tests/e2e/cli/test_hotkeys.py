@@ -20,7 +20,7 @@ def cli(*arguments: str) -> Result:
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    """Two nodes, of which each is the first owner of keys that are read often."""
+    """Two nodes, of which each is the primary of keys that are read often."""
     cluster = PatientCluster(tmp_path_factory.mktemp("cli"), 2)
     with SyncClient(cluster.addresses, timeout=10) as cache:
         for _ in range(400):

@@ -24,10 +24,10 @@ def pending(give_back: Callable[[str, bytes], None] = nowhere, *, nearest: bool 
 
 
 def taken(
-    waiting: Batcher, under_way: int = 0, under_way_large: int = 0, *, is_changing: bool = False
+    waiting: Batcher, in_flight: int = 0, in_flight_large: int = 0, *, is_changing: bool = False
 ) -> list[Any]:
     batches: list[Batch] = []
-    while some := waiting.take(True, True, under_way, under_way_large, is_changing=is_changing):
+    while some := waiting.take(True, True, in_flight, in_flight_large, is_changing=is_changing):
         batches += some
     return batches
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cacheservice.client.batching.batch import Batch, DeleteBatch, HotReadBatch, ReadBatch, WriteBatch
 from cacheservice.client.batching.batcher import LEAST_KEYS, Batcher
 from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
-from cacheservice.client.batching.operations import LookupBatch, OnceBatch, OperationBatch
+from cacheservice.client.batching.operations import LookupBatch, NonIdempotentBatch, OperationBatch
 from cacheservice.client.batching.reads import (
     LeasedCopyBatch,
     LeasedRead,
@@ -78,7 +78,7 @@ class NaiveNode:
 OPERATIONS: dict[str, tuple[type[OperationBatch], Callable[[str], pb.KeyOperation]]] = {
     "lookup": (LookupBatch, lambda key: pb.KeyOperation(get=pb.GetRequest(key=key))),
     "touch": (OperationBatch, lambda key: pb.KeyOperation(touch=pb.TouchRequest(key=key))),
-    "incr": (OnceBatch, lambda key: pb.KeyOperation(increment=pb.IncrementRequest(key=key))),
+    "incr": (NonIdempotentBatch, lambda key: pb.KeyOperation(increment=pb.IncrementRequest(key=key))),
 }
 
 steps = st.lists(
@@ -90,9 +90,9 @@ steps = st.lists(
 )
 
 
-@given(steps=steps, under_way=st.integers(0, 40))
+@given(steps=steps, in_flight=st.integers(0, 40))
 async def test_operations_on_one_key_are_done_in_their_order(
-    steps: list[tuple[str, str]], under_way: int
+    steps: list[tuple[str, str]], in_flight: int
 ) -> None:
     waiting, node, model = pending(), NaiveNode(), NaiveNode()
     expected: list[tuple[asyncio.Future[Any], Any]] = []
@@ -116,11 +116,11 @@ async def test_operations_on_one_key_are_done_in_their_order(
                 [(_, response)] = model.do_one(operation).ListFields()
                 expected.append((waiting.execute(kind, key, operation, 0), response))
             case "take":
-                for batch in waiting.take(small=True, large=False, under_way=under_way):
+                for batch in waiting.take(small=True, large=False, in_flight=in_flight):
                     node.do(batch)
             case "seal":
                 waiting.seal()
-    for batch in taken(waiting, under_way=under_way):
+    for batch in taken(waiting, in_flight=in_flight):
         node.do(batch)
     assert node.values == model.values
     assert waiting.is_empty
@@ -137,7 +137,7 @@ async def test_what_waits_leaves_together_in_two_halves(read: Callable[[Batcher,
     assert [len(batch.keys) for batch in taken(waiting)] == [50, 25, LEAST_KEYS, 9]
     for number in range(50):
         read(waiting, str(number))
-    assert [len(batch.keys) for batch in taken(waiting, under_way=50)] == [50]
+    assert [len(batch.keys) for batch in taken(waiting, in_flight=50)] == [50]
     for number in range(LEAST_KEYS):
         read(waiting, str(number))
     assert [len(batch.keys) for batch in taken(waiting)] == [LEAST_KEYS]
@@ -165,7 +165,7 @@ async def test_kinds_are_batches_of_their_own_and_leave_together() -> None:
     waiting.write("b", b"", 0, 0)
     waiting.read_leased("d")
     waiting.read("c")
-    together = waiting.take(small=True, large=True, under_way=0)
+    together = waiting.take(small=True, large=True, in_flight=0)
     assert [(type(batch), batch.keys) for batch in together] == [
         (ReadBatch, ["c"]),
         (LeasedReadBatch, ["d"]),
@@ -173,17 +173,17 @@ async def test_kinds_are_batches_of_their_own_and_leave_together() -> None:
         (WriteBatch, ["b"]),
         (DeleteBatch, ["a"]),
         (OperationBatch, ["e"]),
-        (OnceBatch, ["f"]),
+        (NonIdempotentBatch, ["f"]),
     ]
     waiting.read("a")
     waiting.seal()
     waiting.read("b")
     waiting.write("b", b"", 0, 0)
-    sizes = [len(waiting.take(small=True, large=True, under_way=0)) for _ in range(3)]
+    sizes = [len(waiting.take(small=True, large=True, in_flight=0)) for _ in range(3)]
     assert sizes == [1, 2, 0]
 
 
-async def test_with_several_nodes_all_leaves_together_but_changes_gather_while_some_are_under_way() -> None:
+async def test_with_several_nodes_all_leaves_together_but_changes_gather_while_some_are_in_flight() -> None:
     waiting = pending()
     waiting.is_alone = False
     for number in range(100):
@@ -205,7 +205,7 @@ async def test_bounds_of_one_batch() -> None:
         waiting.read(str(number))
     for _ in range(3):
         waiting.write("k", bytes(MAX_COMBINED_BYTES), 0, 0)
-    sizes = [len(batch.keys) for batch in taken(waiting, under_way=10 * MAX_COMBINED)]
+    sizes = [len(batch.keys) for batch in taken(waiting, in_flight=10 * MAX_COMBINED)]
     assert sizes == [MAX_COMBINED, 1, 1, 1, 1]
 
 
@@ -220,10 +220,10 @@ async def test_large_batches_and_small_ones_take_turns() -> None:
     waiting.read("b")
     assert [batch.keys for batch in taken(waiting)] == [["a"], ["0", "1"], ["b"], ["2"], ["3"]]
     waiting.add(large[0])
-    assert waiting.take(small=True, large=False, under_way=0) == []
+    assert waiting.take(small=True, large=False, in_flight=0) == []
     waiting.read("c")
-    assert waiting.take(small=False, large=True, under_way=0) == [large[0]]
-    assert waiting.take(small=False, large=True, under_way=0) == []
+    assert waiting.take(small=False, large=True, in_flight=0) == [large[0]]
+    assert waiting.take(small=False, large=True, in_flight=0) == []
 
 
 async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None:
@@ -234,9 +234,9 @@ async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None
         for _ in range(count):
             waiting.add(ReadBatch([str(number) for number in range(100)], caller, TIMES))
 
-    def leaving(under_way_large: int, *, is_fed: bool = True) -> list[int]:
+    def leaving(in_flight_large: int, *, is_fed: bool = True) -> list[int]:
         batches = waiting.take(
-            small=True, large=True, under_way=0, under_way_large=under_way_large, is_fed=is_fed
+            small=True, large=True, in_flight=0, in_flight_large=in_flight_large, is_fed=is_fed
         )
         return [len(batch.keys) for batch in batches]
 
@@ -294,7 +294,7 @@ async def test_several_callers_keys_leave_together_and_come_back_apart() -> None
     for number, caller in enumerate(callers):
         waiting.add(ReadBatch([f"{number}a", f"{number}b"], caller, TIMES))
     waiting.add(WriteBatch(["w"], [b""], [0], [0], MultiKeyCaller(loop.create_future(), 1), TIMES))
-    [joined] = waiting.take(small=True, large=True, under_way=0, under_way_large=100)
+    [joined] = waiting.take(small=True, large=True, in_flight=0, in_flight_large=100)
     assert joined.keys == ["0a", "0b", "1a", "1b", "2a", "2b"]
     values = [key.encode() for key in joined.keys]
     response = pb.ExchangeResponse(get=pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * 6, values=values))
@@ -310,5 +310,5 @@ async def test_several_callers_keys_leave_together_and_come_back_apart() -> None
     assert rest.settle(pb.ExchangeResponse(get=columns)) == ([], [])
     assert callers[1].future.result() == {"1b": b"1b"}
     assert rest.waiting.is_over
-    [last] = waiting.take(small=True, large=True, under_way=0, under_way_large=100)
+    [last] = waiting.take(small=True, large=True, in_flight=0, in_flight_large=100)
     assert isinstance(last, WriteBatch)

@@ -289,7 +289,7 @@ async def test_what_may_have_been_done_is_not_done_again(silent: tuple[Silent, s
     assert servicer.calls == 2
 
 
-async def test_closing_the_client_ends_calls_under_way_with_an_error(stack: AsyncExitStack) -> None:
+async def test_closing_the_client_ends_calls_in_flight_with_an_error(stack: AsyncExitStack) -> None:
     started = asyncio.Event()
 
     class Slow(Silent):

@@ -262,7 +262,7 @@ class WriteUnderWay:
 
 
 @pytest.fixture
-async def under_way(play: Play) -> WriteUnderWay:
+async def in_flight(play: Play) -> WriteUnderWay:
     teller = Teller()
     stays, address = await play(served, teller)
     goes, other = await play(served)
@@ -271,18 +271,18 @@ async def under_way(play: Play) -> WriteUnderWay:
 
 
 async def test_what_a_node_that_leaves_is_at_work_on_is_not_done_by_another(
-    under_way: WriteUnderWay, connect: Connect
+    in_flight: WriteUnderWay, connect: Connect
 ) -> None:
     """It would be done twice, and the second time after later writes of the key."""
-    cache = await connect(under_way.addresses[:1], timeout=20)
-    call = await under_way.begin(cache)
-    await under_way.leaves(cache)
+    cache = await connect(in_flight.addresses[:1], timeout=20)
+    call = await in_flight.begin(cache)
+    await in_flight.leaves(cache)
     assert (await cache.set("another", b"v")).replicas == 1
     assert not call.done()
-    under_way.goes.may_answer.set()
+    in_flight.goes.may_answer.set()
     assert (await call).replicas == 1
-    assert not under_way.asked_for_elsewhere()
-    await under_way.let_go()
+    assert not in_flight.asked_for_elsewhere()
+    await in_flight.let_go()
 
 
 @pytest.mark.parametrize(
@@ -291,29 +291,29 @@ async def test_what_a_node_that_leaves_is_at_work_on_is_not_done_by_another(
     ids=["dead", "dead target", "leaving"],
 )
 async def test_what_a_node_that_is_gone_does_not_answer_another_one_does(
-    under_way: WriteUnderWay, connect: Connect, state: MemberState.ValueType, targets: int, timeout: float
+    in_flight: WriteUnderWay, connect: Connect, state: MemberState.ValueType, targets: int, timeout: float
 ) -> None:
     """At once when it is dead, and else in time."""
-    cache = await connect(under_way.addresses[:targets], timeout=timeout)
-    call = await under_way.begin(cache)
-    under_way.loses(state)
+    cache = await connect(in_flight.addresses[:targets], timeout=timeout)
+    call = await in_flight.begin(cache)
+    in_flight.loses(state)
     async with asyncio.timeout(20):
         assert (await call).replicas == 1
-    assert under_way.asked_for_elsewhere()
+    assert in_flight.asked_for_elsewhere()
 
 
 async def test_a_client_that_is_closed_waits_for_no_node_that_leaves(
-    under_way: WriteUnderWay, connect: Connect
+    in_flight: WriteUnderWay, connect: Connect
 ) -> None:
-    cache = await connect(under_way.addresses[:1], timeout=60)
-    call = await under_way.begin(cache)
-    await under_way.leaves(cache)
+    cache = await connect(in_flight.addresses[:1], timeout=60)
+    call = await in_flight.begin(cache)
+    await in_flight.leaves(cache)
     async with asyncio.timeout(20):
         await cache.close()
         with pytest.raises(Unavailable, match="the client was closed"):
             await call
-    under_way.goes.may_answer.set()
-    await under_way.let_go()
+    in_flight.goes.may_answer.set()
+    await in_flight.let_go()
 
 
 async def pass_on(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:

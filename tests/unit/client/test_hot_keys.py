@@ -76,7 +76,7 @@ def test_a_key_has_one_lot_for_as_long_as_it_is_hot() -> None:
     assert [hot.lot(key) for key in "ab"] == [0.1, 0.3]
 
 
-def test_callers_in_company_read_from_the_first_owner() -> None:
+def test_callers_in_company_read_from_the_primary() -> None:
     hot = KnownHotKeys(Time(), lambda: 0.9)
     hot.note("a", 1_000)
     assert hot.lot("a") == 0.9
@@ -255,7 +255,7 @@ async def test_a_key_that_is_asked_for_often_is_read_from_any_of_its_owners(
         assert list(cache.hot) == [KEY]
 
 
-async def test_callers_who_share_their_reads_of_a_key_read_it_from_the_first_owner(
+async def test_callers_who_share_their_reads_of_a_key_read_it_from_the_primary(
     servers: dict[str, NodeServer], connect: Connect
 ) -> None:
     cache = await connect(hot_lot=0.9)
@@ -301,7 +301,7 @@ async def test_ones_own_writes_that_are_not_waited_for_are_read(connect: Connect
         assert await removing
 
 
-async def test_a_replica_that_lacks_the_entry_asks_the_first_owner(
+async def test_a_replica_that_lacks_the_entry_asks_the_primary(
     servers: dict[str, NodeServer], connect: Connect
 ) -> None:
     cache = await connect(hot_lot=0.9)

@@ -241,7 +241,7 @@ async def test_a_copy_goes_when_its_entry_expires(cluster: Cluster) -> None:
     assert not len(copies)
 
 
-async def test_what_is_kept_is_read_from_the_first_owner(cluster: Cluster) -> None:
+async def test_what_is_kept_is_read_from_the_primary(cluster: Cluster) -> None:
     await cluster.start(*NAMES)
     ring = Ring([RingMember(name, name) for name in NAMES])
     other = await cluster.client()
@@ -357,7 +357,7 @@ async def test_reads_of_one_kind_leave_together() -> None:
     waiting = pending()
     for number, kind in enumerate([ReadBatch, ReadBatch, VersionedReadBatch, VersionedReadBatch]):
         waiting.add(kind([str(number)], MultiKeyCaller(loop.create_future(), 1), TIMES))
-    left = taken(waiting, under_way_large=100)
+    left = taken(waiting, in_flight_large=100)
     assert [(type(batch), batch.keys) for batch in left] == [
         (ReadBatch, ["0", "1"]),
         (VersionedReadBatch, ["2", "3"]),

@@ -196,7 +196,7 @@ async def test_a_member_that_is_too_long_for_a_key_has_no_value(cluster: Cluster
     assert await feed.entries("post:") == [(member, None)]
 
 
-async def test_only_the_first_owner_allows_a_copy_and_only_if_asked(cluster: Cluster) -> None:
+async def test_only_the_primary_allows_a_copy_and_only_if_asked(cluster: Cluster) -> None:
     await (await cluster.client()).list(KEY).push(b"a")
     for name, server in cluster.servers.items():
         for for_copy in (False, True):
@@ -206,7 +206,7 @@ async def test_only_the_first_owner_allows_a_copy_and_only_if_asked(cluster: Clu
             assert isinstance(answer, CollectionRead)
             response = codec.response(answer)
             assert response.elements == [b"a"]
-            assert response.HasField("copy_terms") == (for_copy and server._node.is_first_owner(KEY))
+            assert response.HasField("copy_terms") == (for_copy and server._node.is_primary(KEY))
 
 
 @pytest.mark.parametrize(

@@ -136,7 +136,7 @@ def test_the_higher_version_stays() -> None:
     assert copies.get("k") is None
 
 
-def test_a_read_that_was_under_way_while_its_key_changed_is_not_kept() -> None:
+def test_a_read_that_was_in_flight_while_its_key_changed_is_not_kept() -> None:
     copies, _ = live()
     ticket = copies.begin()
     copies.changed("k", 6)
@@ -212,7 +212,7 @@ def test_options_are_checked() -> None:
         NearCache(prefixes=one)
 
 
-def test_a_read_that_was_under_way_when_everything_was_dropped_is_not_kept() -> None:
+def test_a_read_that_was_in_flight_when_everything_was_dropped_is_not_kept() -> None:
     copies, _ = live()
     ticket = copies.begin()
     copies.clear()

@@ -112,7 +112,7 @@ async def test_reads_are_answered_in_the_clients_zone(
     [({}, {}), ({"read_preference": "nearest"}, {"read_preference": "owner"})],
     ids=["by the client", "by the call"],
 )
-async def test_the_first_owners_are_asked(
+async def test_the_primaries_are_asked(
     servers: dict[str, NodeServer], connect: Connect, of_client: dict[str, Any], of_call: dict[str, Any]
 ) -> None:
     cache = await connect(zone="a", **of_client)
@@ -153,7 +153,7 @@ async def test_only_reads_with_one_preference_leave_together() -> None:
     for number, nearest in enumerate([False, False, True]):
         waiting.add(ReadBatch([str(number)], MultiKeyCaller(loop.create_future(), 1), TIMES, nearest))
     waiting.read("single")
-    left = taken(waiting, under_way_large=100)
+    left = taken(waiting, in_flight_large=100)
     assert sorted((batch.keys, batch.nearest) for batch in left) == [
         (["0", "1"], False),
         (["2"], True),

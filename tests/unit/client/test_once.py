@@ -137,7 +137,7 @@ async def test_all_else_another_node_does_in_time(two: Any, name: str, script: S
     assert len(other.requests) == 1
 
 
-async def test_a_new_stream_for_new_credentials_waits_for_what_is_under_way(
+async def test_a_new_stream_for_new_credentials_waits_for_what_is_in_flight(
     play: Play, connect: Connect
 ) -> None:
     """The first request is answered only after the second one was refused."""

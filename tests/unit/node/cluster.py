@@ -13,7 +13,7 @@ from cacheservice.node.batches import LocalBatches
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Answer, Change, Operation
+from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.namespaces import Namespaces
@@ -61,10 +61,10 @@ class Cluster:
             self.reported.append,
         )
 
-    async def execute(self, via: str, *operations: Operation) -> list[Answer]:
+    async def execute(self, via: str, *operations: Operation) -> list[Result]:
         return await self.nodes[via].execute(operations, timeout_ms=TIMEOUT_MS)
 
-    async def one(self, via: str, operation: Operation) -> Answer:
+    async def one(self, via: str, operation: Operation) -> Result:
         [answer] = await self.execute(via, operation)
         return answer
 
@@ -87,14 +87,14 @@ class _Transport(NoTransport):
         unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
-    ) -> list[Answer]:
+    ) -> list[Result]:
         self._call(node_id, len(operations))
         answers = await self._cluster.nodes[node_id].execute(
             operations, timeout_ms=timeout_ms, hops_left=hops_left, unreachable=unreachable
         )
         self._answer(node_id)
         if timeout_ms < self._cluster.forward_ms:
-            raise PeerUnreachable(node_id, "no answer in time", maybe_done=True)
+            raise PeerUnreachable(node_id, "no answer in time", maybe_executed=True)
         return answers
 
     async def read(
@@ -140,7 +140,7 @@ class _Transport(NoTransport):
         timeout_ms: int,
     ) -> list[int]:
         shard = self._cluster.nodes[node_id].shard
-        return [shard.take_in(change, if_room=if_room) for change in changes]
+        return [shard.accept_handoff(change, if_room=if_room) for change in changes]
 
     async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
         self._cluster.nodes[node_id].handed_over(self._source, ring_epoch, absences)
@@ -163,11 +163,11 @@ class _Transport(NoTransport):
         self._cluster.calls.append((self._source, node_id, size))
         self._cluster.called.set()
         if node_id in self._cluster.down:
-            raise PeerUnreachable(node_id, "down", maybe_done=False)
+            raise PeerUnreachable(node_id, "down", maybe_executed=False)
 
     def _answer(self, node_id: str) -> None:
         if node_id in self._cluster.mute:
-            raise PeerUnreachable(node_id, "mute", maybe_done=True)
+            raise PeerUnreachable(node_id, "mute", maybe_executed=True)
 
 
 def key_owned_by(*owners: str) -> str:

@@ -96,7 +96,7 @@ class Others(NoTransport):
         await self._travel(node_id)
         assert len(changes) <= KEYS_AT_A_TIME
         self.given.append((node_id, [change.key for change in changes], if_room))
-        versions = [self[node_id].take_in(change, if_room=if_room) for change in changes]
+        versions = [self[node_id].accept_handoff(change, if_room=if_room) for change in changes]
         self.on_given()
         return versions
 
@@ -115,7 +115,7 @@ class Others(NoTransport):
     async def _travel(self, node_id: str) -> None:
         await asyncio.sleep(0.001)
         if node_id in self.down:
-            raise PeerUnreachable(node_id, "down", maybe_done=False)
+            raise PeerUnreachable(node_id, "down", maybe_executed=False)
 
     def given_keys(self, node_id: str | None = None, *, if_room: bool | None = None) -> list[str]:
         return [

@@ -7,13 +7,13 @@ from random import Random
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import (
     Get,
-    GetAnswer,
+    GetResult,
     Operation,
     Release,
-    ReleaseAnswer,
-    Result,
+    ReleaseResult,
     Set,
-    SetAnswer,
+    SetResult,
+    Success,
 )
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -31,10 +31,10 @@ class Fixture:
         store = Store(1 << 20)
         self.shard = Shard("n1", store, self.clock, Namespaces(policy), Random(1))
 
-    def do(self, operation: Operation) -> Result:
+    def do(self, operation: Operation) -> Success:
         return self.shard.apply(operation)[0]
 
-    def read(self, key: str = "a") -> GetAnswer:
+    def read(self, key: str = "a") -> GetResult:
         return self.shard.get(Get(key, lease=True))
 
     def token(self, key: str = "a") -> bytes:
@@ -42,12 +42,12 @@ class Fixture:
         assert lease is not None
         return lease.token
 
-    def set(self, value: bytes = b"v", **fields: object) -> SetAnswer:
+    def set(self, value: bytes = b"v", **fields: object) -> SetResult:
         result = self.do(Set("a", value, **fields))  # type: ignore[arg-type]
-        assert isinstance(result, SetAnswer)
+        assert isinstance(result, SetResult)
         return result
 
-    def release(self, token: bytes, error: str = "") -> ReleaseAnswer:
+    def release(self, token: bytes, error: str = "") -> ReleaseResult:
         result = self.do(Release("a", token, error))
-        assert isinstance(result, ReleaseAnswer)
+        assert isinstance(result, ReleaseResult)
         return result

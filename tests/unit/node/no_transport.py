@@ -3,7 +3,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cacheservice.node.cluster.transport import Transport
-from cacheservice.node.operations import Answer, Change, Operation
+from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Fence
 
@@ -20,7 +20,7 @@ class NoTransport(Transport):
         unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
-    ) -> list[Answer]:
+    ) -> list[Result]:
         raise AssertionError
 
     async def read(

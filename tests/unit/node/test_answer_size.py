@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cacheservice.errors import AnswerTooLarge
 from cacheservice.node.batches import Batches
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.operations import Get, GetAnswer, Set
+from cacheservice.node.operations import Get, GetResult, Set
 from cacheservice.node.shard.answer_size import ROW_BYTES, beyond
 from cacheservice.node.shard.columns import Reads
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster
@@ -55,8 +55,8 @@ async def columns(cluster: Cluster, name: str, keys: list[str]) -> list[bytes | 
 
 async def singly(cluster: Cluster, name: str, keys: list[str]) -> list[bytes | None]:
     answers = await cluster.nodes[name].execute(list(map(Get, keys)), timeout_ms=TIMEOUT_MS)
-    assert all(isinstance(answer, GetAnswer | AnswerTooLarge) for answer in answers)
-    return [bytes(answer.value) if isinstance(answer, GetAnswer) else None for answer in answers]
+    assert all(isinstance(answer, GetResult | AnswerTooLarge) for answer in answers)
+    return [bytes(answer.value) if isinstance(answer, GetResult) else None for answer in answers]
 
 
 @pytest.mark.parametrize("read", [columns, singly])

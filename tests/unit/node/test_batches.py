@@ -12,7 +12,7 @@ from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
 from cacheservice.errors import EntryTooLarge, NoOwnerReachable
 from cacheservice.node.batches import Batches
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.operations import Answer, Change, Delete, Get, GetOutcome, Operation, Set
+from cacheservice.node.operations import Change, Delete, Get, GetOutcome, Operation, Result, Set
 from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads, Removals, Writes
 from cacheservice.ring import Ring, RingMember
@@ -51,7 +51,7 @@ def one_by_one(kind: str, key: str, value: bytes) -> Operation:
             return Delete(key)
 
 
-def columns(kind: str, answers: list[Answer]) -> Reads | Writes | Removals:
+def columns(kind: str, answers: list[Result]) -> Reads | Writes | Removals:
     match kind:
         case "get" | "near":
             return Reads.of(answers)

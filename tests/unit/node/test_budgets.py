@@ -15,7 +15,7 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import Overloaded
 from cacheservice.node.budgets import UNRESTRICTED, Accounts, BudgetedTable, Budgets
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import TO_LOAD, Answer, Delete, Get, NotStored, Release, Set
+from cacheservice.node.operations import TO_LOAD, Delete, Get, NotStored, Release, Result, Set
 from cacheservice.node.pubsub.backlog import (
     Delivery,
     DeliveryQueue,
@@ -143,7 +143,7 @@ FILLS: dict[str, Callable[[Shard, str], object]] = {
     "leases": lambda shard, key: shard.leases.take(key, shard.reading, 1_000),
     "failed loads": lambda shard, key: shard.leases._note_failure(key, key[::-1], 0, 1_000),
     "fences": invalidate,
-    "tombstones": lambda shard, key: shard.bury(key, shard.reading()),
+    "tombstones": lambda shard, key: shard.add_tombstone(key, shard.reading()),
 }
 
 
@@ -159,7 +159,7 @@ def test_the_memory_is_about_that_of_the_budget(shard: Shard, resource: str, pad
 
 
 async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budgets: Budgets) -> None:
-    async def never(_read: Get, _timeout_ms: int) -> Answer:
+    async def never(_read: Get, _timeout_ms: int) -> Result:
         raise AssertionError(await asyncio.Event().wait())
 
     waits = LeaseWaits(never, shard.leases, ManualClock(), 8, budgets)

@@ -14,7 +14,7 @@ from cacheservice.node.operations import (
     Change,
     Delete,
     Get,
-    GetAnswer,
+    GetResult,
     Increment,
     Operation,
     Set,
@@ -109,7 +109,7 @@ def outcome(shard: Shard, operation: Operation) -> object:
         result, change = shard.apply(operation)
     except CacheServiceError as error:
         return repr(error)
-    if isinstance(result, GetAnswer):
+    if isinstance(result, GetResult):
         assert result.held_bytes <= len(result.value)
         result.held_bytes = 0  # The one field that is there to tell.
     return result, change and (change.version, change.packed)

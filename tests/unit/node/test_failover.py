@@ -12,11 +12,11 @@ from cacheservice.node.operations import (
     Change,
     Delete,
     Get,
-    GetAnswer,
+    GetResult,
     Increment,
-    IncrementAnswer,
+    IncrementResult,
     Set,
-    SetAnswer,
+    SetResult,
 )
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.ring import Ring, RingMember
@@ -37,10 +37,10 @@ async def test_when_the_owner_is_down_its_replica_answers(cluster: Cluster) -> N
     cluster.down.add("n2")
     for via in ("n1", "n3"):
         answer = await cluster.one(via, Get(key))
-        assert isinstance(answer, GetAnswer)
+        assert isinstance(answer, GetResult)
         assert (answer.value, answer.served_by) == (b"v", "n3")
     written = await cluster.one("n1", Set(key, b"w"))
-    assert isinstance(written, SetAnswer)
+    assert isinstance(written, SetResult)
     assert written.stored
     assert cluster.reported[0] == "n2"
     assert cluster.nodes["n1"].stats.failovers > 0
@@ -103,7 +103,7 @@ async def test_an_owner_gets_what_was_written_while_it_did_not_answer(cluster: C
         cluster.clock.advance(NodeConfig("n1").breaker_pause_ms)
         await node.owner.replay_hints()
     answer = await cluster.one("n2", Get(key))
-    assert isinstance(answer, GetAnswer)
+    assert isinstance(answer, GetResult)
     assert (answer.value, answer.served_by) == (b"new", "n2")
 
 
@@ -113,7 +113,7 @@ async def test_a_write_of_an_owner_that_missed_one_outdoes_it_all_the_same(clust
     ahead = (cluster.clock.wall_ms() + 30_000) << 16
     cluster.nodes["n3"].shard.merge(Change.of(key, Entry(b"missed", ahead, 0)))
     answer = await cluster.one("n2", Set(key, b"later"))
-    assert isinstance(answer, SetAnswer)
+    assert isinstance(answer, SetResult)
     assert answer.version > ahead
     assert answer.replicas == 2
     for name in ("n2", "n3"):
@@ -141,11 +141,11 @@ async def test_a_suspect_is_asked_last(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.set_view(ClusterView(RING, frozenset({"n2"})))
     answer = await cluster.one("n1", Get(key))
-    assert isinstance(answer, GetAnswer)
+    assert isinstance(answer, GetResult)
     assert answer.served_by == "n3"
     cluster.down.add("n3")
     answer = await cluster.one("n1", Get(key))
-    assert isinstance(answer, GetAnswer)
+    assert isinstance(answer, GetResult)
     assert answer.served_by == "n2"
 
 
@@ -168,7 +168,7 @@ async def test_a_silent_owner_may_have_done_it_so_only_what_may_repeat_is_repeat
         Delete(key, if_version=1),
     )
     assert isinstance(answers[0], OutcomeUnknown)
-    assert isinstance(answers[1], SetAnswer)
+    assert isinstance(answers[1], SetResult)
     assert isinstance(answers[2], OutcomeUnknown)
     assert isinstance(answers[3], OutcomeUnknown)
 
@@ -178,10 +178,10 @@ async def test_a_slow_owner_is_waited_for_where_no_other_may_be_asked(cluster: C
     cluster.forward_ms = 800
     [first] = await node.execute([Increment(key)], timeout_ms=1_000)
     [second] = await Forwarding(node).begin(Increment(key), 1_000).future
-    assert isinstance(first, IncrementAnswer)
+    assert isinstance(first, IncrementResult)
     assert (first.value, second.value) == (1, 2)
     [read] = await node.execute([Get(key)], timeout_ms=1_000)
-    assert isinstance(read, GetAnswer)
+    assert isinstance(read, GetResult)
     assert read.served_by == "n3"
 
 
@@ -200,7 +200,7 @@ async def test_the_next_node_stands_in_for_a_replica_that_is_down(cluster: Clust
     cluster.down.add("n3")
     for attempt in (b"not known to be down", b"avoided"):
         answer = await cluster.one("n2", Set(key, attempt, min_replicas=2))
-        assert isinstance(answer, SetAnswer)
+        assert isinstance(answer, SetResult)
         assert answer.replicas == 2
         assert cluster.holders(key) == {"n2", stand_in}
     assert len(cluster.nodes["n2"].replicator.hints) == 1
@@ -220,7 +220,7 @@ async def test_who_owned_a_key_before_stands_in_for_nobody() -> None:
             cluster.nodes[name].set_view(view)
         cluster.down = set(others)
         answer = await cluster.one(owner, Set(key, b"v"))
-        assert isinstance(answer, SetAnswer)
+        assert isinstance(answer, SetResult)
         assert answer.replicas == len(cluster.holders(key)) == 3
 
 
@@ -234,7 +234,7 @@ async def test_on_two_hosts_a_neighbour_of_the_replica_stands_in_and_never_one_o
     neighbour = f"{host}-w{1 - int(worker)}"
     cluster.down.add(replica)
     written = await cluster.one(owner, Set("k", b"v", min_replicas=2))
-    assert isinstance(written, SetAnswer)
+    assert isinstance(written, SetResult)
     assert cluster.holders("k") == {owner, neighbour}
     cluster.down.add(neighbour)
     assert isinstance(await cluster.one(owner, Set("k", b"w", min_replicas=2)), TooFewReplicas)
@@ -245,7 +245,7 @@ async def test_a_replica_that_is_down_does_not_fail_the_write_unless_asked_to(cl
     key = key_owned_by("n2", "n3")
     cluster.down |= {"n1", "n3", "n4"}
     answer = await cluster.one("n2", Set(key, b"v"))
-    assert isinstance(answer, SetAnswer)
+    assert isinstance(answer, SetResult)
     assert answer.replicas == 1
     assert cluster.nodes["n2"].replicator.failures == 1
     refused = await cluster.one("n2", Set(key, b"w", min_replicas=2))

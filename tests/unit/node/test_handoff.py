@@ -235,7 +235,7 @@ async def test_who_is_back_gets_what_it_missed_though_the_ring_is_the_same() -> 
 
 
 @in_virtual_time
-async def test_the_first_owner_of_before_begins_and_the_others_only_make_sure() -> None:
+async def test_the_primary_of_before_begins_and_the_others_only_make_sure() -> None:
     giver = Giver(count=2)
     giver.see(["n1", "n2"])
     giver.fill()

@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.operations import Delete, Get, GetAnswer, GetOutcome, Operation, Set, Touch
+from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Operation, Set, Touch
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.hot_keys import (
     CAPACITY,
@@ -165,7 +165,7 @@ def test_answers_tell_which_keys_are_hot(at: HotShard) -> None:
     for values_only in (True, False):
         reads = at.shard.get_many(["b", "a", "c", "a"], values_only=values_only)
         assert hot_of(reads) == ((1, 3), HOT_MS)
-    assert at.shard.get(Get("a")) == GetAnswer(
+    assert at.shard.get(Get("a")) == GetResult(
         GetOutcome.HIT, b"v", reads.versions[1] if reads.versions else 0, 0, 1_000, "n1", hot_ms=HOT_MS
     )
     assert at.shard.get(Get("b")).hot_ms == 0
@@ -212,6 +212,6 @@ def test_positions_of_hot_keys_allow_for_rows_that_were_refused(at: HotShard) ->
 
 
 def test_answers_one_by_one_and_columns_tell_the_same() -> None:
-    answers = [GetAnswer(GetOutcome.HIT), GetAnswer(GetOutcome.HIT, hot_ms=700)]
+    answers = [GetResult(GetOutcome.HIT), GetResult(GetOutcome.HIT, hot_ms=700)]
     assert hot_of(Reads.of(answers)) == ((1,), 700)
     assert hot_of(Reads.of(answers[:1])) == ((), 0)

@@ -85,7 +85,7 @@ async def test_writes_of_a_node_whose_clock_is_ahead_are_removed_too(cluster: Cl
     assert cluster.holders(key) == set()
 
 
-async def test_an_older_write_that_was_under_way_is_not_taken_in(cluster: Cluster) -> None:
+async def test_an_older_write_that_was_in_flight_is_not_taken_in(cluster: Cluster) -> None:
     changes = {name: cluster.nodes[name].shard.change(KEYS[0]) for name in cluster.holders(KEYS[0])}
     await invalidate(cluster, "n1", FenceKind.TAG, "t")
     for name, change in changes.items():
@@ -270,7 +270,7 @@ async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Clust
     while not len(cluster.nodes["n1"].shard.fences):
         await asyncio.sleep(0)
     caller.cancel()
-    while invalidations._under_way:
+    while invalidations._in_flight:
         await asyncio.sleep(0)
     assert caller.cancelled()
     assert len(cluster.nodes["n1"].shard.store) == 0
@@ -294,7 +294,7 @@ class Hanging(NoTransport):
 
     async def _hang(self, node_id: str, timeout_ms: int) -> int:
         await asyncio.sleep(timeout_ms / 1_000)
-        raise PeerUnreachable(node_id, "hangs", maybe_done=True)
+        raise PeerUnreachable(node_id, "hangs", maybe_executed=True)
 
 
 def test_the_answer_comes_in_time_though_others_hang() -> None:

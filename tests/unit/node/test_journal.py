@@ -16,19 +16,19 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import NotOnDisk, OutcomeUnknown
 from cacheservice.node.batches import LocalBatches
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.deferred import Deferred, Result
+from cacheservice.node.deferred import Deferred, T
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import (
-    Answer,
     Change,
     Delete,
     Get,
-    GetAnswer,
+    GetResult,
     Increment,
-    IncrementAnswer,
+    IncrementResult,
     Operation,
+    Result,
     Set,
-    SetAnswer,
+    SetResult,
     Touch,
 )
 from cacheservice.node.scatter_gather import there
@@ -66,12 +66,12 @@ def with_journal(clock: ManualClock) -> tuple[Node, Journal]:
     return node, node.shard.journal
 
 
-async def one(node: Node, operation: Operation) -> Answer:
+async def one(node: Node, operation: Operation) -> Result:
     [answer] = await node.execute((operation,), timeout_ms=TIMEOUT_MS)
     return answer
 
 
-async def later(done: Deferred[Result]) -> Result:
+async def later(done: Deferred[T]) -> T:
     await done.future
     return done.result()
 
@@ -162,7 +162,7 @@ def test_another_process_has_what_was_flushed_last(
         clock = ManualClock()
         node, journal = with_journal(clock)
         disk = Disk(clock)
-        under_way = set()
+        in_flight = set()
         for step in some:
             match step:
                 case "flush":
@@ -175,7 +175,7 @@ def test_another_process_has_what_was_flushed_last(
                 case Fence():
                     fence = step._replace(version=node.shard.reading())
                     # Its end waits for the disk.
-                    under_way.add(asyncio.create_task(node.invalidations.take([fence])))
+                    in_flight.add(asyncio.create_task(node.invalidations.take([fence])))
                     for _ in range(10):
                         await asyncio.sleep(0)
                 case str():
@@ -215,7 +215,7 @@ async def test_a_write_is_acknowledged_when_it_is_on_the_disk() -> None:
     journal.take().settle()
     assert (await later(written)).replicas == [1, 1]
     assert (await later(removed)).errors == {}
-    assert [type(answer) for answer in await later(counted)] == [IncrementAnswer]
+    assert [type(answer) for answer in await later(counted)] == [IncrementResult]
     assert not journal.is_awaited.is_set()
 
 
@@ -257,7 +257,7 @@ async def test_writes_that_a_full_disk_could_not_take_are_errors_and_others_are_
     assert "written, but not to the disk of n1: no space left" in str(writes.errors[1])
     assert [bool(version) for version in writes.versions] == [True, False, True]
     assert list((await there(removed)).errors) == [1]
-    assert [type(answer) for answer in await there(answered)] == [SetAnswer, NotOnDisk, GetAnswer]
+    assert [type(answer) for answer in await there(answered)] == [SetResult, NotOnDisk, GetResult]
 
 
 async def test_what_was_written_but_not_to_the_disk_is_not_to_be_repeated_blindly() -> None:
@@ -287,9 +287,9 @@ async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> No
     assert batches.set([("cart:1", b"2", 0, 0), ("page:1", b"2", 0, 0)], TIMEOUT_MS) is None
     assert batches.delete(["cart:1"], TIMEOUT_MS) is None
     for name in ("page:1", "seen:1"):
-        assert isinstance(await one(node, Set(name, b"2")), SetAnswer)
+        assert isinstance(await one(node, Set(name, b"2")), SetResult)
     found = [await one(node, Get(name)) for name in ("cart:1", "page:1", "seen:1")]
-    assert [answer.value for answer in found if isinstance(answer, GetAnswer)] == [b"1", b"2", b"2"]
+    assert [answer.value for answer in found if isinstance(answer, GetResult)] == [b"1", b"2", b"2"]
 
 
 async def test_who_waits_for_a_disk_that_does_not_answer_is_told_in_time() -> None:
@@ -304,7 +304,7 @@ async def test_a_copy_counts_once_it_is_on_the_disk() -> None:
     node, journal = with_journal(clock)
     keys = ["page:1", "cart:1"]
     changes = [Change.of(name, Entry(b"v", 7, clock.now_ms())) for name in keys]
-    taken = node.replica.take_copies(changes, "n2", node.ring_epoch(), TIMEOUT_MS)
+    taken = node.replica.apply_replicated(changes, "n2", node.ring_epoch(), TIMEOUT_MS)
     known = node.replica.versions(keys, are_used=False, timeout_ms=TIMEOUT_MS)
     assert isinstance(taken, Deferred)
     assert isinstance(known, Deferred)

@@ -11,9 +11,9 @@ from cacheservice.node.operations import (
     Get,
     GetOutcome,
     NotStored,
-    ReleaseAnswer,
+    ReleaseResult,
     Renew,
-    RenewAnswer,
+    RenewResult,
 )
 from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Failure, Lease, Leases
 from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
@@ -72,10 +72,10 @@ def test_a_lease_lasts_while_its_loader_renews_it(at: Fixture) -> None:
     token = at.token()
     for _ in range(10):
         at.clock.advance(LEASE_MS - 1)
-        assert at.do(Renew("a", token)) == RenewAnswer(True)
+        assert at.do(Renew("a", token)) == RenewResult(True)
         assert at.read().is_awaited
     assert at.set(b"after a long time", lease_token=token).stored
-    assert at.do(Renew("a", token)) == RenewAnswer(False)
+    assert at.do(Renew("a", token)) == RenewResult(False)
 
 
 @pytest.mark.parametrize("others", range(3))
@@ -84,9 +84,9 @@ def test_a_value_that_comes_late_is_stored_if_nothing_happened_meanwhile(at: Fix
     for _ in range(others):
         at.clock.advance(LEASE_MS)
         other = at.token()
-        assert at.do(Renew("a", late)) == RenewAnswer(False)
+        assert at.do(Renew("a", late)) == RenewResult(False)
         assert not at.release(late, "too late to say").released
-        assert at.do(Renew("a", other)) == RenewAnswer(True)
+        assert at.do(Renew("a", other)) == RenewResult(True)
     at.clock.advance(LEASE_MS)
     assert at.set(b"late", lease_token=late).stored
     assert at.read().value == b"late"
@@ -154,5 +154,5 @@ def test_a_load_that_is_given_up_is_the_next_callers(at: Fixture) -> None:
 
 def test_somebody_elses_lease_is_not_released(at: Fixture) -> None:
     at.token()
-    assert at.release(b"no token", "error") == ReleaseAnswer(False)
+    assert at.release(b"no token", "error") == ReleaseResult(False)
     assert at.read().is_awaited

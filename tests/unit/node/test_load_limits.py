@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.operations import TO_COPY, Get, GetAnswer, GetOutcome
+from cacheservice.node.operations import TO_COPY, Get, GetOutcome, GetResult
 from cacheservice.node.shard.leases import TOO_MANY_LOADS, Failure
 from cacheservice.node.shard.load_limits import SLACK_MS, LoadLimit, LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
@@ -128,6 +128,6 @@ def test_a_slow_loader_is_still_heard_while_the_next_one_waits(at: Fixture) -> N
     at.clock.advance(POLICY.lease_ms)
     at.token("b")
     waiting = at.read("a")
-    assert isinstance(waiting, GetAnswer)
+    assert isinstance(waiting, GetResult)
     assert waiting.is_awaited
     assert at.set(b"late", lease_token=token).stored

@@ -8,7 +8,7 @@ from cacheservice.node.batches import Batches
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.node import NodeConfig
-from cacheservice.node.operations import Answer, Get, GetAnswer, GetOutcome, Set
+from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
 from cacheservice.node.rebalancing.ownership import DOUBT_MS, STILL_MS
 from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads
@@ -25,7 +25,7 @@ def keys_of(*owners: str, ring: Ring = RING) -> list[str]:
 
 
 KEY = keys_of("n1", "n2")[0]
-"""n1, its first owner, is in zone a; n2, its replica, and n4 are in zone b."""
+"""n1, its primary, is in zone a; n2, its replica, and n4 are in zone b."""
 
 
 @pytest.fixture
@@ -41,20 +41,20 @@ def evict(cluster: Cluster, name: str, key: str) -> None:
     cluster.nodes[name].shard.store.delete(key)
 
 
-def result(answer: Answer) -> GetAnswer:
-    assert isinstance(answer, GetAnswer)
+def result(answer: Result) -> GetResult:
+    assert isinstance(answer, GetResult)
     return answer
 
 
 async def test_a_replica_answers_without_asking_anybody(cluster: Cluster) -> None:
     found = result(await cluster.one("n2", Get(KEY, nearest=True)))
-    assert found == GetAnswer(
+    assert found == GetResult(
         GetOutcome.HIT, b"v", found.version, 59_700, 300, "n2", hops=0, from_replica=True
     )
     assert cluster.calls == []
 
 
-async def test_without_the_preference_the_first_owner_is_asked(cluster: Cluster) -> None:
+async def test_without_the_preference_the_primary_is_asked(cluster: Cluster) -> None:
     found = result(await cluster.one("n2", Get(KEY)))
     assert (found.served_by, found.hops, found.from_replica) == ("n1", 1, False)
     assert cluster.calls == [("n2", "n1", 1)]
@@ -79,17 +79,17 @@ async def test_without_zones_a_node_that_is_no_owner_asks_the_first_one() -> Non
     assert cluster.calls == [("n4", "n1", 1)]
 
 
-async def test_a_replica_that_lacks_the_entry_asks_the_first_owner(cluster: Cluster) -> None:
+async def test_a_replica_that_lacks_the_entry_asks_the_primary(cluster: Cluster) -> None:
     evict(cluster, "n2", KEY)
     for via, hops in (("n2", 1), ("n4", 2)):
         found = result(await cluster.one(via, Get(KEY, nearest=True)))
         assert (found.value, found.served_by, found.hops, found.from_replica) == (b"v", "n1", hops, False)
     evict(cluster, "n1", KEY)
     missing = result(await cluster.one("n4", Get(KEY, nearest=True)))
-    assert missing == GetAnswer(GetOutcome.MISS, served_by="n1", hops=2)
+    assert missing == GetResult(GetOutcome.MISS, served_by="n1", hops=2)
 
 
-async def test_a_replica_that_is_behind_the_caller_asks_the_first_owner(cluster: Cluster) -> None:
+async def test_a_replica_that_is_behind_the_caller_asks_the_primary(cluster: Cluster) -> None:
     cluster.down.add("n2")
     await cluster.one("n1", Set(KEY, b"w"))
     cluster.down.clear()
@@ -100,7 +100,7 @@ async def test_a_replica_that_is_behind_the_caller_asks_the_first_owner(cluster:
     assert (found.value, found.version, found.served_by) == (b"", known, "n1")
 
 
-async def test_a_replica_that_stood_still_asks_the_first_owner(cluster: Cluster) -> None:
+async def test_a_replica_that_stood_still_asks_the_primary(cluster: Cluster) -> None:
     cluster.clock.advance(STILL_MS + 1)
     assert result(await cluster.one("n2", Get(KEY, nearest=True))).served_by == "n1"
     for _ in range(DOUBT_MS // STILL_MS + 1):
@@ -128,7 +128,7 @@ async def test_the_last_hop_is_not_spent_on_a_replica_that_could_not_pass_it_on(
 
 
 @pytest.mark.parametrize("nearest", [False, True])
-async def test_a_read_from_a_replica_says_so_when_the_first_owner_gave_no_answer(
+async def test_a_read_from_a_replica_says_so_when_the_primary_gave_no_answer(
     cluster: Cluster, nearest: bool
 ) -> None:
     cluster.down.add("n1")

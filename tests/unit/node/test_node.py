@@ -9,12 +9,12 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import (
     Delete,
     Get,
-    GetAnswer,
     GetOutcome,
+    GetResult,
     Increment,
-    IncrementAnswer,
+    IncrementResult,
     Set,
-    SetAnswer,
+    SetResult,
 )
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Packed, unpack
@@ -33,7 +33,7 @@ async def test_a_write_reaches_owner_and_replica_from_anywhere(cluster: Cluster)
     for number in range(50):
         key = f"k{number}"
         answer = await cluster.one(NAMES[number % 4], Set(key, b"v"))
-        assert isinstance(answer, SetAnswer)
+        assert isinstance(answer, SetResult)
         assert answer.replicas == 2
         assert cluster.holders(key) == set(RING.owners(key, 2))
 
@@ -43,7 +43,7 @@ async def test_a_read_says_who_served_it_and_over_how_many_nodes_it_went(cluster
     await cluster.one("n1", Set(key, b"v"))
     for via, hops in [("n2", 0), ("n3", 1), ("n4", 1)]:
         answer = await cluster.one(via, Get(key))
-        assert isinstance(answer, GetAnswer)
+        assert isinstance(answer, GetResult)
         assert (answer.value, answer.served_by, answer.hops) == (b"v", "n2", hops)
 
 
@@ -52,7 +52,7 @@ async def test_a_batch_goes_out_in_one_call_a_node_and_comes_back_in_order(clust
     await cluster.execute("n1", *(Set(key, key.encode()) for key in keys))
     cluster.calls.clear()
     answers = await cluster.execute("n1", *(Get(key) for key in keys))
-    assert [answer.value for answer in answers if isinstance(answer, GetAnswer)] == [k.encode() for k in keys]
+    assert [answer.value for answer in answers if isinstance(answer, GetResult)] == [k.encode() for k in keys]
     assert {target for _, target, _ in cluster.calls} == {"n2", "n3", "n4"}
     assert len(cluster.calls) == 3
     assert cluster.nodes["n1"].stats.forwarded == sum(size for _, _, size in cluster.calls) + sum(
@@ -63,11 +63,11 @@ async def test_a_batch_goes_out_in_one_call_a_node_and_comes_back_in_order(clust
 async def test_operations_on_one_key_are_done_in_their_order(cluster: Cluster) -> None:
     key = key_owned_by("n2")
     answers = await cluster.execute("n1", Set(key, b"1"), Get(key), Delete(key), Get(key), Set(key, b"2"))
-    assert isinstance(answers[1], GetAnswer)
-    assert isinstance(answers[3], GetAnswer)
+    assert isinstance(answers[1], GetResult)
+    assert isinstance(answers[3], GetResult)
     assert (answers[1].value, answers[3].outcome) == (b"1", GetOutcome.MISS)
     last = await cluster.one("n3", Get(key))
-    assert isinstance(last, GetAnswer)
+    assert isinstance(last, GetResult)
     assert last.value == b"2"
 
 
@@ -75,7 +75,7 @@ async def test_errors_are_each_operations_own(cluster: Cluster) -> None:
     key, other = key_owned_by("n2"), key_owned_by("n3")
     answers = await cluster.execute("n1", Set(key, bytes(1 << 17)), Set(other, b"v"))
     assert isinstance(answers[0], EntryTooLarge)
-    assert isinstance(answers[1], SetAnswer)
+    assert isinstance(answers[1], SetResult)
 
 
 async def test_writes_of_one_key_that_overtake_each_other_are_all_confirmed(cluster: Cluster) -> None:
@@ -100,10 +100,10 @@ async def test_an_owner_that_is_new_has_what_the_others_hold(cluster: Cluster) -
     newcomer = cluster.nodes["n2"] = cluster._make("n2", Ring([]))
     newcomer.set_view(VIEW)
     found = await cluster.one("n1", Get(key))
-    assert isinstance(found, GetAnswer)
+    assert isinstance(found, GetResult)
     assert (found.value, found.ttl_ms, found.served_by) == (b"v", 5_000, "n2")
     counted = await cluster.one("n1", Increment(counter, 1))
-    assert isinstance(counted, IncrementAnswer)
+    assert isinstance(counted, IncrementResult)
     assert counted.value == 42
     cluster.calls.clear()
     await cluster.one("n2", Get(key))
@@ -123,7 +123,7 @@ async def test_what_was_removed_is_not_fetched_back(cluster: Cluster) -> None:
     newcomer = cluster.nodes["n2"] = cluster._make("n2", Ring([]))
     newcomer.set_view(VIEW)
     answer = await cluster.one("n2", Get(key))
-    assert isinstance(answer, GetAnswer)
+    assert isinstance(answer, GetResult)
     assert answer.outcome is GetOutcome.MISS
 
 
@@ -131,14 +131,14 @@ async def test_on_one_host_there_is_one_copy() -> None:
     ring = Ring(RingMember(name, failure_domain="h") for name in NAMES)
     cluster = Cluster(ring=ring)
     written = await cluster.one("n1", Set("k", b"v"))
-    assert isinstance(written, SetAnswer)
+    assert isinstance(written, SetResult)
     assert written.replicas == 1
     assert cluster.holders("k") == set(ring.owners("k", 1))
     assert not any(node.ownership.has_replicas for node in cluster.nodes.values())
     refused = await cluster.one("n1", Set("k", b"w", min_replicas=2))
     assert isinstance(refused, TooFewReplicas)
     read = await cluster.one("n1", Get("k"))
-    assert isinstance(read, GetAnswer)
+    assert isinstance(read, GetResult)
     assert read.value == b"v"
 
 
@@ -164,7 +164,7 @@ async def test_a_request_that_went_round_is_done_once_the_rings_agree() -> None:
     for node in cluster.nodes.values():
         node.set_view(ClusterView(both))
     answer = await writing
-    assert isinstance(answer, SetAnswer)
+    assert isinstance(answer, SetResult)
     assert answer.replicas == 2
 
 
@@ -173,7 +173,7 @@ async def test_a_replica_serves_what_may_not_be_passed_on(cluster: Cluster) -> N
     await cluster.one("n1", Set(key, b"v"))
     cluster.calls.clear()
     [answer] = await cluster.nodes["n3"].execute([Get(key)], timeout_ms=TIMEOUT_MS, hops_left=0)
-    assert isinstance(answer, GetAnswer)
+    assert isinstance(answer, GetResult)
     assert (answer.value, answer.served_by) == (b"v", "n3")
     assert cluster.calls == []
 
@@ -181,7 +181,7 @@ async def test_a_replica_serves_what_may_not_be_passed_on(cluster: Cluster) -> N
 async def test_a_lone_node_holds_everything_itself() -> None:
     alone = Cluster("n1", ring=Ring([RingMember("n1")]))
     answer = await alone.one("n1", Set("a", b"v"))
-    assert isinstance(answer, SetAnswer)
+    assert isinstance(answer, SetResult)
     assert answer.replicas == 1
     assert alone.calls == []
 

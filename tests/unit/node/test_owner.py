@@ -8,16 +8,16 @@ from cacheservice.errors import NotReady, TooFewMembers
 from cacheservice.node.cluster.peers import ClusterView, RequestBudget
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import (
-    Answer,
     Change,
     Delete,
     Get,
-    GetAnswer,
+    GetResult,
     Increment,
     NotStored,
     Operation,
+    Result,
     Set,
-    SetAnswer,
+    SetResult,
 )
 from cacheservice.node.rebalancing.ownership import DOUBT_MS, REFUSE_MS, STILL_MS
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
@@ -52,13 +52,13 @@ async def run_for(cluster: Cluster, ms: int) -> None:
             await node.owner.replay_hints()
 
 
-async def do(node: Node, *operations: Operation) -> list[Answer]:
+async def do(node: Node, *operations: Operation) -> list[Result]:
     """Has the owner do them, as when they come from another node."""
     return await node.execute(operations, timeout_ms=TIMEOUT_MS, hops_left=0)
 
 
-def value(answer: Answer) -> bytes:
-    assert isinstance(answer, GetAnswer)
+def value(answer: Result) -> bytes:
+    assert isinstance(answer, GetResult)
     return bytes(answer.value)
 
 
@@ -66,12 +66,12 @@ async def test_an_owner_that_stood_still_writes_nothing_for_a_moment(cluster: Cl
     await cluster.one("n2", Set(KEY, b"old"))
     cluster.clock.advance(STILL_MS + 1)
     answers = await do(cluster.nodes["n2"], Set(KEY, b"new"), Delete(KEY), Increment(KEY), Get(KEY))
-    assert [type(answer) for answer in answers] == [NotReady, NotReady, NotReady, GetAnswer]
+    assert [type(answer) for answer in answers] == [NotReady, NotReady, NotReady, GetResult]
     assert value(answers[-1]) == b"old"
     cluster.clock.advance(REFUSE_MS - 1)
     assert isinstance((await do(cluster.nodes["n2"], Set(KEY, b"new")))[0], NotReady)
     cluster.clock.advance(1)
-    assert isinstance((await do(cluster.nodes["n2"], Set(KEY, b"new")))[0], SetAnswer)
+    assert isinstance((await do(cluster.nodes["n2"], Set(KEY, b"new")))[0], SetResult)
 
 
 async def test_and_gives_no_lease_for_what_could_not_be_filled_in_here(cluster: Cluster) -> None:
@@ -79,18 +79,18 @@ async def test_and_gives_no_lease_for_what_could_not_be_filled_in_here(cluster: 
     cluster.clock.advance(STILL_MS + 1)
     missing = key_owned_by("n2", "n4")
     answers = await do(cluster.nodes["n2"], Get(KEY, lease=True), Get(missing, lease=True), Get(missing))
-    assert [type(answer) for answer in answers] == [GetAnswer, NotReady, GetAnswer]
+    assert [type(answer) for answer in answers] == [GetResult, NotReady, GetResult]
 
 
 async def test_a_fill_gives_way_to_a_write_that_the_owner_missed(cluster: Cluster) -> None:
     owner, replica = cluster.nodes["n2"].shard, cluster.nodes["n3"].shard
     [read] = await do(cluster.nodes["n2"], Get(KEY, lease=True))
-    assert isinstance(read, GetAnswer)
+    assert isinstance(read, GetResult)
     assert read.lease is not None
     missed = Entry(b"newer", replica.reading() + 1, 0)
     replica.merge(Change.of(KEY, missed))
     [filled] = await do(cluster.nodes["n2"], Set(KEY, b"older", lease_token=read.lease.token))
-    assert filled == SetAnswer(False, missed.version, reason=NotStored.LEASE_VOID)
+    assert filled == SetResult(False, missed.version, reason=NotStored.LEASE_VOID)
     assert owner.change(KEY) == replica.change(KEY)
     assert value((await do(cluster.nodes["n2"], Get(KEY)))[0]) == b"newer"
 
@@ -98,7 +98,7 @@ async def test_a_fill_gives_way_to_a_write_that_the_owner_missed(cluster: Cluste
 async def test_one_that_paused_for_less_goes_on(cluster: Cluster) -> None:
     for _ in range(3):
         cluster.clock.advance(STILL_MS)
-        assert isinstance((await do(cluster.nodes["n2"], Set(KEY, b"new")))[0], SetAnswer)
+        assert isinstance((await do(cluster.nodes["n2"], Set(KEY, b"new")))[0], SetResult)
 
 
 async def test_whoever_passed_the_write_on_turns_to_another_owner(cluster: Cluster) -> None:
@@ -107,14 +107,14 @@ async def test_whoever_passed_the_write_on_turns_to_another_owner(cluster: Clust
         await cluster.nodes[node_id].owner.replay_hints()
         cluster.nodes[node_id].ownership._refuses_until = 0
     answer = await cluster.one(outsider(KEY), Set(KEY, b"new"))
-    assert isinstance(answer, SetAnswer)
+    assert isinstance(answer, SetResult)
     assert answer.stored
 
 
 async def test_a_node_alone_has_missed_nothing() -> None:
     alone = Cluster("n1", ring=Ring([RingMember("n1")]))
     alone.clock.advance(10 * STILL_MS)
-    assert isinstance(await alone.one("n1", Set("a", b"v")), SetAnswer)
+    assert isinstance(await alone.one("n1", Set("a", b"v")), SetResult)
 
 
 async def test_for_a_while_it_asks_the_others_what_it_missed(cluster: Cluster) -> None:
@@ -194,7 +194,7 @@ async def test_copies_of_an_asynchronous_namespace_are_made_later(later: tuple[C
     cluster, key, _ = later
     cluster.down.add("n3")
     answer = await cluster.one("n2", Set(key, b"v"))
-    assert isinstance(answer, SetAnswer)
+    assert isinstance(answer, SetResult)
     assert (answer.stored, answer.replicas) == (True, 1)
     assert cluster.calls == []
     assert cluster.holders(key) == {"n2"}
@@ -210,14 +210,14 @@ async def test_copies_of_an_asynchronous_namespace_are_made_later(later: tuple[C
 async def test_other_namespaces_are_copied_at_once(later: tuple[Cluster, str, str]) -> None:
     cluster, key, other = later
     answers = await do(cluster.nodes["n2"], Set(key, b"v"), Set(other, b"v"))
-    assert [answer.replicas for answer in answers if isinstance(answer, SetAnswer)] == [1, 2]
+    assert [answer.replicas for answer in answers if isinstance(answer, SetResult)] == [1, 2]
     assert (cluster.holders(key), cluster.holders(other)) == ({"n2"}, {"n2", "n3"})
 
 
 async def test_who_asks_for_replicas_waits_for_them_all_the_same(later: tuple[Cluster, str, str]) -> None:
     cluster, key, _ = later
     answer = await cluster.one("n2", Set(key, b"v", min_replicas=2))
-    assert isinstance(answer, SetAnswer)
+    assert isinstance(answer, SetResult)
     assert answer.replicas == 2
     assert cluster.holders(key) == {"n2", "n3"}
     assert len(cluster.nodes["n2"].replicator.hints) == 0

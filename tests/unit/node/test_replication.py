@@ -31,7 +31,7 @@ class SlowTransport(NoTransport):
 
     async def replicate(self, node_id: str, changes: Sequence[Change], *, timeout_ms: int) -> list[int]:
         if self.is_down:
-            raise PeerUnreachable(node_id, "down", maybe_done=False)
+            raise PeerUnreachable(node_id, "down", maybe_executed=False)
         if self.defect is not None:
             raise self.defect
         self.sent.append([change.key for change in changes])
@@ -39,7 +39,7 @@ class SlowTransport(NoTransport):
         await self.let_go.wait()
         self.answered += 1
         if self.fails:
-            raise PeerUnreachable(node_id, "fails", maybe_done=True)
+            raise PeerUnreachable(node_id, "fails", maybe_executed=True)
         return [change.version for change in changes[self.lacks :]]
 
 

@@ -13,19 +13,19 @@ from cacheservice.errors import CounterOverflow, EntryTooLarge, NotACounter
 from cacheservice.node.operations import (
     Change,
     Delete,
-    DeleteAnswer,
     DeleteOutcome,
+    DeleteResult,
     Get,
     GetOutcome,
     Increment,
-    IncrementAnswer,
+    IncrementResult,
     NotStored,
     Operation,
-    Result,
     Set,
-    SetAnswer,
+    SetResult,
+    Success,
     Touch,
-    TouchAnswer,
+    TouchResult,
 )
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -45,12 +45,12 @@ class Fixture:
         store = Store(max_bytes)
         self.shard = Shard("n1", store, self.clock, namespaces or Namespaces(), Random(1))
 
-    def do(self, operation: Operation) -> Result:
+    def do(self, operation: Operation) -> Success:
         return self.shard.apply(operation)[0]
 
-    def set(self, key: str, value: bytes = b"v", **fields: object) -> SetAnswer:
+    def set(self, key: str, value: bytes = b"v", **fields: object) -> SetResult:
         result = self.do(Set(key, value, **fields))  # type: ignore[arg-type]
-        assert isinstance(result, SetAnswer)
+        assert isinstance(result, SetResult)
         return result
 
     def value(self, key: str) -> bytes | None:
@@ -96,7 +96,7 @@ def test_a_known_version_is_not_sent_again(at: Fixture) -> None:
 
 
 def test_conditions(at: Fixture) -> None:
-    assert at.set("a", if_present=True) == SetAnswer(False, 0, reason=NotStored.CONDITION)
+    assert at.set("a", if_present=True) == SetResult(False, 0, reason=NotStored.CONDITION)
     first = at.set("a", b"1", if_absent=True)
     assert first.stored
     assert not at.set("a", b"2", if_absent=True).stored
@@ -106,7 +106,7 @@ def test_conditions(at: Fixture) -> None:
     assert second.version > first.version
     assert at.set("a", b"5", if_present=True).stored
     assert at.value("a") == b"5"
-    assert at.set("missing", if_version=7) == SetAnswer(False, 0, reason=NotStored.CONDITION)
+    assert at.set("missing", if_version=7) == SetResult(False, 0, reason=NotStored.CONDITION)
 
 
 def test_an_expired_entry_is_absent_to_conditions(at: Fixture) -> None:
@@ -124,23 +124,23 @@ def test_a_condition_that_fails_gives_replicas_nothing(at: Fixture) -> None:
 def test_delete(at: Fixture) -> None:
     stored = at.set("a")
     conflict = at.do(Delete("a", if_version=stored.version + 1))
-    assert conflict == DeleteAnswer(DeleteOutcome.CONFLICT, stored.version)
+    assert conflict == DeleteResult(DeleteOutcome.CONFLICT, stored.version)
     deleted = at.do(Delete("a", if_version=stored.version))
-    assert isinstance(deleted, DeleteAnswer)
+    assert isinstance(deleted, DeleteResult)
     assert deleted.outcome is DeleteOutcome.DELETED
     assert deleted.version > stored.version
     assert at.value("a") is None
     again = at.do(Delete("a"))
-    assert isinstance(again, DeleteAnswer)
+    assert isinstance(again, DeleteResult)
     assert again.outcome is DeleteOutcome.NOT_FOUND
-    assert at.do(Delete("a", if_version=5)) == DeleteAnswer(DeleteOutcome.NOT_FOUND, 0)
+    assert at.do(Delete("a", if_version=5)) == DeleteResult(DeleteOutcome.NOT_FOUND, 0)
 
 
 def test_touch_moves_expiry_and_keeps_the_rest(at: Fixture) -> None:
     before = at.set("a", b"v", ttl_ms=1_000, tags=("t",))
     at.clock.advance(900)
     touched = at.do(Touch("a", 1_000))
-    assert isinstance(touched, TouchAnswer)
+    assert isinstance(touched, TouchResult)
     assert touched.version > before.version
     at.clock.advance(900)
     found = at.shard.get(Get("a"))
@@ -148,7 +148,7 @@ def test_touch_moves_expiry_and_keeps_the_rest(at: Fixture) -> None:
     entry = at.shard.store.peek("a", at.clock.now_ms())
     assert entry is not None
     assert unpack(Packed(entry)).tags == ("t",)
-    assert at.do(Touch("missing", 5)) == TouchAnswer(False)
+    assert at.do(Touch("missing", 5)) == TouchResult(False)
 
 
 def test_increment(at: Fixture) -> None:
@@ -165,7 +165,7 @@ def test_increment(at: Fixture) -> None:
 
 def counted(at: Fixture, operation: Increment) -> int:
     result = at.do(operation)
-    assert isinstance(result, IncrementAnswer)
+    assert isinstance(result, IncrementResult)
     return result.value
 
 
@@ -193,7 +193,7 @@ def test_versions_grow_over_deletion_and_wall_clock_jumps(at: Fixture) -> None:
     for _ in range(5):
         versions.append(at.set("a").version)
         deleted = at.do(Delete("a"))
-        assert isinstance(deleted, DeleteAnswer)
+        assert isinstance(deleted, DeleteResult)
         versions.append(deleted.version)
         at.clock.jump_wall(-100_000)
     assert versions == sorted(set(versions))
@@ -284,7 +284,7 @@ def test_a_late_copy_does_not_bring_back_what_was_deleted(at: Fixture) -> None:
 
 def test_a_newer_write_outdoes_a_tombstone(at: Fixture) -> None:
     deleted = at.do(Delete("a"))
-    assert isinstance(deleted, DeleteAnswer)
+    assert isinstance(deleted, DeleteResult)
     at.shard.merge(Change.of("a", Entry(b"new", deleted.version + 1, 0)))
     assert at.value("a") == b"new"
     assert len(at.shard.tombstones) == 0
@@ -326,13 +326,13 @@ def test_what_is_handed_over_comes_in_if_there_is_room_or_it_need_not_ask() -> N
     at = Fixture(max_bytes=10_000)
     at.set("a", bytes(8_000))
     entry = Entry(bytes(5_000), 9, 0)
-    assert at.shard.take_in(Change.of("b", entry), if_room=True) == 0
+    assert at.shard.accept_handoff(Change.of("b", entry), if_room=True) == 0
     assert (at.value("a"), at.value("b")) == (bytes(8_000), None)
-    assert at.shard.take_in(Change.of("b", Entry(b"small", 9, 0)), if_room=True) == 9
+    assert at.shard.accept_handoff(Change.of("b", Entry(b"small", 9, 0)), if_room=True) == 9
     later = at.shard.reading()
-    assert at.shard.take_in(Change("a", later, None), if_room=True) == later
+    assert at.shard.accept_handoff(Change("a", later, None), if_room=True) == later
     at.set("c", bytes(8_000))
-    assert at.shard.take_in(Change.of("d", entry), if_room=False) == 9
+    assert at.shard.accept_handoff(Change.of("d", entry), if_room=False) == 9
     assert (at.value("c"), at.value("d")) == (None, bytes(5_000))
 
 

@@ -8,15 +8,15 @@ import pytest
 
 from cacheservice.node.operations import (
     Delete,
-    DeleteAnswer,
     DeleteOutcome,
+    DeleteResult,
     Get,
     GetOutcome,
     NotStored,
     Release,
     Set,
     Touch,
-    TouchAnswer,
+    TouchResult,
 )
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Failure
@@ -62,7 +62,7 @@ def test_what_is_kept_for_errors_is_no_entry_to_conditions(at: Fixture) -> None:
     at.set(ttl_ms=1_000, stale_if_error_ms=60_000)
     at.clock.advance(1_000)
     assert at.set(if_present=True).reason is NotStored.CONDITION
-    assert at.do(Touch("a", 5_000)) == TouchAnswer(False)
+    assert at.do(Touch("a", 5_000)) == TouchResult(False)
     assert at.set(b"new", if_absent=True).stored
 
 
@@ -71,7 +71,7 @@ def test_known_absence_is_an_answer_with_its_own_time_to_live(at: Fixture) -> No
     found = at.read()
     assert (found.outcome, found.value, found.ttl_ms) == (GetOutcome.ABSENT, b"", 400)
     assert at.set(if_present=True).reason is NotStored.CONDITION
-    assert at.do(Touch("a", 5_000)) == TouchAnswer(False)
+    assert at.do(Touch("a", 5_000)) == TouchResult(False)
     at.clock.advance(400)
     assert at.read().outcome is GetOutcome.MISS
 
@@ -81,7 +81,7 @@ def test_known_absence_gives_way(at: Fixture) -> None:
     assert at.set(b"created", if_absent=True).stored
     at.set(b"", absent=True, ttl_ms=10_000)
     removed = at.do(Delete("a"))
-    assert isinstance(removed, DeleteAnswer)
+    assert isinstance(removed, DeleteResult)
     assert removed.outcome is DeleteOutcome.NOT_FOUND
     assert at.read().outcome is GetOutcome.MISS
 

@@ -120,7 +120,7 @@ async def test_an_error_has_its_status(server: Answering, channel: Channel) -> N
     server.calls[0].call.finish(trailers(CallStatus(9, "not so", b"details")))
     with pytest.raises(CallFailed, match="not so") as caught:
         await call
-    assert (caught.value.status, caught.value.maybe_done) == ((9, "not so", b"details"), True)
+    assert (caught.value.status, caught.value.maybe_executed) == ((9, "not so", b"details"), True)
 
 
 async def test_a_late_answer_is_not_waited_for(server: Answering, channel: Channel) -> None:
@@ -165,7 +165,7 @@ async def test_nothing_was_sent_where_nobody_listens(server: Answering) -> None:
     await server.close()
     with pytest.raises(ConnectFailed, match="Connection refused") as caught:
         await asking(channel_to(port))(b"echo")
-    assert (caught.value.status.code, caught.value.maybe_done) == (UNAVAILABLE, False)
+    assert (caught.value.status.code, caught.value.maybe_executed) == (UNAVAILABLE, False)
 
 
 async def test_who_connects_late_is_told_so(stack: AsyncExitStack) -> None:
@@ -179,7 +179,7 @@ async def test_who_connects_late_is_told_so(stack: AsyncExitStack) -> None:
     stack.push_async_callback(channel.close)
     with pytest.raises(ConnectFailed, match="no answer within") as caught:
         await asking(channel)(b"echo", timeout=0.05)
-    assert (caught.value.status.code, caught.value.maybe_done) == (DEADLINE_EXCEEDED, False)
+    assert (caught.value.status.code, caught.value.maybe_executed) == (DEADLINE_EXCEEDED, False)
 
 
 async def test_a_server_that_restarts_is_found_again(server: Answering, channel: Channel) -> None:
@@ -190,7 +190,7 @@ async def test_a_server_that_restarts_is_found_again(server: Answering, channel:
     await server.close()
     with pytest.raises(CallFailed) as caught:
         await call
-    assert caught.value.maybe_done
+    assert caught.value.maybe_executed
     again = Answering(server.port)
     try:
         assert await ask(b"echo") == b"echo"

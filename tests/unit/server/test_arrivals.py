@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cacheservice.rpc.requests import MARGIN, Arrivals
+from cacheservice.rpc.requests import MARGIN, QueueDelayEstimator
 
 TIMEOUT = 0.5
 REFUSAL_COST = 0.00005
@@ -19,7 +19,7 @@ class EventLoop:
     def __init__(self, connections: int) -> None:
         self.now = 100.0
         self._timers: list[tuple[float, Callable[[], None]]] = []
-        self.arrivals = Arrivals(lambda: self.now, self._call_later)
+        self.arrivals = QueueDelayEstimator(lambda: self.now, self._call_later)
         self.sent = [self.now] * connections
         self.in_time = self.late = self.refused = 0
 

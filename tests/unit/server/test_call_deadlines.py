@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from cacheservice.rpc.methods import CHECK_SECONDS, Methods
-from cacheservice.rpc.requests import Arrivals
+from cacheservice.rpc.requests import QueueDelayEstimator
 from tests.unit.server.methods import (
     SERVICE,
     Servicer,
@@ -47,7 +47,7 @@ async def test_the_deadline_counts_from_the_arrival(
     channel: grpc.aio.Channel, servicer: Servicer, methods: Methods
 ) -> None:
     """Here the event loop seems to have been busy for 300 seconds."""
-    methods._arrivals = Arrivals(lambda: time.monotonic() - 300)
+    methods._arrivals = QueueDelayEstimator(lambda: time.monotonic() - 300)
     assert await one(channel, b"a", timeout=600) == b"A"
     assert servicer.remaining is not None
     assert servicer.remaining < 360
@@ -78,7 +78,7 @@ async def test_who_goes_away_is_not_worked_for(
     await until(lambda: not methods._open and servicer.cancelled == 3)
 
 
-async def test_what_is_under_way_is_finished_before_the_end(
+async def test_what_is_in_flight_is_finished_before_the_end(
     channel: grpc.aio.Channel, servicer: Servicer, methods: Methods
 ) -> None:
     slow = asyncio.ensure_future(one(channel, b"slow"))

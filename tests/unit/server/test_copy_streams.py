@@ -33,24 +33,24 @@ class Link:
 
     def open(self) -> None:
         self.call, self.expander = Call(self.batcher.receive), CopyExpander(self.known, MiB, MiB)
-        self.under_way: list[tuple[list[Change], asyncio.Future[list[Any]]]] = []
+        self.in_flight: list[tuple[list[Change], asyncio.Future[list[Any]]]] = []
         self.batcher.opened(self.call)
 
     def lose(self) -> None:
-        self.batcher.ended("lost", maybe_done=True)
-        for _, answer in self.under_way:
+        self.batcher.ended("lost", maybe_executed=True)
+        for _, answer in self.in_flight:
             assert answer.exception()
         self.open()
 
     def send(self, changes: list[Change]) -> None:
         request = CopyRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 600_000)
         request.kind = ""  # So that it does not wait for those before it, as if they were slow.
-        self.under_way.append((changes, self.batcher.ask(request)))
+        self.in_flight.append((changes, self.batcher.ask(request)))
         self.batcher._send()
 
     def answer(self, refusal: CacheServiceError | None = None) -> list[Change] | None:
         """Returns the copies of the oldest request if it is accepted, which must be those that were sent."""
-        request, (changes, answer) = self.call.sent.get_nowait(), self.under_way.pop(0)
+        request, (changes, answer) = self.call.sent.get_nowait(), self.in_flight.pop(0)
         arrived: list[Any] = copies.from_proto(request.replicate.copies, self.clock.now_ms(), Bounds(MiB, 2))
         try:
             if refusal is None:
@@ -93,9 +93,9 @@ def test_every_accepted_copy_can_be_read_and_copies_are_accepted_again_in_the_en
                 link.send(step)
             elif step == "lose":
                 link.lose()
-            elif link.under_way:
+            elif link.in_flight:
                 link.answer(NotReady("not yet") if step == "refuse" else None)
-        while link.under_way:
+        while link.in_flight:
             link.answer()
         for _ in range(2):
             link.send(last)

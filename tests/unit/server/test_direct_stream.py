@@ -17,7 +17,7 @@ from cacheservice.rpc.http2.calls import CallFailed, ClientCall
 from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.requests import MAX_AT_WORK, MAX_UNSENT_BYTES, PendingAnswer
+from cacheservice.rpc.requests import MAX_AT_WORK, MAX_UNSENT_BYTES, PendingResponse
 from cacheservice.rpc.streams import Streams
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_call
@@ -42,7 +42,7 @@ class Work:
             raise ZeroDivisionError("secret")
         if asked.key.startswith("slow"):
             later = Deferred[bytes](asyncio.create_task(self._later(asked.key)))
-            return PendingAnswer(later.future, later.result)
+            return PendingResponse(later.future, later.result)
         return pb.GetResponse(value=asked.key.encode() * max(1, asked.known_version)).SerializeToString()
 
     async def _later(self, key: str) -> bytes:

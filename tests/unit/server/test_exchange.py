@@ -18,7 +18,7 @@ from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.columns import Reads
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.methods import Methods
-from cacheservice.rpc.requests import MAX_AT_WORK, Admission, Arrivals
+from cacheservice.rpc.requests import MAX_AT_WORK, Admission, QueueDelayEstimator
 from cacheservice.rpc.streams import Streams
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
@@ -348,7 +348,7 @@ async def serving(
     batches: SlowBatches,
     admission: Admission | None = None,
     buffers: MemoryBudget | None = None,
-    arrivals: Arrivals | None = None,
+    arrivals: QueueDelayEstimator | None = None,
 ) -> AsyncIterator[Any]:
     if admission is None:
         admission = Admission(1_000)
@@ -386,7 +386,7 @@ async def test_a_large_answer_for_which_there_is_no_memory_is_refused_alone() ->
 async def test_a_batch_that_has_waited_too_long_is_refused_and_others_have_what_time_is_left() -> None:
     """The first ones wait for other nodes, and hold up the rest."""
     slow, now = SlowBatches(), 100.0
-    async with serving(slow, arrivals=Arrivals(lambda: now)) as cache:
+    async with serving(slow, arrivals=QueueDelayEstimator(lambda: now)) as cache:
         call = cache.Exchange()
         late, patient = reads(MAX_AT_WORK, "a"), reads(MAX_AT_WORK + 1, "b")
         late.timeout_ms, patient.timeout_ms = 50, 60_000

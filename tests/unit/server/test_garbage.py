@@ -86,7 +86,7 @@ async def test_writes_that_a_peer_does_not_answer(
 ) -> None:
     def forward(node_id: str, *_: Any, **__: Any) -> asyncio.Future[None]:
         sent = asyncio.get_running_loop().create_future()
-        sent.get_loop().call_soon(sent.set_exception, PeerUnreachable(node_id, "silent", maybe_done=True))
+        sent.get_loop().call_soon(sent.set_exception, PeerUnreachable(node_id, "silent", maybe_executed=True))
         return sent
 
     with pytest.MonkeyPatch.context() as patch, no_frames_in_cycles():

@@ -14,15 +14,15 @@ from cacheservice.errors import InvalidArgument, NotACounter, Overloaded
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import (
-    Answer,
     Get,
-    GetAnswer,
     GetOutcome,
-    IncrementAnswer,
+    GetResult,
+    IncrementResult,
     Operation,
+    Result,
 )
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.requests import Arrivals
+from cacheservice.rpc.requests import QueueDelayEstimator
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -176,20 +176,20 @@ class Played:
         self.let_go = asyncio.Event()
         self._is_slow = slow
 
-    def execute(self, items: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Answer]]:
+    def execute(self, items: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]:
         self.timeouts_ms.append(timeout_ms)
-        found = GetAnswer(GetOutcome.HIT, bytes(2 * MiB))
-        answers: list[Answer] = [found if isinstance(item, Get) else IncrementAnswer(1, 1) for item in items]
+        found = GetResult(GetOutcome.HIT, bytes(2 * MiB))
+        answers: list[Result] = [found if isinstance(item, Get) else IncrementResult(1, 1) for item in items]
         return Deferred(asyncio.create_task(self._later(answers))) if self._is_slow else answers
 
-    async def _later(self, answers: list[Answer]) -> list[Answer]:
+    async def _later(self, answers: list[Result]) -> list[Result]:
         await self.let_go.wait()
         return answers
 
 
 async def test_the_node_has_the_time_that_the_caller_gives() -> None:
     played: Any = Played(slow=True)
-    async with serving(played, arrivals=Arrivals(lambda: 100.0)) as cache:
+    async with serving(played, arrivals=QueueDelayEstimator(lambda: 100.0)) as cache:
         call = cache.Exchange()
         limited = operations(1, increment("n"))
         limited.timeout_ms = 700

@@ -65,7 +65,7 @@ async def asked(channel: grpc.aio.Channel) -> int:
     return stats.hits + stats.misses
 
 
-async def test_a_replica_in_the_zone_is_asked_and_the_first_owner_is_not(channels: Channels) -> None:
+async def test_a_replica_in_the_zone_is_asked_and_the_primary_is_not(channels: Channels) -> None:
     before = await asked(channels["n1"])
     for via, hops in (("n2", 0), ("n3", 1)):
         found = await read(channels[via], read_preference=NEAREST)
@@ -75,7 +75,7 @@ async def test_a_replica_in_the_zone_is_asked_and_the_first_owner_is_not(channel
 
 
 @pytest.mark.parametrize("options", [{}, {"read_preference": pb.READ_PREFERENCE_OWNER}])
-async def test_the_first_owner_is_asked_by_default(channels: Channels, options: dict[str, Any]) -> None:
+async def test_the_primary_is_asked_by_default(channels: Channels, options: dict[str, Any]) -> None:
     for via, hops in (("n1", 0), ("n2", 1), ("n3", 1)):
         found = await read(channels[via], **options)
         assert (found.value, found.served_by, found.hops, found.from_replica) == (b"v", "n1", hops, False)
@@ -84,7 +84,7 @@ async def test_the_first_owner_is_asked_by_default(channels: Channels, options: 
     assert list(columns.get.from_replica) == []
 
 
-async def test_a_miss_is_the_first_owners(channels: Channels) -> None:
+async def test_a_miss_is_the_primaries(channels: Channels) -> None:
     missing = next(key for key in map(str, range(1_000)) if key != KEY and RING.owners(key, 1) == ("n1",))
     for via in ("n2", "n3"):
         found = await read(channels[via], missing, read_preference=NEAREST)

@@ -18,7 +18,7 @@ from cacheservice.errors import NotReady, Overloaded
 from cacheservice.frontends.grpc.cache import CacheServicer
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Answer, GetAnswer, GetOutcome, Operation
+from cacheservice.node.operations import GetOutcome, GetResult, Operation, Result
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
@@ -46,10 +46,10 @@ class SlowNode(Node):
         self.started = asyncio.Semaphore(0)
         self.let_go = asyncio.Event()
 
-    async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Answer]:
+    async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Result]:
         self.started.release()
         await self.let_go.wait()
-        return [GetAnswer(GetOutcome.MISS)] * len(operations)
+        return [GetResult(GetOutcome.MISS)] * len(operations)
 
 
 def admission(limit: int) -> Admission:
@@ -114,7 +114,7 @@ async def test_a_client_that_hangs_up_frees_its_place(metadata: Any) -> None:
 
 async def test_a_defect_is_told_without_its_traceback(caplog: pytest.LogCaptureFixture) -> None:
     class BrokenNode(SlowNode):
-        async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Answer]:
+        async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Result]:
             raise ZeroDivisionError("secret")
 
     async with serving(BrokenNode(), admission(1)) as cache:

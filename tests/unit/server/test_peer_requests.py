@@ -140,7 +140,7 @@ async def test_questions_without_a_kind_leave_alone() -> None:
     await stream.close()
 
 
-async def test_others_wait_for_those_under_way_but_not_for_slow_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_others_wait_for_those_in_flight_but_not_for_slow_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "SLOW_SECONDS", 30)
     calls = Calls()
     stream = PeerStream(calls)

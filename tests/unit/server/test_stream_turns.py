@@ -7,7 +7,7 @@ from typing import Any
 
 from cacheservice.rpc.elements import ELEMENTS_A_STEP
 from cacheservice.rpc.http2.memory_budget import ConnectionBudget, MemoryBudget
-from cacheservice.rpc.requests import REQUESTS_A_TURN, TIMER_SECONDS, Arrivals, DirectStream, never
+from cacheservice.rpc.requests import REQUESTS_A_TURN, TIMER_SECONDS, DirectStream, QueueDelayEstimator, never
 from cacheservice.v1 import cache_pb2 as pb
 from tests.unit.rpc.victim import Victim
 
@@ -21,7 +21,7 @@ class Loop:
         self._ready: list[Callable[[], None]] = []
         self._buffers = MemoryBudget(soon=self._ready.append)
         self.timers: list[Callable[[], None]] = []
-        self._arrivals = Arrivals(lambda: self.now, lambda _, run: self.timers.append(run))
+        self._arrivals = QueueDelayEstimator(lambda: self.now, lambda _, run: self.timers.append(run))
 
     def stream(
         self,

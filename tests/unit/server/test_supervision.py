@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.server.process.supervision import for_ever
+from cacheservice.server.process.supervision import supervise
 from tests.simulation.virtual_time import run
 
 
@@ -17,7 +17,7 @@ def test_work_that_fails_is_logged_and_goes_on(caplog: pytest.LogCaptureFixture)
         raise ZeroDivisionError("a defect")
 
     async def for_a_while() -> None:
-        task = asyncio.create_task(for_ever("something", work))
+        task = asyncio.create_task(supervise("something", work))
         await asyncio.sleep(5.5)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)

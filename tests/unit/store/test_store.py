@@ -94,7 +94,7 @@ def test_there_is_less_room_while_the_process_is_too_large() -> None:
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 @pytest.mark.usefixtures("most_in_a_segment")
 def test_a_walk_gives_what_is_there_all_the_time_once(policy: str) -> None:
-    """Segments are split, and entries come and go, while it is under way."""
+    """Segments are split, and entries come and go, while it is in flight."""
     random = Random(policy)
     store = Store(1 << 20, policy)
     keys = [f"key{number}" for number in range(3_000)]

@@ -15,7 +15,7 @@ from cacheservice.client import Client
 from cacheservice.frontends.grpc.peer_exchange import PeerExchange
 from cacheservice.node.deferred import LOAD, OWNERS, REPLICAS, CallWaits
 from cacheservice.ring import Ring, RingMember
-from cacheservice.rpc.requests import PendingAnswer
+from cacheservice.rpc.requests import PendingResponse
 from cacheservice.server.app import NodeServer
 from cacheservice.server.telemetry.slow_calls import (
     MINUTES,
@@ -154,7 +154,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
         def late(self: PeerExchange, request: peer_pb2.PeerServiceExchangeRequest, *more: Any) -> Any:
             if request.WhichOneof("request") != kind:
                 return begin(self, request, *more)
-            return PendingAnswer(
+            return PendingResponse(
                 asyncio.create_task(asyncio.sleep(LATE)), partial(begin, self, request, *more)
             )
 
