@@ -483,8 +483,8 @@ def _refuse(keys: Iterable[str]) -> None:
     """Raises RecursiveLoad for the first of the keys, if there are any."""
     for key in keys:
         raise RecursiveLoad(
-            f"the loader of {format_key(key)} asks for {format_key(key)} itself, or for a value that is
-            being loaded"
+            f"the loader of {format_key(key)} asks for {format_key(key)} itself, or for a value that is"
+            " being loaded"
             " from it, and would wait for ever; `get` reads what is cached without loading",
             key=key,
         )
