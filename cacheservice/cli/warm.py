@@ -38,7 +38,7 @@ from cacheservice.cli.transfer import STOPPED
 from cacheservice.client import Client, Codec, JsonCodec, MsgspecCodec, PickleCodec, Warmed
 from cacheservice.errors import LoadFailed
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.node.shard.space_saving import SpaceSaving
+from cacheservice.node.shard.stats.space_saving import SpaceSaving
 from cacheservice.tools.traces.formats import read_trace
 from cacheservice.tools.traces.request import Request
 

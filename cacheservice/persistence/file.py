@@ -19,8 +19,8 @@ from xxhash import xxh3_64_intdigest
 from zstandard import COMPRESSOBJ_FLUSH_BLOCK, ZstdCompressor, ZstdDecompressor
 
 from cacheservice.files import create_private
-from cacheservice.node.shard.hourly_reads import HourOfReads
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import ENTRIES, KINDS, SnapshotBlock
 from cacheservice.persistence.restoring import SnapshotTime
 from cacheservice.persistence.worker import as_batch_work, step_aside

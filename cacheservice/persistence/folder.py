@@ -22,7 +22,7 @@ from typing import Annotated, Final, TypeVar
 from pydantic import Field, TypeAdapter, ValidationError
 
 from cacheservice.files import create_private, stamp_of, sync_folder
-from cacheservice.node.shard.hourly_reads import HourOfReads
+from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock
 from cacheservice.persistence.companions import Companions
 from cacheservice.persistence.file import (

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from cacheservice.clock import Clock
 from cacheservice.errors import ClusterIdMismatch
 from cacheservice.node.node import Node
+from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import NamespaceSize
 from cacheservice.node.shard.tombstones import FenceKind
-from cacheservice.node.shard.traffic import TrafficCounters
 from cacheservice.persistence.snapshots import Snapshots
 from cacheservice.rpc.context import Context, time_left_ms
 from cacheservice.rpc.requests import Admission

@@ -16,7 +16,7 @@ from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
-from cacheservice.node.shard.traffic import CALLER
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.http2.memory_budget import COPIES, SMALL_BYTES, ConnectionBudget, MemoryBudget
 from cacheservice.rpc.requests import (
     LARGE_BYTES,

@@ -27,7 +27,7 @@ from cacheservice.node.operations import Change, Result
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.answer_size import beyond
 from cacheservice.node.shard.columns import Errors, Writes, rows_of
-from cacheservice.node.shard.traffic import CALLER
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.requests import Admission, MaybePending, PendingResponse, completed
 from cacheservice.rpc.statuses import internal_error
 from cacheservice.server.codecs import columns as codec

@@ -13,7 +13,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import Get, GetResult, Operation, Result
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.traffic import CALLER
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.context import Context, stream_of, time_left_ms
 from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.requests import Admission, PendingResponse

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from random import Random
-from typing import cast
+from typing import Final, cast
 
-from cacheservice.clock import Clock
-from cacheservice.errors import ResourceExhausted
+from cacheservice.clock import Clock, HybridLogicalClock
+from cacheservice.errors import InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.node.budgets import Budgets
-from cacheservice.node.collections.expiry import expire_with_fields
-from cacheservice.node.collections.held import NO_IDS, start_of
+from cacheservice.node.collections.edit import Edit, Part, Patch
+from cacheservice.node.collections.expiry import expire_with_fields, own_expiry
+from cacheservice.node.collections.form import HASH, check_count, check_size, count_in, kind_at, wrong_kind
+from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.node.collections.held import ID_SECONDS, NO_IDS, Held, start_of
 from cacheservice.node.counters import added
 from cacheservice.node.operations import (
     NO_WRITES,
     TO_LOAD,
     Change,
+    CollectionOutcome,
     CollectionRead,
+    CollectionWritten,
     Delete,
     DeleteOutcome,
     DeleteResult,
@@ -42,24 +47,28 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond, is_pop
-from cacheservice.node.shard.collections import MAX_COLLECTION_BYTES, Collections
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
-from cacheservice.node.shard.entries import VersionedEntries, is_there, outcome_of
-from cacheservice.node.shard.hot_keys import HOT_MS, HotKeyDetector
-from cacheservice.node.shard.hourly_reads import HourlyReads
-from cacheservice.node.shard.leases import EARLIEST_LOADS, Failure, Lease, version_in
+from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.leases import EARLIEST_LOADS, Failure, Lease, Leases, version_in
 from cacheservice.node.shard.load_limits import LoadLimits
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.traffic import DELETE, WRITE, Traffic, TrafficCounters
+from cacheservice.node.shard.stats.hot_keys import HOT_MS, HotKeyDetector
+from cacheservice.node.shard.stats.hourly_reads import HourlyReads
+from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
+from cacheservice.node.shard.tombstones import Fence, Fences, Tombstones
 from cacheservice.store import (
     VIEWED_BYTES,
     Entry,
+    Freshness,
     HeldEntry,
     Packed,
     PartitionedStore,
     Store,
+    dead_before,
+    freshness,
     held_values,
+    is_absent,
     is_collection,
     is_fresh_for_loads,
     is_plain,
@@ -67,19 +76,23 @@ from cacheservice.store import (
     pack,
     parted,
     plain_values,
+    tags_of,
     ttl_of,
     unpack,
     value_of,
     value_size,
+    value_start,
     version_of,
     versions_of,
 )
 
+MAX_COLLECTION_BYTES: Final = 1024 * 1024
+"""Default maximum size of a collection."""
 _LEFT_OUT = pack(Entry(b"", 0, 0))
 _HIT = int(GetOutcome.HIT)
 
 
-class Shard(VersionedEntries):
+class Shard:
     """The entries of this node, as their owner. Each operation is a single step, which waits for nothing."""
 
     def __init__(
@@ -95,7 +108,19 @@ class Shard(VersionedEntries):
         budgets: Budgets | None = None,
     ) -> None:
         """`max_answer_bytes` limits the size of the values in one answer."""
-        super().__init__(store, compression or Compression(store, namespaces), clock, random, budgets)
+        self.store = store
+        self.compression = compression or Compression(store, namespaces)
+        """Expands what is read from the store. Version, times and tags can be read without it."""
+        self.budgets = budgets or Budgets()
+        self.fences = Fences(clock, self.budgets)
+        self.leases = Leases(clock, random, self.budgets)
+        self.tombstones = Tombstones(clock, self.budgets)
+        self.on_change: Callable[[str, int], None] | None = None
+        """Called with the key and version after each write and removal here."""
+        self.journal: Journal | None = None
+        """Notes them, if any namespace has a journal."""
+        self._clock = clock
+        self._versions = HybridLogicalClock(clock)
         self.max_answer_bytes = max_answer_bytes
         self.max_collection_bytes = max_collection_bytes
         self._random = random
@@ -318,7 +343,7 @@ class Shard(VersionedEntries):
     ) -> tuple[GetOutcome, bytes | None, Lease | Failure | None]:
         """Returns what a reader of this entry gets: the outcome, the entry if it is usable, and the lease or
         the reason why nobody gets one. For `wanted`, see Get.lease."""
-        outcome = outcome_of(packed, now)
+        outcome = _outcome_of(packed, now)
         lease = self._lease(key, packed, outcome, now, wanted) if wanted else None
         if packed is not None and outcome is GetOutcome.MISS:
             if isinstance(lease, Failure):
@@ -367,7 +392,7 @@ class Shard(VersionedEntries):
         key = operation.key
         now = self._clock.now_ms()
         packed = self.store.peek(key, now)
-        held = version_of(packed) if packed is not None and is_there(packed, now) else 0
+        held = version_of(packed) if packed is not None and _is_present(packed, now) else 0
         reason = self._why_not(operation, held)
         ttl_ms = operation.ttl_ms
         if operation.absent:
@@ -415,7 +440,7 @@ class Shard(VersionedEntries):
         packed = self.store.peek(key, now)
         if packed is not None and is_collection(packed):
             packed = None
-        outcome = outcome_of(packed, now)
+        outcome = _outcome_of(packed, now)
         if packed is not None and outcome is GetOutcome.MISS and operation.error:
             outcome = GetOutcome.STALE
         if packed is None or outcome is GetOutcome.MISS:
@@ -426,7 +451,7 @@ class Shard(VersionedEntries):
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
         held = version_of(packed) if packed is not None else 0
-        outcome = DeleteOutcome.DELETED if packed and is_there(packed, now) else DeleteOutcome.NOT_FOUND
+        outcome = DeleteOutcome.DELETED if packed and _is_present(packed, now) else DeleteOutcome.NOT_FOUND
         if operation.if_version and outcome is DeleteOutcome.NOT_FOUND:
             return DeleteResult(outcome, 0), None
         if operation.if_version and held != operation.if_version:
@@ -504,3 +529,451 @@ class Shard(VersionedEntries):
             stale_ms = stale_ms or policy.stale_ms
             stale_if_error_ms = stale_if_error_ms or policy.stale_if_error_ms
         return now + ttl_ms if ttl_ms else 0, stale_ms, stale_if_error_ms
+
+    # Versions: merging changes from other nodes, and the two primitives behind every write.
+
+    def merge(self, change: Change, *, cold: bool = False) -> int:
+        """Applies a change made on another node, unless this one has a newer version.
+
+        Returns the version held afterwards: that of the change, a higher one, or 0 if the entry does not fit
+        or has been invalidated. The result does not depend on the order in which changes arrive: the higher
+        version wins; if equal, a removal wins, then the larger value. With `cold`, an entry whose key is new
+        here is the next to be evicted.
+        """
+        return self.merge_many((change,), cold=cold)[0]
+
+    def merge_many(self, changes: Sequence[Change], *, cold: bool = False) -> list[int]:
+        """Applies the changes in order; see `merge`."""
+        now, has_fences = self._clock.now_ms(), len(self.fences) > 0
+        observed = -1
+        versions: list[int] = []
+        for change in changes:
+            if change.version > observed and self._versions.observe(change.version):
+                observed = change.version
+            versions.append(self._merge(change, now, has_fences, cold) if change.version <= observed else 0)
+        return versions
+
+    def _merge(self, change: Change, now: int, has_fences: bool, cold: bool) -> int:
+        key, version, packed = change.key, change.version, change.packed
+        current = self.store.peek(key, now)
+        if has_fences and self.fences.above(key, tags_of(packed) if packed else ()) >= version:
+            if current is not None and version_of(current) < version:
+                # The entry here was overwritten before the newer one was invalidated.
+                self.remove(key, version)
+            self.tombstones.written(key, version)
+            return 0
+        tombstones = self.tombstones
+        removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.keeps else 0
+        if removed_at >= version:
+            return removed_at
+        if current is not None and not self._wins(version, packed, current):
+            return version_of(current)
+        if packed is None:
+            self.remove(key, version)
+            return version
+        if change.patch is not None:
+            packed = None if current is None else _patched(change.patch, packed, current)
+            if packed is None:
+                # The sender then sends the whole entry.
+                return 0 if current is None else version_of(current)
+        try:
+            self.put(key, version, packed, cold, change.held)
+        except ResourceExhausted:
+            # The older entry must not be served once the newer one is acknowledged elsewhere.
+            self.store.delete(key)
+            tombstones.written(key, version)
+            if self.journal is not None:
+                self.journal.wrote(key, packed)
+            if self.on_change is not None:
+                self.on_change(key, version)
+            return 0
+        return version
+
+    def changes_in(self, found: Sequence[tuple[str, bytes]]) -> list[Change]:
+        """Returns what replicas need to hold these packed entries; leaves out dead ones."""
+        dead = dead_before(self._clock.now_ms() + 1)
+        held = [packed for _, packed in found]
+        versions = versions_of(held)
+        entries = self.compression.expand_all_later(held)
+        return [
+            Change(item[0], versions[place], entries[place])
+            for place, item in enumerate(found)
+            if item[1] >= dead
+        ]
+
+    def removals(self) -> list[Change]:
+        """Returns what replicas need to hold the same tombstones."""
+        versions = [(key, self.tombstones.version(key)) for key in self.tombstones.keys()]  # noqa: SIM118
+        return [Change(key, version, None) for key, version in versions if version]
+
+    def change(self, key: str) -> Change | None:
+        """Returns what a replica needs to hold the same for `key`; None if nothing is known about it."""
+        packed = self.store.peek(key, self._clock.now_ms())
+        if packed is not None:
+            return Change(key, version_of(packed), self.compression.expand_later(packed))
+        removed_at = self.tombstones.version(key)
+        return Change(key, removed_at, None) if removed_at else None
+
+    @property
+    def latest_version(self) -> int:
+        """No write, removal or invalidation that this node has seen has a higher version."""
+        return self._versions.latest
+
+    def reading(self) -> int:
+        """Returns a version above all that were assigned or seen here."""
+        return self._versions.next()
+
+    @property
+    def too_far_ahead(self) -> int:
+        """Number of versions that showed that some node's clock is more than a minute ahead of this one's."""
+        return self._versions.too_far_ahead
+
+    def fence(self, fence: Fence) -> bool:
+        """Rejects entries that the fence covers from now on; returns False if it has no effect.
+
+        Entries that are already here must be removed by the caller.
+        """
+        is_new = self._versions.observe(fence.version) and self.fences.add(fence)
+        if is_new and self.journal is not None:
+            self.journal.fenced(fence)
+        return is_new
+
+    def version(self, key: str) -> int:
+        """Returns the known version of the key, which may have been removed; 0 if nothing is known."""
+        return self._held_version(key) or self.tombstones.version(key)
+
+    def versions(self, keys: Sequence[str]) -> list[int]:
+        """Calls `version` for each key; returns the results in the same order."""
+        now = self._clock.now_ms()
+        peek = self.store.peek
+        held = versions_of([peek(key, now) for key in keys])
+        return [version or self.tombstones.version(key) for key, version in zip(keys, held, strict=True)]
+
+    def why_void(self, key: str, token: bytes, tags: Sequence[str]) -> NotStored | None:
+        """Returns why a value that was loaded with this lease must not be stored, or None."""
+        given = version_in(token)
+        if given <= max(
+            self.version(key), self.fences.above(key, tags), self.fences.forgotten_for(key, tags)
+        ):
+            return NotStored.LEASE_VOID if given else NotStored.LEASE_UNKNOWN
+        return None if self.leases.is_held_with(key, token) else NotStored.LEASE_UNKNOWN
+
+    def drop(self, key: str, version: int) -> bool:
+        """Drops an entry that other nodes own, if it still has that version. Leaves no tombstone."""
+        return self._held_version(key) == version and self.store.drop(key)
+
+    def let_go(self, key: str, version: int) -> bool:
+        """Like `drop`, for an entry that this node does not own any longer.
+
+        Whatever happens to it from now on is not reported here, so it must not come back from the journal.
+        """
+        is_dropped = self.drop(key, version)
+        if is_dropped and self.journal is not None:
+            self.journal.let_go(key, version)
+        return is_dropped
+
+    def accept_handoff(self, change: Change, *, if_room: bool, cold: bool = False) -> int:
+        """Like `merge`, but with `if_room` it returns 0 for an entry that would evict another one."""
+        packed = change.packed if if_room else None
+        if packed is not None and not self.store.has_room(change.key, len(packed)):
+            return 0
+        return self.merge(change, cold=cold)
+
+    def holds(self, key: str, least_version: int = 0) -> bool:
+        """Whether this node holds an entry with at least that version."""
+        return self._held_version(key) >= max(1, least_version)
+
+    def knows(self, key: str) -> bool:
+        """Whether this node holds an entry or a tombstone for the key."""
+        return self.version(key) > 0
+
+    def bump_version(self, change: Change, version: int) -> Change | None:
+        """Gives a change made here a version above `version`; returns None if it was overwritten since.
+
+        Used when a replica holds a later version: this node missed a write, and its own write, which was made
+        after that one, must not lose against it.
+        """
+        if self.version(change.key) != change.version:
+            return None
+        self._versions.observe(version)
+        newer = self._versions.next()
+        entry = change.entry
+        if entry is None:
+            self.remove(change.key, newer)
+            return Change(change.key, newer, None)
+        return Change(change.key, newer, self.put(change.key, newer, pack(replace(entry, version=newer))))
+
+    def put(
+        self, key: str, version: int, packed: Packed, cold: bool = False, sent: HeldEntry | None = None
+    ) -> Packed | HeldEntry:
+        """Stores an entry with a new version, and returns it as it is held.
+
+        For `sent`, see Compression.press. Raises EntryTooLarge, and then has changed nothing.
+        """
+        compression = self.compression
+        held = compression.press(key, packed, sent) if compression.is_on else packed
+        self.store.set(key, held, cold)
+        # The key has a value again, so its tombstone and a lease to load it are obsolete.
+        if self.tombstones.may_exist:
+            self.tombstones.forget(key)
+        if self.tombstones.keeps:
+            self.tombstones.written(key, version)
+        if self.leases.may_exist:
+            self.leases.settle(key)
+        if self.journal is not None:
+            self.journal.wrote(key, packed)
+        if self.on_change is not None:
+            self.on_change(key, version)
+        return packed if held is packed else compression.expand_later(held)
+
+    def remove(self, key: str, version: int) -> None:
+        """Removes the entry, if there is one, at a new version."""
+        self.store.delete(key)
+        self.add_tombstone(key, version)
+        if self.on_change is not None:
+            self.on_change(key, version)
+
+    def add_tombstone(self, key: str, version: int) -> None:
+        """Records a tombstone for the key."""
+        self.tombstones.add(key, version)
+        if self.journal is not None:
+            self.journal.removed(key, version)
+        if self.leases.may_exist:
+            self.leases.settle(key)
+
+    def _held_version(self, key: str) -> int:
+        """Returns the version of the entry held here; 0 if there is none."""
+        packed = self.store.peek(key, self._clock.now_ms())
+        return version_of(packed) if packed is not None else 0
+
+    def _wins(self, version: int, packed: Packed | None, current: bytes) -> bool:
+        """Whether a change replaces the entry that is held."""
+        held = version_of(current)
+        if version != held:
+            return version > held
+        return packed is None or value_of(packed) > value_of(self.compression.expand(current))
+
+
+class Collections:
+    """Each operation is a single step, which waits for nothing."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        random: Random,
+        max_bytes: int,
+        expires: Callable[[str, int, int], int],
+    ) -> None:
+        """`expires` tells when a key that is written now expires, given its time to live and the time."""
+        self._shard = shard
+        self._clock = clock
+        self._random = random
+        self._max_bytes = max_bytes
+        self._expires = expires
+
+    def read(self, operation: ReadCollection) -> CollectionRead:
+        """Raises WrongKind if a key holds something else."""
+        now = self._clock.now_ms()
+        store = self._shard.store
+        held = [self._held(store.get(operation.key, now), now)]
+        held += [self._held(store.get(key, now), now) for key in operation.others]
+        response, size = operation.read(held)
+        answer = CollectionRead(response, size, any(one.version for one in held))
+        if operation.for_copy and answer.found:
+            answer.copy_ttl_ms = _unchanged_ms(held[0])
+        return answer
+
+    def write(self, operation: WriteCollection) -> tuple[CollectionWritten, Change | None]:
+        """Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed
+        nothing."""
+        now = self._clock.now_ms()
+        if operation.renews and not operation.ttl_ms and not self._expires(operation.key, 0, now):
+            bound = "above 0 to renew a time to live, unless the namespace has a default"
+            raise InvalidArgument.of("terms.ttl_seconds", bound, "0")
+        packed = self._shard.store.peek(operation.key, now)
+        held = self._held(packed, now)
+        skipped = self._why_not(operation, held)
+        if skipped is CollectionOutcome.CONFLICT and not held.version:
+            written = self._written(operation.show(held), skipped, held)
+            if packed is not None and is_absent(packed):
+                # It was loaded and found empty, which it may be no longer.
+                return written, self._remove(operation.key)
+            return written, self._missed(operation, held, now)
+        if skipped is not None:
+            change = self._as_it_is(operation.key) if skipped is CollectionOutcome.ALREADY_DONE else None
+            return self._written(operation.show(held), skipped, held), change
+        if operation.lease_token:
+            held = self._held(None, now)
+        edit, response = operation.write(held)
+        if edit is None and held.version and (operation.request_id or _sets_ttl(operation, held, now)):
+            edit = Edit(held.packed, [(held.start, len(held.packed))])
+        if edit is None:
+            change = None if held.version else self._missed(operation, held, now)
+            done = self._written(response, CollectionOutcome.DONE, held)
+            return done, change or self._as_it_is(operation.key)
+        check_size(edit.size, self._max_bytes)
+        ids = held.ids_with(operation.request_id)
+        if edit.parts or ids:
+            change, size = self._put(operation, held, [*(ids or [NO_IDS]), *edit.parts], now)
+            return CollectionWritten(
+                response, CollectionOutcome.DONE, change.version if size else 0, size
+            ), change
+        return CollectionWritten(response, CollectionOutcome.DONE, 0, 0), self._remove(operation.key)
+
+    def no_plain_value(self, packed: Packed) -> WrongKind | None:
+        """Returns the error for an operation on plain values on this collection; None if it is empty."""
+        now = self._clock.now_ms()
+        held = self._held(packed, now)
+        if not held.version:
+            return None
+        error = wrong_kind(kind_at(packed, held.start), "value")
+        error.metadata["version"] = str(held.version)
+        error.metadata["age_ms"] = str(max(0, now - unpack(parted(packed)[0]).created))
+        return error
+
+    def _why_not(self, operation: WriteCollection, held: Held) -> CollectionOutcome | None:
+        """Returns why the write must not take place, or None."""
+        if held.has_done(operation.request_id):
+            return CollectionOutcome.ALREADY_DONE
+        is_other = operation.if_version is not None and operation.if_version != held.version
+        if is_other or (operation.if_present and not held.version):
+            return CollectionOutcome.CONFLICT
+        token = operation.lease_token
+        if token and self._shard.why_void(operation.key, token, operation.tags):
+            self._shard.leases.refuse(operation.key, token)
+            return CollectionOutcome.LEASE_VOID
+        return None
+
+    def _missed(self, operation: WriteCollection, held: Held, now: int) -> Change | None:
+        """Handles a write that changed nothing because there is no collection.
+
+        A load in progress may have read the origin before the write, so the key gets a version above that of
+        the lease. Watchers are told in any case: near caches may have copies of what was evicted.
+        """
+        if self._voids_load(operation):
+            ids = held.ids_with(b"")
+            return self._put(operation, held, ids, now)[0] if ids else self._remove(operation.key)
+        on_change = self._shard.on_change
+        if on_change is not None:
+            on_change(operation.key, self._shard.reading())
+        return None
+
+    def _voids_load(self, operation: WriteCollection) -> bool:
+        """Whether somebody else may be loading what the write has not found."""
+        if operation.lease_token:
+            return False
+        leases = self._shard.leases
+        if leases.is_held(operation.key):
+            return True
+        # A replica does not know the leases of the owner that it stands in for, and that one may be alive.
+        # But a caller whose version did not match will try again, and must not lose the owner's collection.
+        return operation.if_version is None and not leases.is_primary(operation.key)
+
+    def _remove(self, key: str) -> Change:
+        version = self._shard.reading()
+        self._shard.remove(key, version)
+        return Change(key, version, None)
+
+    def _put(self, operation: WriteCollection, held: Held, parts: list[Part], now: int) -> tuple[Change, int]:
+        """Stores the new value. Returns the change for the replicas, and the number of rows."""
+        key = operation.key
+        edit = Edit(held.packed, parts)
+        version = version_in(operation.lease_token) or self._shard.reading()
+        entry = self._entry(operation, held, version, now)
+        head = pack(entry)
+        packed = Packed(edit.value(head))
+        start = start_of(packed, len(head))
+        size = count_in(packed, start)
+        check_count(size)
+        if expire_with_fields(entry, packed, start, now, held.now):
+            head = pack(entry)
+            packed = Packed(edit.value(head))
+        if not size:
+            # Ids alone: a miss for everybody, that is kept for as long as they count.
+            head = pack(Entry(b"", version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True))
+            packed = Packed(edit.value(head))
+        self._shard.put(key, version, packed)
+        change = Change(key, version, packed)
+        if held.entry_version:
+            patch = Patch.of(held.entry_version, parts, held.value_start)
+            if patch.size < edit.size // 2:
+                change.brief = Change(key, version, head, patch)
+        return change, size
+
+    def _entry(self, operation: WriteCollection, held: Held, version: int, now: int) -> Entry:
+        """Returns the new entry without its value."""
+        if held.version and not _sets_ttl(operation, held, now):
+            expires = _own_expiry(held, now)
+        else:
+            expires = self._expires(operation.key, operation.ttl_ms, now)
+        tags = tags_of(held.packed) if held.version else operation.tags
+        return Entry(b"", version, now, expires, tags=tags, collection=True)
+
+    def _as_it_is(self, key: str) -> Change | None:
+        """Returns what makes sure that the replicas hold the same as this node.
+
+        A write that changes nothing may be a repeated one, which has not reached them yet.
+        """
+        change = self._shard.change(key)
+        if change is not None and change.packed is not None:
+            head, _ = parted(change.packed)
+            change.brief = Change(key, change.version, head, Patch(change.version, [(0, 0)], [b""]))
+        return change
+
+    def _written(self, response: object, outcome: CollectionOutcome, held: Held) -> CollectionWritten:
+        """Returns the answer to a write that has left the collection as it was."""
+        return CollectionWritten(
+            response, outcome, held.version, count_in(held.packed, held.start) if held.version else 0
+        )
+
+    def _held(self, packed: bytes | None, now: int) -> Held:
+        wall_ms = self._clock.wall_ms()
+        if packed is None or not (is_collection(packed) or _is_present(packed, now)):
+            return Held(b"", 0, 0, wall_ms, self._random)
+        if not is_collection(packed):
+            raise wrong_kind("value", "collection")
+        return Held(
+            packed, value_start(packed), version_of(packed), wall_ms, self._random, ttl_of(packed, now)
+        )
+
+
+def _own_expiry(held: Held, now: int) -> int:
+    return own_expiry(now + held.ttl_ms if held.ttl_ms else 0, load_ms_of(held.packed))
+
+
+def _sets_ttl(operation: WriteCollection, held: Held, now: int) -> bool:
+    """Whether the write's time to live applies to an existing collection: if it renews, or there is none."""
+    return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(held, now))
+
+
+def _unchanged_ms(held: Held) -> int:
+    """Returns the time until the collection expires, or one of its fields; 0 for never."""
+    ttl_ms = held.ttl_ms
+    if held.packed[held.start] != HASH:
+        return ttl_ms
+    field_ms = PackedHash(held.packed, held.start, now=held.now).shortest_ttl_ms()
+    return min(ttl_ms, field_ms) if ttl_ms and field_ms else ttl_ms or field_ms
+
+
+def _patched(patch: Patch, head: bytes, current: bytes) -> Packed | None:
+    """Returns the new entry, of which `head` lacks the value; None if the patch is for another one."""
+    if version_of(current) != patch.base or not is_collection(current):
+        return None
+    patched = patch.applied(head, memoryview(current)[value_start(current) :])
+    return None if patched is None else Packed(patched)
+
+
+def _outcome_of(packed: bytes | None, now: int) -> GetOutcome:
+    """Returns the outcome of a read for which the store has returned `packed`."""
+    if packed is None:
+        return GetOutcome.MISS
+    found = freshness(packed, now)
+    if found is Freshness.FRESH:
+        return GetOutcome.ABSENT if is_absent(packed) else GetOutcome.HIT
+    return GetOutcome.STALE if found is Freshness.STALE else GetOutcome.MISS
+
+
+def _is_present(packed: bytes, now: int) -> bool:
+    """Whether an entry returned by the store counts as present for conditional operations."""
+    return _outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.STALE)

@@ -26,7 +26,7 @@ from cacheservice.node.operations import (
     Touch,
     Value,
 )
-from cacheservice.node.shard.hourly_reads import HOURS
+from cacheservice.node.shard.stats.hourly_reads import HOURS
 from cacheservice.rpc.large_fields import ViewedMessage
 from cacheservice.server.codecs.page_token import from_token
 from cacheservice.v1 import admin_pb2, peer_pb2

@@ -8,7 +8,7 @@ from typing import Final
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Operation, ReadCollection, Result, Set, WriteCollection
-from cacheservice.node.shard.traffic import CALLER
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.server.codecs.columns import listed
 from cacheservice.server.codecs.peer import answer_from_proto, fill_operation
 from cacheservice.server.peers.requests import PeerHeaders, PeerRequest, unreachable

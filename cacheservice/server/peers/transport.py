@@ -14,8 +14,8 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import Fence
-from cacheservice.node.shard.traffic import CALLER
 from cacheservice.server.codecs import columns as column_codec
 from cacheservice.server.codecs import copies
 from cacheservice.server.codecs import peer as peer_codec

@@ -16,8 +16,8 @@ from cacheservice.node.deferred import REASONS
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
+from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import COUNTS_ONE_IN, NamespaceSize
-from cacheservice.node.shard.traffic import TrafficCounters
 from cacheservice.otel import Labels
 from cacheservice.persistence.snapshots import SnapshotStats
 from cacheservice.rpc.requests import Admission

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from cacheservice.namespace import namespace_of
 from cacheservice.node.deferred import QUEUE, REASONS, CallWaits
-from cacheservice.node.shard.traffic import MAX_NAME_LENGTH, OTHERS
+from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
 from cacheservice.rpc.requests import Watch
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1 import cache_pb2, peer_pb2

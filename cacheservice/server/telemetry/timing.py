@@ -10,8 +10,8 @@ from time import monotonic, perf_counter
 from typing import Any, Final, Protocol
 
 from cacheservice.node.deferred import CALL_WAITS, CallWaits
-from cacheservice.node.shard.sampler import Sampler
-from cacheservice.node.shard.traffic import CALLER
+from cacheservice.node.shard.stats.sampler import Sampler
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.context import seconds_since_arrival
 from cacheservice.rpc.requests import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of

@@ -10,7 +10,9 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Operation, Set, Touch
 from cacheservice.node.shard.columns import Reads
-from cacheservice.node.shard.hot_keys import (
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.stats.hot_keys import (
     CAPACITY,
     FADES_IN_MS,
     HOT_MS,
@@ -19,8 +21,6 @@ from cacheservice.node.shard.hot_keys import (
     STAYS_AT,
     HotKeyDetector,
 )
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
 
 STEP_MS = 20

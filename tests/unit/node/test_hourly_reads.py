@@ -12,9 +12,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from cacheservice.clock import ManualClock
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.operations import Delete, Get, Set
-from cacheservice.node.shard.hourly_reads import HOUR_MS, HOURS, KEPT, KEPT_BYTES, HourlyReads
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.stats.hourly_reads import HOUR_MS, HOURS, KEPT, KEPT_BYTES, HourlyReads
 from cacheservice.store import Store
 
 FEW = 3

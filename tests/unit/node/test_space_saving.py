@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.shard.space_saving import SpaceSaving
+from cacheservice.node.shard.stats.space_saving import SpaceSaving
 
 occurrences = st.lists(
     st.tuples(st.sampled_from([f"k{number}" for number in range(30)]), st.integers(1, 1_000)), max_size=300

@@ -11,9 +11,9 @@ from cacheservice.clock import ManualClock
 from cacheservice.node.operations import Delete, Get, GetOutcome, Increment, Set, Touch
 from cacheservice.node.shard.leases import Lease
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.sampler import MAX_PER_SECOND, WINDOW_MS, Sampler
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.traffic import MAX_NAME_LENGTH, MAX_NAMESPACES, OTHERS
+from cacheservice.node.shard.stats.sampler import MAX_PER_SECOND, WINDOW_MS, Sampler
+from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, MAX_NAMESPACES, OTHERS
 from cacheservice.store import Store
 
 

@@ -6,7 +6,7 @@ from contextvars import copy_context
 from itertools import product
 
 from cacheservice.node.operations import Get
-from cacheservice.node.shard.traffic import CALLER
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.server.peers.forward_requests import ForwardRequests
 from cacheservice.server.peers.requests import PeerHeaders
 

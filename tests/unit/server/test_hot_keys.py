@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.shard.hot_keys import HOT_MS
+from cacheservice.node.shard.stats.hot_keys import HOT_MS
 from cacheservice.ring import Ring, RingMember
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2
@@ -43,7 +43,7 @@ async def hot_keys(channel: grpc.aio.Channel, limit: int = 0) -> list[HotKey]:
 @pytest.fixture(autouse=True)
 def _stay_hot(monkeypatch: pytest.MonkeyPatch) -> None:
     """A second without reads does not let a node forget its hot keys."""
-    monkeypatch.setattr("cacheservice.node.shard.hot_keys.HOT_MS", 600_000)
+    monkeypatch.setattr("cacheservice.node.shard.stats.hot_keys.HOT_MS", 600_000)
 
 
 async def topology(channel: grpc.aio.Channel) -> cluster_pb2.Topology:

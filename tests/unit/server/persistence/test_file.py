@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.shard.hourly_reads import HourOfReads
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence.blocks import (
     KINDS,

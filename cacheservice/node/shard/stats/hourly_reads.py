@@ -12,7 +12,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
-from cacheservice.node.shard.space_saving import SpaceSaving
+from cacheservice.node.shard.stats.space_saving import SpaceSaving
 
 HOUR_MS: Final = 3_600_000
 HOURS: Final = 25

@@ -9,9 +9,9 @@ from typing import Final
 
 from cacheservice.namespace import namespace_of
 from cacheservice.node.operations import GetOutcome
-from cacheservice.node.shard.hot_keys import HotKeyDetector
-from cacheservice.node.shard.hourly_reads import HourlyReads
-from cacheservice.node.shard.sampler import Sampler
+from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
+from cacheservice.node.shard.stats.hourly_reads import HourlyReads
+from cacheservice.node.shard.stats.sampler import Sampler
 
 CALLER: Final = ContextVar("cacheservice_caller", default="")
 """Name of the application whose request is executed."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 from heapq import nlargest
 from math import exp
 
-from cacheservice.node.shard.space_saving import SpaceSaving
+from cacheservice.node.shard.stats.space_saving import SpaceSaving
 
 HOT_MS = 1_000
 """Time for which a caller treats a key as hot after it was told so."""

@@ -1,0 +1,1 @@
+"""Sampled statistics about the operations on one node: traffic counters and hot keys."""
