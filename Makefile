@@ -5,7 +5,7 @@ BIN := .venv/bin
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 IN_COMPILED := export TRACES_DIR="$${TRACES_DIR:-$(CURDIR)/../shared/traces}" && cd build/compiled && ../../$(BIN)/python
 PODS := tests/e2e/test_pods.py
-COMPILED_TESTS := tests/e2e/cli/test_simulate.py tests/unit/client tests/unit/contracts tests/unit/rpc tests/unit/node tests/unit/server tests/unit/store tests/unit/test_clock.py tests/unit/test_ring.py
+COMPILED_TESTS := tests/e2e/cli/test_simulate.py tests/unit/client tests/unit/contracts tests/unit/frontends tests/unit/persistence tests/unit/rpc tests/unit/node tests/unit/server tests/unit/store tests/unit/test_clock.py tests/unit/test_ring.py
 
 # Installs the project with some extras. uv takes a tenth of pip's time, but ignores pip's settings. So pip installs for
 # users with an index of their own, and wherever uv fails.

@@ -12,7 +12,7 @@ import pytest
 
 from cacheservice.client import SyncClient
 from tests.e2e.processes import ClusterProcesses, NodeProcess, PatientCluster, free_port
-from tests.unit.server.persistence.lives import contents, fill
+from tests.unit.persistence.lives import contents, fill
 
 VALUES = {f"key:{number}": f"{number}".encode() * 200 for number in range(5_000)}
 LEFT = {key: value for key, value in VALUES.items() if key != "key:0"}

@@ -29,7 +29,7 @@ from cacheservice.rpc.http2.refused_streams import MANY
 from cacheservice.rpc.large_fields import parse_large
 from cacheservice.v1 import cache_pb2 as pb
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
-from tests.unit.rpc.test_header_reader import expect, read
+from tests.unit.rpc.http2.test_header_reader import expect, read
 
 LARGE_BYTES = 20
 """Size from which a field counts as large here: no input has the megabyte that a node asks for."""

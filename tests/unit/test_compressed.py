@@ -12,7 +12,7 @@ from zstandard import ZstdCompressionDict, ZstdDecompressor, ZstdError
 
 from cacheservice.compressed import MAX_PRESSED_BYTES, Expander, expanded_size
 from cacheservice.store import Dictionary, Entry, is_compressed, learned, pack, value_start
-from tests.unit.node.test_compression import record
+from tests.unit.node.shard.test_compression import record
 
 DATA = learned([record(number) for number in range(100)], None) or b""
 DICTIONARY = Dictionary(DATA, 7)

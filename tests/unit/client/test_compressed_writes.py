@@ -31,10 +31,10 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 from tests.unit.client.conftest import Connect
 from tests.unit.client.test_dictionaries import Compressing, node_fixture, relay_fixture, through, value  # noqa: F401
-from tests.unit.node.test_compression import Fixture, record
+from tests.unit.frontends.grpc.test_exchange import exchange, writes
+from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.rpc.relay import Relay
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
-from tests.unit.server.test_exchange import exchange, writes
 from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("patient_connections")

@@ -26,11 +26,11 @@ from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Connect
 from tests.unit.client.nodes import Play, hits, play_fixture  # noqa: F401
 from tests.unit.client.scripted import Answer
-from tests.unit.node.test_compression import record
+from tests.unit.frontends.grpc.test_exchange import exchange, reads
+from tests.unit.node.shard.test_compression import record
 from tests.unit.rpc.relay import Relay
+from tests.unit.server.auth.test_access import hashed
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
-from tests.unit.server.test_access import hashed
-from tests.unit.server.test_exchange import exchange, reads
 from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("patient_connections")

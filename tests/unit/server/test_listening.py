@@ -27,8 +27,8 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import Authority, settings_of
 from tests.grpcio import from_rpc_error
 from tests.loop_time import let_pass
+from tests.unit.rpc.methods import failure
 from tests.unit.rpc.raw_client import connected
-from tests.unit.server.methods import failure
 from tests.unit.server.serving import address_of, channel_to, settled, started
 from tests.waiting import until
 

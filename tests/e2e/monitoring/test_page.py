@@ -1,0 +1,180 @@
+"""The page about the cluster: its report, and how a browser shows it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+from contextlib import AsyncExitStack
+from pathlib import Path
+from random import Random
+from time import monotonic
+from typing import Any
+
+import pytest
+from playwright.async_api import Page, expect
+
+from cacheservice.client import Client
+from cacheservice.node.deferred import CallWaits
+from cacheservice.server.app import NodeServer
+from cacheservice.v1 import cache_pb2 as pb
+from tests.e2e.monitoring.conftest import WAIT_MS
+from tests.unit.server.serving import address_of, settled, started
+from tests.unit.server.telemetry.fetching import fetch
+
+HOSTILE = "<img src=x onerror=document.title='hurt'>"
+
+
+async def cluster(stack: AsyncExitStack, **settings: str) -> list[NodeServer]:
+    """Two nodes with some entries, whose loading took half a second each."""
+    settings["cluster_id"] = "shop-cache"
+    first = await started(stack, node_id="n1", http_listen="127.0.0.1:0", **settings)
+    second = await started(stack, node_id="n2", seeds=(address_of(first),), zone="z2", **settings)
+    await settled(first, second)
+    async with Client(address_of(first), timeout=20, routing="proxy") as cache:
+        await cache.set_many({f"user:{number}": bytes(100 * number) for number in range(20)})
+        calls = cache.nodes.at(address_of(first)).cache
+        for name in ("shop:1", "shop:2", HOSTILE + ":1"):
+            await calls.Set(pb.SetRequest(key=name, value=bytes(5_000), load_seconds=0.5))
+            for _ in range(4):
+                await calls.Get(pb.GetRequest(key=name))
+    return [first, second]
+
+
+@pytest.fixture(autouse=True)
+def _always_fresh(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.server.telemetry.page.FRESH_SECONDS", 0)
+
+
+async def report_of(node: NodeServer) -> dict[str, Any]:
+    answer = await fetch(node.http_port, "/cluster")
+    assert (answer.status, answer.content_type) == (200, "application/json")
+    found: dict[str, Any] = json.loads(answer.text)
+    return found
+
+
+async def test_the_report_has_what_all_nodes_say_and_no_keys(stack: AsyncExitStack) -> None:
+    first, second = await cluster(stack)
+    report = await report_of(first)
+    assert [member["node_id"] for member in report["members"]] == ["n1", "n2"]
+    assert [member["state"] for member in report["members"]] == ["alive", "alive"]
+    assert sum(member["share"] for member in report["members"]) == pytest.approx(1)
+    assert all(int(member["stats"]["entries"]) == 23 for member in report["members"])
+    assert not report["shows_keys"]
+    assert "shop:1" not in json.dumps(report)
+    await second.stop()
+    async with asyncio.timeout(WAIT_MS / 1_000):
+        while (gone := (await report_of(first))["members"][1])["state"] != "left":
+            pass
+    assert "stats" not in gone
+
+
+async def test_keys_are_listed_if_that_is_set(stack: AsyncExitStack) -> None:
+    first, _ = await cluster(stack, http_keys="shown")
+    big: list[dict[str, Any]] = []
+    while not big:
+        big = (await report_of(first))["big_keys"]
+    assert {each["key"] for each in big[:3]} == {"shop:1", "shop:2", HOSTILE + ":1"}
+    assert [each["bytes"] for each in big] == [5_000, 5_000, 5_000, *range(1_900, 1_200, -100)]
+
+
+async def test_a_browser_shows_it_and_sorts_by_any_column(stack: AsyncExitStack, browser_page: Page) -> None:
+    errors: list[str] = []
+    browser_page.on("pageerror", lambda error: errors.append(str(error)))
+    browser_page.on(
+        "console", lambda message: errors.append(message.text) if message.type == "error" else None
+    )
+    first, _ = await cluster(stack, http_keys="shown")
+    touch = ("cacheservice.v1.CacheService/Touch", "user:1", HOSTILE)
+    first._telemetry.slow_calls.add(lambda _: touch, None, CallWaits(monotonic), 300, 300)
+    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await expect(browser_page.locator("h1")).to_have_text("shop-cache")
+    await expect(browser_page.locator("#nodes tbody tr")).to_have_count(2)
+    await expect(browser_page.locator("#big tbody tr")).to_have_count(10)
+    slowest = await browser_page.locator("#slow tbody tr").first.locator("td").all_text_contents()
+    assert slowest[:5] == ["CacheService/Touch", "n1", "user", HOSTILE, "300,000 ms"]
+    assert slowest[5] == "queue 300,000 ms"
+    namespaces = browser_page.locator("#namespaces tbody td:first-child")
+    assert set(await namespaces.all_text_contents()) == {"user", "shop", HOSTILE}
+    for column, order in (("entries", ["user", "shop", HOSTILE]), ("namespace", [HOSTILE, "shop", "user"])):
+        await browser_page.get_by_role("table").nth(1).get_by_role("button", name=column, exact=True).click()
+        await expect(namespaces).to_have_text(order)
+    assert await browser_page.title() == "shop-cache - cacheservice"
+    assert errors == []
+
+
+@pytest.mark.slow
+async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute(
+    stack: AsyncExitStack, browser_page: Page
+) -> None:
+    """Twelve hits have saved half a second each. The browser's time passes only when it is told to."""
+    first, _ = await cluster(stack, http_keys="shown")
+    cache = await stack.enter_async_context(Client(address_of(first), timeout=60, routing="proxy"))
+
+    async def shows(*keys: str, seconds_later: int, saved: str, ratio: str) -> None:
+        for key in keys:
+            await cache.get(key)
+        await browser_page.clock.fast_forward(seconds_later * 1_000)
+        await expect(browser_page.locator("#saved")).to_have_text(saved)
+        await expect(browser_page.locator("#ratio")).to_have_text(ratio)
+
+    for number in range(4):
+        await cache.get(f"missing:{number}")
+    await browser_page.clock.install(time=0)
+    await browser_page.clock.pause_at(86_400)
+    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await shows(seconds_later=0, saved="6.0 s", ratio="75.0 %")
+    members = (await report_of(first))["members"]
+    shares = [f"{member['node_id']} {100 * member['share']:.1f} %" for member in members]
+    await expect(browser_page.locator("#ring span")).to_have_text(shares)
+    curve = [re.compile(r"^[\d.]+ %half$"), re.compile(r"^75\.0 %as now$"), re.compile(r"^[\d.]+ %twice$")]
+    await expect(browser_page.locator("#curve div")).to_have_text(curve)
+    await shows("shop:1", "missing:1", seconds_later=40, saved="0.5 s", ratio="50.0 %")
+    # The first report is now more than a minute old.
+    await shows(*["shop:1"] * 20, seconds_later=40, saved="10 s", ratio="100.0 %")
+    await expect(browser_page.locator("#hot tbody td").first).to_have_text("shop:1")
+
+
+@pytest.mark.slow
+async def test_the_picture_shows_what_each_service_saves(
+    stack: AsyncExitStack, browser_page: Page, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    settings = {"max_memory": "8MiB", "http_keys": "shown"}
+    first = await started(stack, zone="eu-1", http_listen="127.0.0.1:0", **settings)
+    for number in (2, 3):
+        await started(
+            stack, node_id=f"n{number}", zone=f"eu-{number}", seeds=(address_of(first),), **settings
+        )
+    random = Random(0)
+    for service, namespaces in (("shop", ("product", "user")), ("login", ("session", "user"))):
+        monkeypatch.setenv("OTEL_SERVICE_NAME", service)
+        async with Client(address_of(first), timeout=60) as cache:
+            calls = cache.nodes.at(address_of(first)).cache
+            keys = [f"{name}:{number}" for number in range(100) for name in namespaces]
+            loaded = [
+                pb.SetRequest(key=key, value=bytes(random.randrange(20_000)), load_seconds=0.03)
+                for key in keys[:150]
+            ]
+            await calls.BatchSet(pb.BatchSetRequest(requests=loaded))
+            for key in random.choices(keys, [1 / rank for rank in range(1, 201)], k=500):
+                await cache.get(key)
+    while not (await report_of(first))["big_keys"]:
+        pass
+    await browser_page.set_viewport_size({"width": 1_100, "height": 700})
+    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await browser_page.locator("#callers").get_by_role("button").first.click()
+    await expect(browser_page.locator("#callers")).to_contain_text("login")
+    await browser_page.screenshot(path=os.environ.get("SCREENSHOT", tmp_path / "page.png"), full_page=True)
+
+
+async def test_a_phone_shows_all_of_it_without_scrolling_sideways(
+    stack: AsyncExitStack, browser_page: Page
+) -> None:
+    first, _ = await cluster(stack)
+    await browser_page.set_viewport_size({"width": 360, "height": 700})
+    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await expect(browser_page.locator("#nodes tbody tr")).to_have_count(2)
+    await expect(browser_page.locator("#hidden-keys")).to_be_visible()
+    await expect(browser_page.locator("#hot-keys")).to_be_hidden()
+    assert await browser_page.evaluate("document.documentElement.scrollWidth") == 360

@@ -1,0 +1,175 @@
+"""Which snapshots are kept, and what happens when one cannot be written."""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from cacheservice.persistence.blocks import SnapshotBlock
+from cacheservice.persistence.folder import SnapshotFolder
+from cacheservice.persistence.restoring import SnapshotTime
+
+_RANDOM = Random(1)
+ROWS = [(f"key:{number}", _RANDOM.randbytes(1_000)) for number in range(1_000)]
+NOBODY = 65_534
+BLOCKS = [SnapshotBlock("entries", warmth, ROWS) for warmth in range(4)]
+
+
+def folder_at(path: Path, kept: int = 2, share: float = 1.0) -> SnapshotFolder:
+    return SnapshotFolder(path, "cluster", "n1", kept, share)
+
+
+def suffixes(path: Path) -> list[str]:
+    return [file.suffix for file in path.iterdir() if file.suffix]
+
+
+def write(folder: SnapshotFolder, wall_ms: int) -> Path:
+    taken = SnapshotTime(wall_ms, 0)
+    writer = folder.begin(taken)
+    try:
+        for block in BLOCKS:
+            folder.add(writer, block)
+        path, _ = folder.complete(writer, taken)
+    except OSError:
+        folder.discard(writer)
+        raise
+    return path
+
+
+def latest(folder: SnapshotFolder) -> int | None:
+    """When the latest usable snapshot was begun. Everything in it can be read."""
+    found = folder.latest()
+    if found is None:
+        return None
+    found.verify()
+    blocks = [block._replace(rows=list(block.rows)) for block in found.blocks()]
+    assert sorted(blocks, key=lambda block: block.warmth) == BLOCKS
+    found.close()
+    return found.record.wall_ms
+
+
+def test_the_latest_are_kept_even_if_the_clock_goes_back(tmp_path: Path) -> None:
+    folder = folder_at(tmp_path)
+    for wall_ms in (5, 6, 7, 3):
+        write(folder, wall_ms)
+        assert latest(folder) == wall_ms
+    assert len(suffixes(tmp_path)) == 2
+
+
+def test_a_folder_that_may_not_be_read_is_an_error() -> None:
+    with TemporaryDirectory() as parent:
+        Path(parent).chmod(0o755)
+        path = Path(parent) / "n1"
+        path.mkdir()
+        write(folder_at(path), 1)
+        path.chmod(0)
+        user = os.geteuid()
+        try:
+            if user == 0:
+                os.seteuid(NOBODY)
+            with pytest.raises(PermissionError):
+                folder_at(path)
+        finally:
+            os.seteuid(user)
+            path.chmod(0o755)
+
+
+def test_snapshots_stay_within_their_share_and_the_last_one_stays(tmp_path: Path) -> None:
+    size = write(folder_at(tmp_path), 1).stat().st_size
+    volume = os.statvfs(tmp_path)
+    share = 2.5 * size / (volume.f_blocks * volume.f_frsize)
+    folder = folder_at(tmp_path, kept=10, share=share)
+    for wall_ms in range(2, 6):
+        write(folder, wall_ms)
+        assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 2.5 * size
+        assert latest(folder) == wall_ms
+    narrow = folder_at(tmp_path, kept=10, share=share / 2)
+    with pytest.raises(OSError, match="MiB of the volume"):
+        write(narrow, 9)
+    assert latest(narrow) == 5
+    assert len(suffixes(tmp_path)) == 1
+
+
+WRITER = """
+import resource, sys
+from pathlib import Path
+from tests.unit.persistence.test_folder import folder_at, write
+if len(sys.argv) > 3:
+    resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[3]),) * 2)
+folder, wall_ms = folder_at(Path(sys.argv[1])), int(sys.argv[2])
+while True:
+    wall_ms += 1
+    write(folder, wall_ms)
+    print(wall_ms, flush=True)
+"""
+
+
+@pytest.mark.parametrize("most", ["1000000", "0"])
+def test_a_file_that_may_not_grow_leaves_the_last_snapshot(tmp_path: Path, most: str) -> None:
+    """As on a full disk."""
+    write(folder_at(tmp_path), 1)
+    command = [sys.executable, "-c", WRITER, str(tmp_path), "1", most]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert "File too large" in done.stderr
+    assert suffixes(tmp_path) == [".snapshot"]
+    assert latest(folder_at(tmp_path)) == 1
+
+
+def write_for_ever(path: Path, wall_ms: int, reports: Connection) -> None:
+    folder = folder_at(path)
+    while True:
+        wall_ms += 1
+        write(folder, wall_ms)
+        reports.send(wall_ms)
+
+
+def received(reports: Connection) -> Iterator[int]:
+    """What a process reported before it was killed."""
+    with contextlib.suppress(EOFError):
+        while True:
+            yield reports.recv()
+
+
+def kill_often(path: Path, times: int) -> None:
+    """Kills a process that writes one snapshot after the other. Whatever it had finished can be read."""
+    random = Random(times)
+    # Its processes have imported this module already: starting an interpreter takes longer than the test.
+    processes = multiprocessing.get_context("forkserver")
+    processes.set_forkserver_preload([__name__])
+    finished = 0
+    for _ in range(times):
+        reports, sender = processes.Pipe(duplex=False)
+        writer = processes.Process(target=write_for_ever, args=(path, finished, sender))
+        writer.start()
+        sender.close()
+        first = reports.recv()
+        time.sleep(random.uniform(0, 0.1))
+        writer.kill()
+        writer.join()
+        last = max(received(reports), default=first)
+        reports.close()
+        found = latest(folder_at(path))
+        assert found is not None
+        assert last <= found <= last + 1
+        finished = found
+        assert set(suffixes(path)) == {".snapshot"}
+
+
+def test_a_kill_at_any_moment_costs_the_unfinished_snapshot_alone(tmp_path: Path) -> None:
+    kill_often(tmp_path, 5)
+
+
+@pytest.mark.slow
+def test_two_hundred_kills(tmp_path: Path) -> None:
+    kill_often(tmp_path, 200)

@@ -1,0 +1,289 @@
+"""Calls of servicers' methods: what their callers get; called by grpcio's client."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from typing import Any
+
+import grpc
+import pytest
+from grpc_health.v1 import health, health_pb2
+from grpc_health.v1.health_pb2_grpc import HealthStub, add_HealthServicer_to_server
+
+from cacheservice.errors import AnswerTooLarge, InternalError, InvalidArgument, NotReady, Overloaded
+from cacheservice.frontends.grpc.health import Health
+from cacheservice.rpc.call import MAX_REQUESTS, ServedCall
+from cacheservice.rpc.call_tasks import WRITES_AT_A_TIME
+from cacheservice.rpc.http2.connection import MAX_STREAMS
+from cacheservice.rpc.http2.frames import Setting
+from cacheservice.rpc.methods import Methods
+from tests.grpcio import from_rpc_error
+from tests.unit.rpc.methods import (
+    SERVICE,
+    Servicer,
+    both,
+    channel_fixture,  # noqa: F401
+    failure,
+    http2_client,
+    many,
+    methods_fixture,  # noqa: F401
+    one,
+    servicer_fixture,  # noqa: F401
+)
+from tests.unit.server.serving import MAX_MESSAGE_BYTES, serving
+from tests.waiting import until
+
+GZIP = grpc.Compression.Gzip
+
+
+@pytest.mark.parametrize("size", [0, 1, 16_000, 16_379, 65_535, 5_000_000])
+async def test_answers_of_all_sizes(channel: grpc.aio.Channel, size: int) -> None:
+    assert await one(channel, str(size).encode()) == bytes(size)
+    assert await one(channel, b"x" * size) == b"X" * size
+
+
+async def test_many_calls_at_a_time_over_one_connection(
+    channel: grpc.aio.Channel, methods: Methods, servicer: Servicer
+) -> None:
+    """More than the node serves at a time: the others wait at the caller."""
+    count = MAX_STREAMS + 50
+    calls = [asyncio.ensure_future(one(channel, b"slow%d" % number)) for number in range(count)]
+    await until(lambda: servicer.begun == MAX_STREAMS)
+    servicer.let_go.set()
+    assert await asyncio.gather(*calls) == [b"SLOW%d" % number for number in range(count)]
+    await until(lambda: not methods._open)
+
+
+async def test_errors_have_their_status_and_details(channel: grpc.aio.Channel) -> None:
+    error = from_rpc_error(await failure(one(channel, b"refused")))
+    assert isinstance(error, Overloaded)
+    assert (error.message, error.metadata) == ("full", {"retry_after_ms": "7"})
+    aborted = await failure(one(channel, b"abort"))
+    assert (aborted.code(), aborted.details()) == (grpc.StatusCode.NOT_FOUND, "gone: 100 % \u00e9")
+    malformed = from_rpc_error(await failure(one(channel, b"malformed")))
+    assert isinstance(malformed, InvalidArgument)
+    assert malformed.metadata["field"] == "request"
+    assert (await failure(one(channel, b"cancelled"))).code() is grpc.StatusCode.CANCELLED
+
+
+async def test_a_defect_is_told_without_its_traceback(
+    channel: grpc.aio.Channel, caplog: pytest.LogCaptureFixture
+) -> None:
+    error = await failure(one(channel, b"defect"))
+    assert isinstance(from_rpc_error(error), InternalError)
+    assert "secret" not in repr(error)
+    assert "ZeroDivisionError: secret" in caplog.text
+    assert await one(channel, b"a") == b"A"
+
+
+async def test_an_answer_that_is_too_long(channel: grpc.aio.Channel) -> None:
+    error = await failure(one(channel, str(MAX_MESSAGE_BYTES + 1).encode()))
+    assert isinstance(from_rpc_error(error), AnswerTooLarge)
+
+
+async def test_a_request_that_is_too_long(channel: grpc.aio.Channel, methods: Methods) -> None:
+    error = await failure(one(channel, bytes(MAX_MESSAGE_BYTES + 1)))
+    assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert not methods._open
+    assert await one(channel, b"a") == b"A"
+
+
+async def test_many_responses(channel: grpc.aio.Channel) -> None:
+    assert [len(each) async for each in many(channel, b"100000 50")] == [100_000] * 50
+    assert [each async for each in many(channel, b"a b c", "generated")] == [b"a", b"b", b"c"]
+    call = many(channel, b"a refused b", "generated")
+    assert await call.read() == b"a"
+    assert isinstance(from_rpc_error(await failure(call.read())), NotReady)
+
+
+async def test_who_writes_waits_for_who_reads(channel: grpc.aio.Channel, servicer: Servicer) -> None:
+    call = many(channel, b"1000000 100")
+    await until(lambda: servicer.written)
+    written = -1
+    while written != servicer.written:
+        written = servicer.written
+        await asyncio.sleep(0.2)
+    assert 0 < written < 100
+    assert await one(channel, b"a") == b"A"
+    assert len([each async for each in call]) == 100
+    assert servicer.written == 100
+
+
+async def test_requests_and_responses_side_by_side(
+    channel: grpc.aio.Channel, servicer: Servicer, methods: Methods
+) -> None:
+    call = both(channel)
+    for each in (b"a", b"b"):
+        await call.write(each)
+        assert await call.read() == each.upper()
+    await call.write(b"wait")
+    count = 20 * MAX_REQUESTS
+
+    async def send() -> None:
+        for _ in range(count):
+            await call.write(b"x" * 100_000)
+        await call.done_writing()
+
+    sending = asyncio.create_task(send())
+    await until(lambda: servicer.asked == 3)
+    [served] = methods._open
+    await until(lambda: len(served.requests) >= MAX_REQUESTS)
+    kept = -1
+    while kept != len(served.requests):
+        kept = len(served.requests)
+        await asyncio.sleep(0.2)
+    assert MAX_REQUESTS <= kept < count / 2
+    servicer.let_go.set()
+    assert await call.read() == b"WAIT"
+    for _ in range(count):
+        assert await call.read() == b"X" * 100_000
+    await sending
+    assert await call.read() is grpc.aio.EOF
+    assert await call.code() is grpc.StatusCode.OK
+
+
+async def test_many_requests_and_one_response(channel: grpc.aio.Channel) -> None:
+    call: Any = channel.stream_unary(f"/{SERVICE}/all_of")()
+    for each in (b"a", b"b", b"c"):
+        await call.write(each)
+    await call.done_writing()
+    assert await call == b"abc"
+
+
+@pytest.mark.parametrize("count", [0, 2])
+async def test_a_call_of_one_request_has_one(
+    channel: grpc.aio.Channel, servicer: Servicer, count: int
+) -> None:
+    call: Any = channel.stream_stream(f"/{SERVICE}/one")()
+    for _ in range(count):
+        await call.write(b"a")
+    await call.done_writing()
+    assert await call.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert "request in a call of one" in await call.details()
+    assert servicer.begun == 0
+
+
+async def test_compressed_requests(methods: Methods) -> None:
+    async with serving(methods, compression=GZIP) as channel:
+        assert await one(channel, b"a" * 100_000) == b"A" * 100_000
+        call = both(channel)
+        await call.write(b"b" * 1_000)
+        assert await call.read() == b"B" * 1_000
+
+
+async def test_who_takes_all_does_not_keep_the_node_to_itself(
+    channel: grpc.aio.Channel, servicer: Servicer
+) -> None:
+    """Although each response leaves at once."""
+    turns = 0
+
+    async def take_turns() -> None:
+        nonlocal turns
+        while True:
+            await asyncio.sleep(0)
+            turns += servicer.written not in (0, 1_000)
+
+    taking = asyncio.create_task(take_turns())
+    assert len([each async for each in many(channel, b"1 1000")]) == 1_000
+    taking.cancel()
+    assert turns >= 1_000 // WRITES_AT_A_TIME - 2
+
+
+@pytest.mark.parametrize("size", [0, 1_024])
+async def test_callers_that_keep_fewer_headers_are_answered(methods: Methods, size: int) -> None:
+    async with http2_client(methods, {Setting.HEADER_TABLE_SIZE: size}) as (client, _):
+        for request in (b"a", b"refused", b"b"):
+            client.call("/test.Test/one", request)
+        client.call("/test.Test/none", b"x")
+        await until(lambda: client.ended == 4)
+        assert sorted(client.statuses) == ["0", "0", "12", "8"]
+
+
+async def test_a_status_that_is_too_long_is_cut(methods: Methods, channel: grpc.aio.Channel) -> None:
+    async def refuse(_: bytes, __: Any) -> bytes:
+        raise InvalidArgument("\u00e9" * 20_000, field="x" * 5_000)
+
+    handler = grpc.unary_unary_rpc_method_handler(refuse, bytes, bytes)
+    methods.add_registered_method_handlers(SERVICE, {"refuse": handler})
+    method: Any = channel.unary_unary(f"/{SERVICE}/refuse")
+    error = await failure(method(b""))
+    assert error.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert set(error.details() or "") == {"\u00e9"}
+    assert await one(channel, b"a") == b"A"
+
+
+async def test_health_of_grpcio(methods: Methods) -> None:
+    servicer: Any = health.aio.HealthServicer()
+    registering: Any = methods
+    add_HealthServicer_to_server(servicer, registering)
+    async with serving(methods) as channel:
+        stub: Any = HealthStub(channel)
+        request = health_pb2.HealthCheckRequest
+        assert (await stub.Check(request())).status == health_pb2.HealthCheckResponse.SERVING
+        error = await failure(stub.Check(request(service="what")))
+        assert error.code() is grpc.StatusCode.NOT_FOUND
+        watching = stub.Watch(request(service="a"))
+        assert (await watching.read()).status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
+        await servicer.set("a", health_pb2.HealthCheckResponse.SERVING)
+        assert (await watching.read()).status == health_pb2.HealthCheckResponse.SERVING
+        watching.cancel()
+        await until(lambda: not methods._open)
+
+
+async def test_health_is_told_to_who_takes_it_and_not_held_up_by_who_does_not(methods: Methods) -> None:
+    servicer = Health()
+    servicer.set({"": True, "a": False})
+    registering: Any = methods
+    add_HealthServicer_to_server(servicer, registering)
+    serving_, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+    async with http2_client(methods, {Setting.INITIAL_WINDOW_SIZE: 0}) as (client, _):
+        client.call("/grpc.health.v1.Health/Watch", b"")
+        async with serving(methods) as channel:
+            stub: Any = HealthStub(channel)
+            question = health_pb2.HealthCheckRequest
+            assert (await stub.Check(question())).status == serving_
+            assert (await stub.Check(question(service="a"))).status == not_serving
+            error = await failure(stub.Check(question(service="what")))
+            assert error.code() is grpc.StatusCode.NOT_FOUND
+            watching = stub.Watch(question())
+            assert (await watching.read()).status == serving_
+            servicer.set({"": False})
+            assert (await watching.read()).status == not_serving
+            unknown = stub.Watch(question(service="b"))
+            assert (await unknown.read()).status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
+            servicer.set({"b": True})
+            assert (await unknown.read()).status == serving_
+        client.takes(100)
+        await until(lambda: client.received)
+
+
+async def test_nothing_is_left_of_calls(channel: grpc.aio.Channel, methods: Methods) -> None:
+    for _ in range(3):
+        await asyncio.gather(*(one(channel, b"a") for _ in range(100)))
+    await until(lambda: not methods._open)
+    gc.collect()
+    # Not `isinstance`: that asks some objects of other libraries for their attributes.
+    calls = [each for each in gc.get_objects() if issubclass(type(each), ServedCall)]
+    assert not [call for call in calls if call._in_flight is methods._open]
+
+
+async def test_grpcio_understands_a_refusal_at_the_headers(
+    methods: Methods, channel: grpc.aio.Channel
+) -> None:
+    def overload(_: bytes, context: Any) -> bytes:
+        context.refuse_others(0.2, float("inf"))
+        return b""
+
+    handler = grpc.unary_unary_rpc_method_handler(overload, bytes, bytes)
+    methods.add_registered_method_handlers(SERVICE, {"overload": handler})
+    method: Any = channel.unary_unary(f"/{SERVICE}/overload")
+    await method(b"")
+    for request in [b"a"] * 5 + [bytes(1_000_000)]:
+        error = await failure(one(channel, request, timeout=600))
+        assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert from_rpc_error(error).metadata == {"retry_after_ms": "200"}
+    # Many together are refused with references to the client's table of headers.
+    for error in await asyncio.gather(*(failure(one(channel, b"a", timeout=600)) for _ in range(300))):
+        assert from_rpc_error(error).metadata == {"retry_after_ms": "200"}
+    assert await one(channel, b"no deadline") == b"NO DEADLINE"

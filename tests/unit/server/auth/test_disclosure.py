@@ -1,0 +1,281 @@
+"""A caller that may not read learns nothing about a value, and one that may not write changes nothing.
+
+The rpcs and the operations of batches come from the descriptors, so a new one fails until it is listed here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from importlib import import_module
+from pathlib import Path
+from pkgutil import iter_modules
+from typing import Any, NamedTuple
+
+import grpc
+import pytest
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message_factory import GetMessageClass
+from google.rpc import status_pb2
+
+from cacheservice import v1
+from cacheservice.certificates import Certificates, Tls
+from cacheservice.node import operations as ops
+from cacheservice.server.app import NodeServer
+from cacheservice.server.codecs import collections as codec
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import collections_pb2 as typed
+from cacheservice.wire import from_status
+from tests.certificates import NAME
+from tests.grpcio import open_channel
+from tests.unit.client.test_dictionaries import Compressing
+from tests.unit.server.auth.test_access import Start, authority, hashed, identity, rules, start, write
+from tests.unit.server.serving import address_of
+
+__all__ = ["authority", "identity", "rules", "start"]
+
+RIGHTS = {
+    "writer": 'write = ["a:"]\ninvalidate = ["a:"]',
+    "reader": 'read = ["a:"]',
+    "both": 'read = ["a:"]\nwrite = ["a:"]\ninvalidate = ["a:"]',
+    "all": 'read = [""]',
+}
+METHODS: dict[str, MethodDescriptor] = {
+    f"{service.name}/{method.name}": method
+    for module in iter_modules(v1.__path__)
+    if module.name.endswith("_pb2")
+    for service in import_module(f"{v1.__name__}.{module.name}").DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+CLOSED = ("AdminService/", "PeerService/")
+"""Services that no application may call."""
+EXCHANGE = "CacheService/Exchange"
+
+KEY = "a:secret"
+K = {"key": KEY}
+LEASE = {**K, "lease_token": bytes(16)}
+GUESS = {**K, "members": ["yes"]}
+READ, WRITE, BOTH, NONE = {"read"}, {"write"}, {"read", "write"}, set[str]()
+
+
+class Probe(NamedTuple):
+    rpc: str
+    fields: dict[str, Any]
+    needs: set[str]
+    """The right to invalidate counts as one to write."""
+
+
+CALLS = [
+    Probe("CacheService/Get", K, READ),
+    Probe("CacheService/Get", {**K, "lease": {}}, BOTH),
+    Probe("CacheService/Set", K, WRITE),
+    Probe("CacheService/Set", {**K, "if_absent": True}, WRITE),
+    Probe("CacheService/Set", {**K, "if_present": True}, WRITE),
+    Probe("CacheService/Set", {**K, "if_version": 1}, WRITE),
+    Probe("CacheService/Set", LEASE, WRITE),
+    Probe("CacheService/Delete", K, WRITE),
+    Probe("CacheService/Delete", {**K, "if_version": 1}, WRITE),
+    Probe("CacheService/Touch", K, WRITE),
+    Probe("CacheService/Increment", K, BOTH),
+    Probe("CacheService/Increment", {**K, "delta": 2**63 - 1}, BOTH),
+    Probe("CacheService/BatchGet", {"keys": [KEY]}, READ),
+    Probe("CacheService/BatchGet", {"keys": [KEY], "lease": {}}, BOTH),
+    Probe("CacheService/BatchSet", {"requests": [{**K, "if_absent": True}]}, WRITE),
+    Probe("CacheService/BatchDelete", {"keys": [KEY]}, WRITE),
+    Probe(EXCHANGE, {"get": {"keys": [KEY]}}, READ),
+    Probe(EXCHANGE, {"get": {"keys": [KEY], "lease": {}}}, BOTH),
+    Probe(EXCHANGE, {"set": {"keys": [KEY], "values": [b""]}}, WRITE),
+    Probe(EXCHANGE, {"delete": {"keys": [KEY]}}, WRITE),
+    Probe(EXCHANGE, {"operations": {"operations": [{"renew": LEASE}]}}, BOTH),
+    Probe("CacheService/ReleaseLease", LEASE, BOTH),
+    Probe("CacheService/RenewLeases", {"leases": [LEASE]}, BOTH),
+    Probe("CacheService/Watch", {}, READ),
+    Probe("CacheService/InvalidateTag", {"tag": "a:tag"}, WRITE),
+    Probe("CacheService/InvalidatePrefix", {"prefix": KEY}, WRITE),
+    Probe("CacheService/Scan", {"prefix": "a:", "include_values": True}, READ),
+    Probe("CollectionService/SortedSetAdd", {**K, "members": [{"member": "yes"}], "rule": 1}, BOTH),
+    Probe("CollectionService/SortedSetIncrement", {**K, "member": "yes"}, BOTH),
+    Probe("CollectionService/SortedSetRemove", {**K, "scores": {"max": 1.5}}, BOTH),
+    Probe("CollectionService/SortedSetRange", K, READ),
+    Probe("CollectionService/SortedSetScores", GUESS, READ),
+    Probe("CollectionService/HashSet", {**K, "fields": [{"name": "yes"}], "if_absent": True}, BOTH),
+    Probe("CollectionService/HashGet", K, READ),
+    Probe("CollectionService/HashRemove", {**K, "names": ["yes"]}, BOTH),
+    Probe("CollectionService/HashIncrement", {**K, "name": "yes"}, BOTH),
+    Probe("CollectionService/ListPush", {**K, "elements": [b"yes"], "keep_newest": 1}, WRITE),
+    Probe("CollectionService/ListPop", K, BOTH),
+    Probe("CollectionService/ListRange", K, READ),
+    Probe("CollectionService/SetAdd", GUESS, BOTH),
+    Probe("CollectionService/SetRemove", GUESS, BOTH),
+    Probe("CollectionService/SetContains", GUESS, READ),
+    Probe("CollectionService/SetMembers", K, READ),
+    Probe("CollectionService/SetCombine", {"keys": [KEY], "combination": 1}, READ),
+    Probe("TopicService/Publish", {"topic": KEY}, WRITE),
+    Probe("TopicService/Subscribe", {"topic": KEY}, READ),
+    Probe("ClusterService/Describe", {}, NONE),
+    Probe("ClusterService/WatchTopology", {}, NONE),
+]
+
+
+def in_batches(probe: Probe) -> Iterator[Probe]:
+    """Yields the same request as an operation of an Exchange batch, if it can be one."""
+    request_type = METHODS[probe.rpc].input_type
+    for holder in (pb.KeyOperation.DESCRIPTOR, typed.CollectionOperation.DESCRIPTOR):
+        for field in holder.fields:
+            if field.message_type == request_type:
+                one = {field.name: probe.fields}
+                operation = one if holder is pb.KeyOperation.DESCRIPTOR else {"collection": one}
+                yield Probe(EXCHANGE, {"operations": {"operations": [operation]}}, probe.needs)
+
+
+PROBES = [*CALLS, *(batched for probe in CALLS for batched in in_batches(probe))]
+
+
+def secrets(word: str, number: int) -> list[ops.Operation]:
+    """Returns writes of one secret of each kind. Those of all worlds have the same sizes."""
+    digits = str(number).encode()
+    return [
+        ops.Set(KEY, digits, tags=("a:tag",)),
+        ops.Set(KEY, word.encode()),
+        codec.decode(
+            typed.SortedSetAddRequest(key=KEY, members=[typed.ScoredMember(member=word, score=number)])
+        ),
+        codec.decode(typed.HashSetRequest(key=KEY, fields=[typed.HashField(name=word, value=digits)])),
+        codec.decode(typed.ListPushRequest(key=KEY, elements=[word.encode()])),
+        codec.decode(typed.SetAddRequest(key=KEY, members=[word])),
+    ]
+
+
+WORLDS = (secrets("yes", 1), secrets("not", 2))
+AFTERWARDS = Probe("CacheService/Set", {**K, "if_absent": True}, WRITE)
+"""Tells whether the key has an entry, and its version: an operation could leak through either."""
+TIMES = ("age_seconds", "age_ms", "idle_seconds", "moment_ms")
+
+
+class Callers:
+    """Makes calls in the names of the applications."""
+
+    def __init__(self, server: NodeServer, channel: grpc.aio.Channel) -> None:
+        self.server = server
+        self.shard = server._node.shard
+        self._channel = channel
+
+    async def ask(self, caller: str, probe: Probe) -> Any:
+        """Returns the first response or the error, as plain data."""
+        method = METHODS[probe.rpc]
+        request = GetMessageClass(method.input_type)(**probe.fields).SerializeToString()
+        rpc: Any = self._channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")
+        call = rpc(request, metadata=(("authorization", f"Bearer {caller}"),), timeout=60)
+        try:
+            response = GetMessageClass(method.output_type).FromString(await call.read())
+        except grpc.aio.AioRpcError as error:
+            details = error.trailing_metadata()["grpc-status-details-bin"]
+            found = from_status(status_pb2.Status.FromString(details))
+            return {"reason": found.reason, "message": found.message, **found.metadata}
+        finally:
+            call.cancel()
+        return MessageToDict(response, preserving_proto_field_name=True)
+
+    def plant(self, secret: ops.Operation | None) -> int:
+        """Makes it the key's entry, or leaves the key without one. Returns the version."""
+        self.shard.apply(ops.Delete(KEY))
+        if secret is not None:
+            self.shard.apply(secret)
+        return self.shard.version(KEY)
+
+    async def view(self, caller: str, probe: Probe, secret: ops.Operation) -> Any:
+        """Returns all that the caller sees, without times, and with versions numbered as they appear."""
+        versions = {"0": 0, str(self.plant(secret)): 1}
+        before = self.shard.change(KEY)
+
+        def comparable(name: str, data: Any) -> Any:
+            if isinstance(data, dict):
+                return {key: comparable(key, data[key]) for key in sorted(data) if key not in TIMES}
+            if isinstance(data, list):
+                return [comparable(name, each) for each in data]
+            return versions.setdefault(data, len(versions)) if name.startswith("version") else data
+
+        seen = [await self.ask(caller, probe)]
+        if self.shard.change(KEY) != before:
+            seen.append(await self.ask(caller, AFTERWARDS))
+        return comparable("", seen)
+
+    async def can_tell_apart(self, caller: str, probe: Probe) -> bool:
+        for one, other in zip(*WORLDS, strict=True):
+            if await self.view(caller, probe, one) != await self.view(caller, probe, other):
+                return True
+        return False
+
+
+@pytest.fixture
+async def callers(start: Start, identity: Callable[[str], Tls], rules: Path) -> AsyncIterator[Callers]:
+    sections = (
+        f'[applications.{name}]\ntokens = ["{hashed(name)}"]\n{some}' for name, some in RIGHTS.items()
+    )
+    await asyncio.to_thread(write, rules, "\n".join([f'[nodes]\ncertificates = ["{NAME}"]', *sections]))
+    server = await start(compression="dictionary")
+    options: Any = [("grpc.ssl_target_name_override", NAME)]
+    async with open_channel(
+        address_of(server), options, Certificates(identity("token any")).current()
+    ) as channel:
+        yield Callers(server, channel)
+
+
+def test_every_rpc_and_every_operation_is_classified() -> None:
+    assert {probe.rpc for probe in CALLS} == {rpc for rpc in METHODS if not rpc.startswith(CLOSED)}
+    batches = [probe.fields for probe in PROBES if probe.rpc == EXCHANGE]
+    kinds = pb.ExchangeRequest.DESCRIPTOR.oneofs_by_name["batch"].fields
+    assert {kind for batch in batches for kind in batch} == {field.name for field in kinds}
+    operations = [batch["operations"]["operations"][0] for batch in batches if "operations" in batch]
+    assert {kind for each in operations for kind in each} == set(pb.KeyOperation.DESCRIPTOR.fields_by_name)
+    of_collections = {kind for each in operations for kind in each.get("collection", ())}
+    assert of_collections == set(typed.CollectionOperation.DESCRIPTOR.fields_by_name)
+
+
+async def test_calls_are_refused_exactly_where_a_right_is_missing(callers: Callers) -> None:
+    closed = [Probe(rpc, {}, {"operate"}) for rpc in METHODS if rpc.startswith(CLOSED)]
+    for caller, rights in (("writer", WRITE), ("reader", READ), ("both", BOTH)):
+        for probe in (*PROBES, *closed):
+            callers.server._access.refused.clear()
+            await callers.ask(caller, probe)
+            assert bool(callers.server._access.refused) == (not probe.needs <= rights), (caller, probe)
+
+
+async def test_a_writer_gets_the_same_responses_whatever_the_value(callers: Callers) -> None:
+    assert [probe for probe in PROBES if await callers.can_tell_apart("writer", probe)] == []
+
+
+async def test_the_probes_find_the_value_with_the_right_to_read(callers: Callers) -> None:
+    """So the test above can fail, and no operation asks for that right without need."""
+    needless = [
+        probe.rpc
+        for probe in CALLS
+        if "read" in probe.needs and not await callers.can_tell_apart("both", probe)
+    ]
+    # Only readers get leases, and the first response of a stream has no event yet.
+    assert needless == [EXCHANGE, "CacheService/RenewLeases", "CacheService/Watch", "TopicService/Subscribe"]
+
+
+async def test_a_reader_changes_nothing_and_makes_nobody_wait(callers: Callers) -> None:
+    shard = callers.shard
+    for secret in (None, *WORLDS[0]):
+        callers.plant(secret)
+        before = shard.change(KEY)
+        for probe in PROBES:
+            await callers.ask("reader", probe)
+            assert shard.change(KEY) == before, probe
+            assert shard.leases.held == len(shard.fences) == 0, probe
+    assert not callers.server._topics.topics.owner.published
+
+
+async def test_only_a_reader_of_all_keys_learns_how_well_a_value_compresses(callers: Callers) -> None:
+    Compressing(callers.server).fill()
+    get = Probe("CacheService/Get", {"key": "a:1"}, READ)
+    for probe in (get, *in_batches(get), Probe("CacheService/BatchGet", {"keys": ["a:1"]}, READ)):
+        assert "held_bytes" in str(await callers.ask("all", probe))
+        assert "held_bytes" not in str(await callers.ask("reader", probe))
+    scan = Probe("CacheService/Scan", {"prefix": "a:"}, READ)
+    for caller in ("all", "reader"):
+        entries = (await callers.ask(caller, scan))["entries"]
+        assert {entry["held_bytes"] == entry["value_bytes"] for entry in entries} == {caller == "reader"}

@@ -1,0 +1,106 @@
+"""Compressed copies on streams whose requests are refused, and that are lost and begun anew."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.clock import ManualClock
+from cacheservice.errors import CacheServiceError, NotReady, Unavailable
+from cacheservice.node.operations import Change
+from cacheservice.server.codecs import copies
+from cacheservice.server.codecs.compressed_copies import CopyExpander
+from cacheservice.server.codecs.decode import Bounds
+from cacheservice.server.peers.requests import CopyRequests, PeerHeaders, RequestBatcher
+from cacheservice.store import Dictionary
+from cacheservice.v1 import peer_pb2
+from cacheservice.wire import to_status
+from tests.unit.server.peers.test_compressed_copies import CHANGES, MiB, held_change
+from tests.unit.server.peers.test_peer_requests import Call
+
+
+class Link:
+    """A sender, and a receiver that answers a request only when the test says so."""
+
+    def __init__(self) -> None:
+        self.clock = ManualClock()
+        self.batcher = RequestBatcher(lambda: None)
+        self.known: dict[tuple[int, str, int], Dictionary] = {}
+        self.open()
+
+    def open(self) -> None:
+        self.call, self.expander = Call(self.batcher.receive), CopyExpander(self.known, MiB, MiB)
+        self.in_flight: list[tuple[list[Change], asyncio.Future[list[Any]]]] = []
+        self.batcher.opened(self.call)
+
+    def lose(self) -> None:
+        self.batcher.ended("lost", maybe_executed=True)
+        for _, answer in self.in_flight:
+            assert answer.exception()
+        self.open()
+
+    def send(self, changes: list[Change]) -> None:
+        request = CopyRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 600_000)
+        request.kind = ""  # So that it does not wait for those before it, as if they were slow.
+        self.in_flight.append((changes, self.batcher.ask(request)))
+        self.batcher._send()
+
+    def answer(self, refusal: CacheServiceError | None = None) -> list[Change] | None:
+        """Returns the copies of the oldest request if it is accepted, which must be those that were sent."""
+        request, (changes, answer) = self.call.sent.get_nowait(), self.in_flight.pop(0)
+        arrived: list[Any] = copies.from_proto(request.replicate.copies, self.clock.now_ms(), Bounds(MiB, 2))
+        try:
+            if refusal is None:
+                self.expander.expand(arrived, request.compressed)
+        except Unavailable as error:
+            refusal = error
+        response = peer_pb2.PeerServiceExchangeResponse(request_id=request.request_id, takes_compressed=True)
+        if refusal is not None:
+            response.error.CopyFrom(to_status(refusal))
+        self.call.respond(response.SerializeToString())
+        if answer.exception():
+            return None
+        assert [(each.key, each.packed) for each in arrived] == [(each.key, each.packed) for each in changes]
+        for held in (each.held for each in arrived if each.held):
+            assert held.dictionary.expand(held.numbered(0)) == held.expanded()
+        return arrived
+
+
+async def test_a_dictionary_is_sent_again_after_its_request_was_refused() -> None:
+    link, changes = Link(), [held_change("person", 0)]
+    for refusal in (None, NotReady("not yet"), None, None):
+        link.send(changes)
+        arrived = link.answer(refusal)
+        assert (arrived is None) == (refusal is not None)
+    assert arrived
+    assert arrived[0].held
+
+
+STEPS = st.one_of(st.lists(CHANGES, min_size=1, max_size=4), st.sampled_from(["accept", "refuse", "lose"]))
+
+
+@given(st.lists(STEPS, max_size=30), st.lists(CHANGES, min_size=1, max_size=4))
+def test_every_accepted_copy_can_be_read_and_copies_are_accepted_again_in_the_end(
+    steps: list[list[Change] | str], last: list[Change]
+) -> None:
+    async def story() -> None:
+        link = Link()
+        for step in [last, "accept", *steps]:
+            if isinstance(step, list):
+                link.send(step)
+            elif step == "lose":
+                link.lose()
+            elif link.in_flight:
+                link.answer(NotReady("not yet") if step == "refuse" else None)
+        while link.in_flight:
+            link.answer()
+        for _ in range(2):
+            link.send(last)
+            arrived = link.answer()
+            assert arrived
+        assert any(each.held for each in arrived or ()) == any(each.held for each in last)
+
+    asyncio.run(story())

@@ -1,0 +1,46 @@
+"""Dictionaries are learned beside the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from threading import get_ident
+
+import pytest
+
+from cacheservice.server.process.learning import LearningThread
+from tests.unit.node.shard.test_compression import Fixture
+from tests.waiting import until
+
+
+@pytest.fixture
+def thread() -> Iterator[LearningThread]:
+    with closing(LearningThread()) as thread:
+        yield thread
+
+
+async def test_it_learns_in_another_thread_and_tells_the_result_in_that_of_the_loop(
+    thread: LearningThread,
+) -> None:
+    told: asyncio.Future[tuple[bytes | None, int]] = asyncio.get_running_loop().create_future()
+    thread.learn(lambda: b"%d" % get_ident(), lambda data: told.set_result((data, get_ident())))
+    learned_in, told_in = await asyncio.wait_for(told, 20)
+    assert learned_in is not None
+    assert int(learned_in) != told_in == get_ident()
+
+
+async def test_a_namespace_learns_again_after_a_failure(
+    thread: LearningThread, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*_: object) -> None:
+        raise MemoryError
+
+    at = Fixture(learn=thread.learn)
+    with monkeypatch.context() as patch:
+        patch.setattr("cacheservice.node.shard.compression.learned", fail)
+        at.write("a", range(20))
+    await until(lambda: not at.compression.is_learning_first)
+    assert "could not learn a dictionary" in caplog.text
+    at.write("a", range(100))
+    await until(at.compression.in_use)
