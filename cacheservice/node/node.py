@@ -23,23 +23,29 @@ from cacheservice.errors import (
     WrongOwner,
     format_key,
 )
-from cacheservice.node.cluster.peers import NOWHERE, ClusterView, Peers, RequestBudget, attempt_ms
-from cacheservice.node.cluster.settled_rings import SettledRings
+from cacheservice.node.cluster.peers import (
+    NOWHERE,
+    ClusterView,
+    Peers,
+    RequestBudget,
+    SettledRings,
+    attempt_ms,
+)
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import OWNERS, Deferred, MaybeDeferred, WaitingFor
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, may_repeat
 from cacheservice.node.rebalancing.handoff import Handoff
-from cacheservice.node.rebalancing.hot_copies import HotCopies
 from cacheservice.node.rebalancing.ownership import Ownership, Warmup
-from cacheservice.node.rebalancing.spare_copies import SpareCopies
-from cacheservice.node.rebalancing.transfer import Transfer
+from cacheservice.node.rebalancing.spare_replicas import SpareCopies
+from cacheservice.node.rebalancing.transfer import HotCopies, Transfer
 from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.replication.owner import Owner, OwnerConfig
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import MAX_HOPS, RequestRouting, passed_on, unknown
-from cacheservice.node.shard.answer_size import (
+from cacheservice.node.shard.events import Events
+from cacheservice.node.shard.response_size import (
     ROW_BYTES,
     answer_bytes,
     end_of_part,
@@ -47,7 +53,6 @@ from cacheservice.node.shard.answer_size import (
     too_large,
     within,
 )
-from cacheservice.node.shard.events import Events
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS

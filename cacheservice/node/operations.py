@@ -11,9 +11,30 @@ from mypy_extensions import mypyc_attr
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, Patch
-from cacheservice.node.collections.held import Held
-from cacheservice.node.shard.leases import Failure, Lease
+from cacheservice.node.collections.stored import Held
 from cacheservice.store import Entry, HeldEntry, Packed, pack, unpack
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """Permission to load a value. It becomes void when the key is written, removed or invalidated.
+
+    The token contains the version that the loaded value will get. That value may be as old as the lease, so
+    it loses against everything that happened later, wherever and whenever the two meet.
+    """
+
+    token: bytes
+    lease_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The value must not be loaded yet, because the last load failed."""
+
+    error: str
+    retry_after_ms: int
+    may_wait: bool = False
+    """Whether no load failed, but too many others have begun. Those who wait get their turn."""
 
 
 class GetOutcome(IntEnum):

@@ -13,7 +13,7 @@ from typing import TypeVar
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
-from cacheservice.node.rebalancing.prefetch import prefetched
+from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.persistence.companions import Companions
 from cacheservice.persistence.file import UnusableSnapshot
 from cacheservice.persistence.folder import SnapshotFolder

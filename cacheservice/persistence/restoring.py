@@ -18,7 +18,7 @@ from math import inf
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.membership import Member, Phase
 from cacheservice.node.node import Node
-from cacheservice.node.rebalancing.outgoing import KEYS_AT_A_TIME
+from cacheservice.node.rebalancing.plan import KEYS_AT_A_TIME
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.blocks import (
     ENTRIES,

@@ -61,7 +61,7 @@ from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip, RingSettings
-from cacheservice.server.peers.other_replicas import OtherReplicas
+from cacheservice.server.peers.other_pods import OtherReplicas
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.process.learning import LearningThread
 from cacheservice.server.process.memory import NodeBuffers, settle_collector

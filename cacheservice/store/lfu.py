@@ -9,7 +9,7 @@ from typing import Final, Self
 
 from mypy_extensions import i64
 
-from cacheservice.store.generations import MOST_TURNS, Generations
+from cacheservice.store.policy import MOST_TURNS, Generations
 from cacheservice.store.slots import Renumbering
 
 USES_PER_AGE: Final = 3

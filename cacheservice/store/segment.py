@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from mypy_extensions import i64
@@ -10,9 +10,8 @@ from mypy_extensions import i64
 from cacheservice.store.entry import FLAGS, tags_of
 from cacheservice.store.expiry import ExpiryIndex
 from cacheservice.store.policy import EvictionPolicy
-from cacheservice.store.slots import FIRST_SLOT
+from cacheservice.store.slots import FIRST_SLOT, Renumbering
 from cacheservice.store.table import Table
-from cacheservice.store.tags import TagIndex
 
 MAX_ENTRIES = 1_280
 """Maximum number of entries in a segment; a larger one is split."""
@@ -163,3 +162,51 @@ class Segment:
     def _untag(self, slot: int, packed: bytes) -> None:
         if packed[FLAGS]:
             self.tags.remove(slot, tags_of(packed))
+
+
+class TagIndex:
+    """Slots by tag. Most tags occur on a single entry of a segment; such a tag costs one place in a dict."""
+
+    __slots__ = ("_slots",)
+
+    def __init__(self) -> None:
+        self._slots: dict[str, int | dict[int, None]] = {}
+
+    def add(self, slot: int, tags: Iterable[str]) -> None:
+        for tag in tags:
+            held = self._slots.get(tag)
+            if isinstance(held, dict):
+                held[slot] = None
+            elif held is None or held == slot:
+                self._slots[tag] = slot
+            else:
+                self._slots[tag] = {held: None, slot: None}
+
+    def remove(self, slot: int, tags: Iterable[str]) -> None:
+        for tag in tags:
+            held = self._slots.get(tag)
+            if isinstance(held, dict):
+                held.pop(slot, None)
+                if not held:
+                    del self._slots[tag]
+            elif held == slot:
+                del self._slots[tag]
+
+    def slots(self, tag: str) -> list[int]:
+        """Slots of the entries that have `tag`."""
+        held = self._slots.get(tag)
+        if held is None:
+            return []
+        return list(held) if isinstance(held, dict) else [held]
+
+    def copy(self, renumbering: Renumbering) -> TagIndex:
+        """Returns an index of the slots that `renumbering` keeps."""
+        copy = TagIndex()
+        for tag in self._slots:
+            for slot in self.slots(tag):
+                if renumbering[slot]:
+                    copy.add(renumbering[slot], (tag,))
+        return copy
+
+    def __len__(self) -> int:
+        return len(self._slots)

@@ -8,7 +8,6 @@ from math import ceil
 from mypy_extensions import i64
 
 from cacheservice.errors import EntryTooLarge, Overloaded, ResourceExhausted
-from cacheservice.store.adaptive import Adaptive
 from cacheservice.store.bounds import (
     BATCHES_PER_USE,
     BYTES_PER_EVICTION,
@@ -28,10 +27,9 @@ from cacheservice.store.bounds import (
 )
 from cacheservice.store.curve import HitRatioCurve
 from cacheservice.store.entry import cost_in_bytes, dead_before, version_of
-from cacheservice.store.freed import sort_freed_memory
 from cacheservice.store.lfu import LFU
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
-from cacheservice.store.s3fifo import S3FIFO
+from cacheservice.store.s3fifo import S3FIFO, Adaptive
 from cacheservice.store.segment import HASH_BITS, MAX_ENTRIES, Segment
 from cacheservice.store.stats import StoreStats, Usage, usage_of
 from cacheservice.store.table import check_key
@@ -481,3 +479,17 @@ class Store:
 def _position(key: str) -> int:
     """Position of the key in the order of hashes, from 0 to 2**64 - 1."""
     return hash(key) & _LAST_POSITION
+
+
+_LARGE_BYTES = 100_000
+"""Larger than nearly all entries, but not so large that the allocator maps it separately."""
+
+
+def sort_freed_memory() -> None:
+    """Has the allocator sort the memory that was freed since its last larger allocation.
+
+    glibc's malloc postpones that until the next one, and needs microseconds for each piece. So after hundreds
+    of thousands of entries had expired on an idle node, the first requests waited for a second. Must be
+    called after each step of removals that allocates no more than a kilobyte at once.
+    """
+    bytes(_LARGE_BYTES)

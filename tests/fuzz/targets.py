@@ -35,8 +35,8 @@ from cacheservice.rpc.http2.headers import END, request_headers
 from cacheservice.rpc.http2.server import Server
 from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.parsing import parsed
-from cacheservice.server.codecs import columns, copies, decode, encode, gossip, peer, watch
-from cacheservice.server.codecs.operations import operation_from_proto
+from cacheservice.server.codecs import columns, decode, encode, gossip, peer, replication, watch
+from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
@@ -71,7 +71,7 @@ def exchange(message: pb.ExchangeRequest) -> None:
                     entries = columns.entries(request.set, BOUNDS)
                     rows = rows_of(entries.keys, entries.values, entries.ttl_ms, entries.stale_ms)
                     _, _, changes = shard.set_many(rows, with_changes=True)
-                    copies.fill(peer_pb2.Copies(), changes, NOW)
+                    replication.fill(peer_pb2.Copies(), changes, NOW)
                 case "delete":
                     shard.delete_many(columns.keys(request.delete.keys).keys)
                 case "operations":
@@ -92,14 +92,14 @@ def forward(message: peer_pb2.ForwardRequest) -> None:
             encode.fill_operation_result(result, answer)
             peer.answer_from_proto(result)
             if change is not None:
-                copies.fill(peer_pb2.Copies(), [change], NOW)
+                replication.fill(peer_pb2.Copies(), [change], NOW)
 
 
 def replicate(message: peer_pb2.Copies) -> None:
     shard = new_shard()
-    changes = [change for change in copies.from_proto(message, NOW, BOUNDS) if change is not None]
+    changes = [change for change in replication.from_proto(message, NOW, BOUNDS) if change is not None]
     shard.merge_many(changes)
-    copies.fill(peer_pb2.Copies(), changes, NOW)
+    replication.fill(peer_pb2.Copies(), changes, NOW)
 
 
 def invalidate(message: peer_pb2.InvalidateRequest) -> None:

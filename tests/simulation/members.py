@@ -6,7 +6,7 @@ import asyncio
 from random import Random
 from typing import Any
 
-from cacheservice.node.collections.held import Held
+from cacheservice.node.collections.stored import Held
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,

@@ -84,7 +84,7 @@ def test_they_count_in_bytes_and_are_evicted() -> None:
 
 
 def test_their_elements_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.node.collections.form.MAX_COLLECTION_ELEMENTS", len(MEMBERS))
+    monkeypatch.setattr("cacheservice.node.collections.encoding.MAX_COLLECTION_ELEMENTS", len(MEMBERS))
 
     async def story(world: World) -> None:
         await add(world, MEMBERS)

@@ -32,7 +32,7 @@ from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import with_reads
 from cacheservice.server.codecs.decode import Bounds, batch_size, is_nearest, lease_wait_ms
-from cacheservice.server.codecs.operations import operation_from_proto
+from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.server.config import Settings
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import to_status

@@ -25,17 +25,17 @@ from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Result
 from cacheservice.node.routing import MAX_HOPS
-from cacheservice.node.shard.answer_size import beyond
 from cacheservice.node.shard.columns import Errors, Writes, rows_of
+from cacheservice.node.shard.response_size import beyond
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.requests import Admission, MaybePending, PendingResponse, completed
 from cacheservice.rpc.statuses import internal_error
 from cacheservice.server.codecs import columns as codec
-from cacheservice.server.codecs import copies, decode, encode
+from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs import peer as peer_codec
-from cacheservice.server.codecs.compressed_copies import CopyExpander
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.server.codecs.operations import operation_from_proto
+from cacheservice.server.codecs.peer import operation_from_proto
+from cacheservice.server.codecs.replication import CopyExpander
 from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.store import Dictionary
@@ -315,15 +315,15 @@ class PeerExchange:
         for position in reversed(beyond(sizes, self._max_answer_bytes)):
             del found[position]
         response = peer_pb2.FetchResponse()
-        copies.fill(response.copies, found, self._clock.now_ms())
+        replication.fill(response.copies, found, self._clock.now_ms())
         return response
 
     def _changes(
         self, request: peer_pb2.PeerServiceExchangeRequest, sent: peer_pb2.Copies, expander: CopyExpander
     ) -> list[Change | None]:
         """Decodes the request's copies, with None for those that violate a limit."""
-        decode.batch_size("copies", range(copies.size_of(sent)))
-        changes = copies.from_proto(sent, self._clock.now_ms(), self._bounds)
+        decode.batch_size("copies", range(replication.size_of(sent)))
+        changes = replication.from_proto(sent, self._clock.now_ms(), self._bounds)
         if request.HasField("compressed"):
             expander.expand(changes, request.compressed)
         return changes

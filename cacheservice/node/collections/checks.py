@@ -8,7 +8,7 @@ from operator import lt
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_MEMBER_BYTES
-from cacheservice.node.collections.form import FORM, HASH, HEADER, LIST, SET, SORTED_SET, check_count
+from cacheservice.node.collections.encoding import FORM, HASH, HEADER, LIST, SET, SORTED_SET, check_count
 from cacheservice.node.collections.hashes import NEVER, TIME_BYTES
 from cacheservice.node.collections.sorted_sets import SCORE_BYTES, PackedSortedSet, fingerprint_of
 from cacheservice.node.collections.strings import PackedStrings, end_of

@@ -14,9 +14,8 @@ from collections.abc import Collection, Mapping
 from itertools import repeat
 from typing import Final, TypeAlias
 
-from cacheservice.node.collections.edit import Edit, Part
-from cacheservice.node.collections.form import FORM, HASH, HEADER, opened
-from cacheservice.node.collections.splicing import Cut, growth, merged, spliced
+from cacheservice.node.collections.edit import Cut, Edit, Part, growth, merged, spliced
+from cacheservice.node.collections.encoding import FORM, HASH, HEADER, opened
 from cacheservice.node.collections.strings import PackedStrings
 from cacheservice.node.counters import added
 

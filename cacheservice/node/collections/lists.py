@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.form import FORM, HEADER, LIST, opened
-from cacheservice.node.collections.splicing import Cut, alters, growth, keeping
+from cacheservice.node.collections.edit import Cut, Edit, alters, growth, keeping
+from cacheservice.node.collections.encoding import FORM, HEADER, LIST, opened
 from cacheservice.node.collections.strings import PackedStrings
 
 

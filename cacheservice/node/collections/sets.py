@@ -11,9 +11,8 @@ from collections.abc import Collection, Iterable
 from itertools import compress
 from random import Random
 
-from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.form import FORM, HEADER, SET, opened
-from cacheservice.node.collections.splicing import Cut, growth, merged
+from cacheservice.node.collections.edit import Cut, Edit, growth, merged
+from cacheservice.node.collections.encoding import FORM, HEADER, SET, opened
 from cacheservice.node.collections.strings import PackedStrings
 
 

@@ -18,9 +18,8 @@ from typing import Final, NamedTuple, TypeAlias, cast
 from zlib import crc32
 
 from cacheservice.errors import CounterOverflow, FailedPrecondition
-from cacheservice.node.collections.edit import Edit, Part
-from cacheservice.node.collections.form import FORM, HEADER, SORTED_SET, opened
-from cacheservice.node.collections.splicing import Cut, alters, growth, keeping, merged, spliced
+from cacheservice.node.collections.edit import Cut, Edit, Part, alters, growth, keeping, merged, spliced
+from cacheservice.node.collections.encoding import FORM, HEADER, SORTED_SET, opened
 from cacheservice.node.collections.strings import MANY, PackedStrings
 
 SCORE_BYTES: Final = 8

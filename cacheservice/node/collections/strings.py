@@ -18,8 +18,7 @@ from struct import Struct
 from sys import byteorder
 from typing import Final
 
-from cacheservice.node.collections.edit import Part
-from cacheservice.node.collections.splicing import Cut, spliced
+from cacheservice.node.collections.edit import Cut, Part, spliced
 
 _WIDTH: Final = Struct("=I")
 _OFFSET_BYTES: Final = 4

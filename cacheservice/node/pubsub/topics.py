@@ -14,7 +14,7 @@ from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import MessagePosition, WaitingBytes
-from cacheservice.node.pubsub.owner import TopicOwner
+from cacheservice.node.pubsub.primary import TopicOwner
 from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
 from cacheservice.node.pubsub.transport import Interest, TopicTransport
 

@@ -17,11 +17,9 @@ from dataclasses import dataclass
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.new_owners import ByNode, NewOwners
 from cacheservice.node.rebalancing.ownership import Warmup
-from cacheservice.node.rebalancing.prefetch import prefetched
-from cacheservice.node.rebalancing.progress import END, HandoffProgress
-from cacheservice.node.rebalancing.transfer import Transfer
+from cacheservice.node.rebalancing.plan import END, ByNode, HandoffProgress, NewOwners
+from cacheservice.node.rebalancing.transfer import Transfer, prefetched
 from cacheservice.node.shard.shard import Shard
 
 KEYS_LOOKED_AT = 512

@@ -31,8 +31,8 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.replication.replicator import ReplicatedWrites, Written
-from cacheservice.node.shard.answer_size import ROW_BYTES, answer_bytes, beyond, is_pop, too_large
 from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.response_size import ROW_BYTES, answer_bytes, beyond, is_pop, too_large
 from cacheservice.node.shard.shard import Shard
 
 

@@ -14,8 +14,8 @@ from cacheservice.node.cluster.peers import Peers, RequestBudget, timeout_for_si
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Change, Operation, Result, bytes_in, keys_of
-from cacheservice.node.rebalancing.outgoing import batches
 from cacheservice.node.rebalancing.ownership import Ownership
+from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.own_operations import OwnOperations
 from cacheservice.node.replication.replicator import CopyCounts, ReplicatedWrites, Replicator, Sent, Written

@@ -9,7 +9,7 @@ from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.rebalancing.ownership import Warmup
-from cacheservice.node.rebalancing.spare_copies import SpareCopies
+from cacheservice.node.rebalancing.spare_replicas import SpareCopies
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard

@@ -13,9 +13,8 @@ from itertools import repeat
 from typing import TypeVar
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.operations import DeleteResult, GetResult, Result, SetResult
-from cacheservice.node.shard.answer_size import ROW_BYTES, beyond, too_large
-from cacheservice.node.shard.leases import Failure, Lease
+from cacheservice.node.operations import DeleteResult, Failure, GetResult, Lease, Result, SetResult
+from cacheservice.node.shard.response_size import ROW_BYTES, beyond, too_large
 from cacheservice.store import Dictionary
 
 Errors = dict[int, CacheServiceError]

@@ -11,10 +11,23 @@ from cacheservice.clock import Clock, HybridLogicalClock
 from cacheservice.errors import InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Edit, Part, Patch
-from cacheservice.node.collections.expiry import expire_with_fields, own_expiry
-from cacheservice.node.collections.form import HASH, check_count, check_size, count_in, kind_at, wrong_kind
+from cacheservice.node.collections.encoding import (
+    HASH,
+    check_count,
+    check_size,
+    count_in,
+    kind_at,
+    wrong_kind,
+)
 from cacheservice.node.collections.hashes import PackedHash
-from cacheservice.node.collections.held import ID_SECONDS, NO_IDS, Held, start_of
+from cacheservice.node.collections.stored import (
+    ID_SECONDS,
+    NO_IDS,
+    Held,
+    expire_with_fields,
+    own_expiry,
+    start_of,
+)
 from cacheservice.node.counters import added
 from cacheservice.node.operations import (
     NO_WRITES,
@@ -26,11 +39,13 @@ from cacheservice.node.operations import (
     Delete,
     DeleteOutcome,
     DeleteResult,
+    Failure,
     Get,
     GetOutcome,
     GetResult,
     Increment,
     IncrementResult,
+    Lease,
     NotStored,
     Operation,
     ReadCollection,
@@ -46,13 +61,12 @@ from cacheservice.node.operations import (
     Value,
     WriteCollection,
 )
-from cacheservice.node.shard.answer_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond, is_pop
 from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
-from cacheservice.node.shard.leases import EARLIEST_LOADS, Failure, Lease, Leases, version_in
-from cacheservice.node.shard.load_limits import LoadLimits
+from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.response_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond, is_pop
 from cacheservice.node.shard.stats.hot_keys import HOT_MS, HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
-from cacheservice.node.collections.held import start_of
+from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import Entry, PartitionedStore, Store, Usage, dead_before, unpack

@@ -3,30 +3,56 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from operator import methodcaller
 from typing import Any, Final, TypeAlias
 
-from cacheservice.errors import InvalidArgument
+from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_ELEMENTS, MAX_MEMBER_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, PackedHash
-from cacheservice.node.collections.held import Held
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet, intersection, union
 from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet, ScoreRange
+from cacheservice.node.collections.stored import Held
 from cacheservice.node.operations import (
     CollectionOutcome,
     CollectionRead,
     CollectionWritten,
+    GetOutcome,
     ReadCollection,
     WriteCollection,
 )
 from cacheservice.ring import hash_tag
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_
-from cacheservice.server.codecs.member_values import MemberValues
 from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.wire import to_status
+
+_MISSING: Final = (GetOutcome.MISS, GetOutcome.ABSENT)
+
+
+class MemberValues:
+    """See ValueJoin."""
+
+    def __init__(self, prefix: str) -> None:
+        self.prefix = prefix
+
+    def keys(self, response: pb.SortedSetRangeResponse) -> list[str]:
+        prefix = self.prefix
+        members: list[str] = response.members[:]  # Faster than to iterate over the field.
+        return [prefix + member for member in members]
+
+    def mark_lacking(
+        self,
+        response: pb.SortedSetRangeResponse,
+        outcomes: Sequence[int],
+        errors: Mapping[int, CacheServiceError],
+    ) -> None:
+        response.missing.extend([row for row, outcome in enumerate(outcomes) if outcome in _MISSING])
+        for row, error in errors.items():
+            response.errors.add(index=row, status=to_status(error))
+
 
 MAX_COMBINED_SETS: Final = 100
 MAX_REQUEST_ID_BYTES: Final = 64

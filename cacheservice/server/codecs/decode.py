@@ -10,8 +10,8 @@ from typing import Final, TypeVar
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_BYTES, MAX_KEY_BYTES, MAX_TAG_BYTES, MAX_TTL_SECONDS
 from cacheservice.node.collections.checks import check
-from cacheservice.node.collections.form import check_size
-from cacheservice.node.collections.held import MAX_IDS_BYTES
+from cacheservice.node.collections.encoding import check_size
+from cacheservice.node.collections.stored import MAX_IDS_BYTES
 from cacheservice.node.operations import (
     TO_COPY,
     TO_LOAD,

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeAlias
 
-from cacheservice.node.collections.expiry import own_expiry
-from cacheservice.node.collections.form import kind_at
-from cacheservice.node.collections.held import start_of
+from cacheservice.node.collections.encoding import kind_at
+from cacheservice.node.collections.stored import own_expiry, start_of
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
     DeleteResult,
+    Failure,
     GetResult,
     IncrementResult,
     ReleaseResult,
@@ -20,7 +20,6 @@ from cacheservice.node.operations import (
     Success,
     TouchResult,
 )
-from cacheservice.node.shard.leases import Failure
 from cacheservice.node.shard.sweeps import Page
 from cacheservice.server.codecs import collections
 from cacheservice.server.codecs.page_token import to_token

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
+from cacheservice.errors import InvalidArgument
 from cacheservice.node.operations import (
     TO_COPY,
     Delete,
     DeleteOutcome,
     DeleteResult,
+    Failure,
     Get,
     GetOutcome,
     GetResult,
     Increment,
     IncrementResult,
+    Lease,
     NotStored,
     Operation,
     ReadCollection,
@@ -28,10 +31,11 @@ from cacheservice.node.operations import (
     TouchResult,
     WriteCollection,
 )
-from cacheservice.node.shard.leases import Failure, Lease
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.server.codecs import collections
+from cacheservice.server.codecs import collections, decode
+from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
+from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 
 _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
@@ -147,3 +151,30 @@ def fence_from_proto(fence: peer_pb2.Fence) -> Fence:
     if fence.HasField("tag"):
         return Fence(FenceKind.TAG, fence.tag, fence.version)
     return Fence(FenceKind.PREFIX, fence.prefix, fence.version)
+
+
+def operation_from_proto(request: peer_pb2.Operation | pb.KeyOperation, bounds: Bounds) -> Operation:
+    """Decodes one of a batch of operations, from a client or another node."""
+    kind: str = request.WhichOneof("operation") or ""
+    match kind:
+        case "get":
+            read = decode.get(request.get)
+            if read.lease and (wait_ms := request.get.lease.wait_ms):
+                raise InvalidArgument.of("lease.wait_ms", "0 in a batch of operations", str(wait_ms))
+            return read
+        case "set":
+            return decode.set_(request.set, bounds)
+        case "delete":
+            return decode.delete(request.delete)
+        case "touch":
+            return decode.touch(request.touch)
+        case "increment":
+            return decode.increment(request.increment)
+        case "release":
+            return decode.release(request.release)
+        case "renew":
+            return decode.renew(request.renew)
+        case "collection":
+            return collections.operation(request.collection)
+        case _:
+            raise InvalidArgument.of("operation", "present", "none")

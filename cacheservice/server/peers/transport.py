@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -13,24 +13,28 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.operations import Change, Operation, Result
+from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
+from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import Fence
 from cacheservice.server.codecs import columns as column_codec
-from cacheservice.server.codecs import copies
 from cacheservice.server.codecs import peer as peer_codec
+from cacheservice.server.codecs import replication
+from cacheservice.server.codecs import topics as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels
-from cacheservice.server.peers.forward_requests import ForwardRequests
 from cacheservice.server.peers.requests import (
     CopyRequests,
+    ForwardRequests,
     PeerHeaders,
     PeerRequest,
     StreamEnded,
     unreachable,
 )
-from cacheservice.server.peers.topics import GrpcTopicTransport
 from cacheservice.v1 import cache_pb2, peer_pb2
+from cacheservice.v1.topics_pb2 import PublishRequest
+from cacheservice.wire import from_status
 
 _log = logging.getLogger(__name__)
 
@@ -156,7 +160,7 @@ class GrpcTransport:
         request = PeerRequest("", list(keys), 0, timeout_ms, to_request, _fetch_rows)
         try:
             [found] = await self._ask(node_id, COPIES, request)
-            changes = copies.from_proto(found, self._clock.now_ms(), self._bounds)
+            changes = replication.from_proto(found, self._clock.now_ms(), self._bounds)
         except CacheServiceError as error:
             _log.warning("%s does not return its copies: %s", node_id, error)
             return []
@@ -187,7 +191,7 @@ class GrpcTransport:
             request.hand_over.if_room = if_room
             request.hand_over.may_be_old = may_be_old
             request.hand_over.sender_entries = sender_entries
-            copies.fill(request.hand_over.copies, rows, self._clock.now_ms())
+            replication.fill(request.hand_over.copies, rows, self._clock.now_ms())
             return request
 
         request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows, has_copies=True)
@@ -318,3 +322,65 @@ def _hand_over_rows(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]
 
 def _no_rows(_: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
     return []
+
+
+class GrpcTopicTransport:
+    """Implements TopicTransport."""
+
+    def __init__(self, headers: PeerHeaders, ask: Callable[[str, PeerRequest], Awaitable[list[Any]]]) -> None:
+        """`ask` sends a request to a node and returns the answers; it raises nothing but PeerUnreachable."""
+        self._headers = headers
+        self._ask = ask
+
+    async def publish(self, node_id: str, topic: str, value: bytes, *, timeout_ms: int) -> int:
+        def to_request(messages: list[PublishRequest]) -> peer_pb2.PeerServiceExchangeRequest:
+            return self._request(node_id, publish=peer_pb2.ForwardedMessages(messages=messages))
+
+        message = PublishRequest(topic=topic, value=value)
+        request = PeerRequest(
+            "publish",
+            [message],
+            len(value),
+            timeout_ms,
+            to_request,
+            lambda answer: list(answer.topics.published),
+        )
+        [done] = await self._ask(node_id, request)
+        if done.HasField("error"):
+            raise from_status(done.error)
+        return int(done.subscribers)
+
+    async def subscribe(
+        self, node_id: str, session: int, interests: Sequence[Interest], *, is_new: bool, timeout_ms: int
+    ) -> list[str] | None:
+        wanted = codec.session_to_proto(session, interests, is_new=is_new)
+        answer = await self._ask_alone(node_id, timeout_ms, subscribe=wanted)
+        return None if answer.is_unknown else list(answer.refused)
+
+    async def deliver(
+        self, node_id: str, session: int, deliveries: Sequence[Delivery], *, timeout_ms: int
+    ) -> bool:
+        told = codec.deliveries_to_proto(session, deliveries)
+        return not (await self._ask_alone(node_id, timeout_ms, deliver=told)).is_unknown
+
+    async def hand_back(
+        self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
+    ) -> None:
+        await self._ask_alone(node_id, timeout_ms, hand_back=codec.positions_to_proto(positions))
+
+    async def _ask_alone(self, node_id: str, timeout_ms: int, **what: Any) -> peer_pb2.TopicsResponse:
+        request = PeerRequest(
+            "",
+            [],
+            0,
+            timeout_ms,
+            lambda _: self._request(node_id, **what),
+            lambda answer: [answer.topics],
+        )
+        [answer] = await self._ask(node_id, request)
+        response: peer_pb2.TopicsResponse = answer
+        return response
+
+    def _request(self, node_id: str, **what: Any) -> peer_pb2.PeerServiceExchangeRequest:
+        topics = peer_pb2.TopicsRequest(header=self._headers.to(node_id), **what)
+        return peer_pb2.PeerServiceExchangeRequest(topics=topics)

@@ -7,7 +7,7 @@ from typing import Any
 
 from cacheservice import SyncClient
 from cacheservice.node.collections.checks import check
-from cacheservice.node.collections.form import HASH, LIST, SET
+from cacheservice.node.collections.encoding import HASH, LIST, SET
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet

@@ -14,8 +14,8 @@ from cacheservice.node.cluster.peers import ClusterView, ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.rebalancing.handoff import Handoff
-from cacheservice.node.rebalancing.outgoing import KEYS_AT_A_TIME
 from cacheservice.node.rebalancing.ownership import Warmup
+from cacheservice.node.rebalancing.plan import KEYS_AT_A_TIME
 from cacheservice.node.rebalancing.transfer import Transfer
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard

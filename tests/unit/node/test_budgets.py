@@ -15,7 +15,7 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import Overloaded
 from cacheservice.node.budgets import UNRESTRICTED, Accounts, BudgetedTable, Budgets
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import TO_LOAD, Delete, Get, NotStored, Release, Result, Set
+from cacheservice.node.operations import TO_LOAD, Delete, Get, Lease, NotStored, Release, Result, Set
 from cacheservice.node.pubsub.backlog import (
     Delivery,
     DeliveryQueue,
@@ -25,7 +25,6 @@ from cacheservice.node.pubsub.backlog import (
 )
 from cacheservice.node.shard import events, leases, tombstones
 from cacheservice.node.shard.events import ChangeEvent, Events, Lost
-from cacheservice.node.shard.leases import Lease
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind

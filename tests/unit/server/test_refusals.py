@@ -17,8 +17,8 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import ClusterIdMismatch, ClusterSettingsMismatch, NotReady, Unavailable
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
-from cacheservice.server.peers import refusals
-from cacheservice.server.peers.refusals import Refusals
+from cacheservice.server.peers import gossip as refusals
+from cacheservice.server.peers.gossip import Refusals
 from cacheservice.server.readiness import READINESS
 from cacheservice.v1.cache_pb2 import GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub

@@ -16,10 +16,9 @@ from hypothesis.stateful import (
 )
 
 from cacheservice.store import POLICIES
-from cacheservice.store.adaptive import LARGEST_SHARE, LEAST_SHARE, Adaptive
 from cacheservice.store.lfu import LFU
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
-from cacheservice.store.s3fifo import MAX_TURNS, S3FIFO, SMALL
+from cacheservice.store.s3fifo import LARGEST_SHARE, LEAST_SHARE, MAX_TURNS, S3FIFO, SMALL, Adaptive
 from tests.unit.store.keyed import Keyed, Policy
 from tests.unit.store.naive import NAIVE, NaiveS3FIFO, keys_that_do_not_collide, make_room
 

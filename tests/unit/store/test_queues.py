@@ -4,7 +4,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from cacheservice.store.queues import QUEUES, Queues
+from cacheservice.store.policy import QUEUES, Queues
 from cacheservice.store.slots import FIRST_SLOT, MAX_SLOTS
 
 SLOTS = st.integers(FIRST_SLOT, FIRST_SLOT + 20) | st.just(MAX_SLOTS - 1)

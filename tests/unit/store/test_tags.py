@@ -4,7 +4,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from cacheservice.store.tags import TagIndex
+from cacheservice.store.segment import TagIndex
 
 SLOTS = st.integers(8, 13)
 TAGS = st.lists(st.sampled_from(["red", "green", "blue", "ä"]), max_size=4)

@@ -10,8 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.cluster.settled_rings import MAX_REMEMBERED, SettledRings
+from cacheservice.node.cluster.peers import MAX_REMEMBERED, ClusterView, SettledRings
 from cacheservice.ring import Ring, RingMember
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb

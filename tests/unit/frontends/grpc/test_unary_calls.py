@@ -18,7 +18,7 @@ from cacheservice.rpc.http2.headers import request_head, status_of, timeout_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.server.app import NodeServer
-from cacheservice.server.peers.stream import OpenStream, PeerStream
+from cacheservice.server.peers.channels import OpenStream, PeerStream
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, Heard, joining

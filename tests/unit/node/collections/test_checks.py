@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_COLLECTION_BYTES
 from cacheservice.node.collections.checks import check
-from cacheservice.node.collections.form import FORM, HASH, LIST, SET, SORTED_SET
+from cacheservice.node.collections.encoding import FORM, HASH, LIST, SET, SORTED_SET
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import CollectionTooLarge, WrongKind
-from cacheservice.node.collections.form import FORM, check_size
+from cacheservice.node.collections.encoding import FORM, check_size
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.held import ID_SECONDS, MAX_IDS, MAX_IDS_BYTES, Held, find_id, start_of
+from cacheservice.node.collections.stored import ID_SECONDS, MAX_IDS, MAX_IDS_BYTES, Held, find_id, start_of
 
 HEAD = b"the entry's header"
 IDS = st.integers(0, 5).map(lambda number: b"%d" % number)

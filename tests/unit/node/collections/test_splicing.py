@@ -5,8 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.splicing import Cut, alters, growth, keeping, spliced
+from cacheservice.node.collections.edit import Cut, Edit, alters, growth, keeping, spliced
 
 HEAD = b"what lies before it"
 Change = tuple[int, list[Cut], list[int]]

@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.node.collections import strings as strings_module
-from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.splicing import Cut
+from cacheservice.node.collections.edit import Cut, Edit
 from cacheservice.node.collections.strings import MANY, NO_STRINGS, PackedStrings, end_of
 
 ROWS = st.one_of(

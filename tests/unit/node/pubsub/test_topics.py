@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from cacheservice.node.pubsub import owner
+from cacheservice.node.pubsub import primary as owner
 from cacheservice.node.pubsub.backlog import MessagePosition
 from cacheservice.node.pubsub.topics import Topics
 from tests.simulation.topics import TopicNode, TopicWorld

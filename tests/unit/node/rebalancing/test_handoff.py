@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.rebalancing.handoff import HOT, QUARTERS
-from cacheservice.node.rebalancing.outgoing import BYTES_AT_A_TIME, ENTRY_BYTES
+from cacheservice.node.rebalancing.plan import BYTES_AT_A_TIME, ENTRY_BYTES
 from tests.unit.node.giver import (
     KEYS,
     Giver,

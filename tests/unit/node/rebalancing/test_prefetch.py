@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from cacheservice.node.rebalancing.prefetch import prefetched
+from cacheservice.node.rebalancing.transfer import prefetched
 from tests.unit.node.giver import in_virtual_time
 
 

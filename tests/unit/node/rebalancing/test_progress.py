@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.rebalancing import progress as progress_module
-from cacheservice.node.rebalancing.progress import END, MAX_PARTS, HandoffProgress
+from cacheservice.node.rebalancing import plan as progress_module
+from cacheservice.node.rebalancing.plan import END, MAX_PARTS, HandoffProgress
 from cacheservice.ring import Ring, RingMember
 
 LAST = 12

@@ -6,7 +6,7 @@ from collections import Counter
 from random import Random
 
 from cacheservice.node.operations import Set
-from cacheservice.node.rebalancing.spare_copies import LOOKED_AT_PER_ENTRY, MOST_SEGMENTS, SpareCopies
+from cacheservice.node.rebalancing.spare_replicas import LOOKED_AT_PER_ENTRY, MOST_SEGMENTS, SpareCopies
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import PartitionedStore, Store

@@ -13,8 +13,8 @@ from cacheservice.errors import AnswerTooLarge
 from cacheservice.node.batches import Batches
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Get, GetResult, Set
-from cacheservice.node.shard.answer_size import ROW_BYTES, beyond
 from cacheservice.node.shard.columns import Reads
+from cacheservice.node.shard.response_size import ROW_BYTES, beyond
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster
 
 READS = 300

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.collections.held import NO_IDS
+from cacheservice.node.collections.stored import NO_IDS
 from cacheservice.node.operations import Increment, Set, Touch
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.server.codecs import collections as codec

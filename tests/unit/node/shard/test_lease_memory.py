@@ -10,8 +10,9 @@ from random import Random
 import pytest
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.operations import Lease
 from cacheservice.node.shard import leases as leases_module
-from cacheservice.node.shard.leases import DROPPED_AT_A_TIME, LATE_MS, Lease, Leases
+from cacheservice.node.shard.leases import DROPPED_AT_A_TIME, LATE_MS, Leases
 from cacheservice.server.process.upkeep import keep_store
 from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
 from tests.waiting import until

@@ -8,14 +8,16 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import (
+    Failure,
     Get,
     GetOutcome,
+    Lease,
     NotStored,
     ReleaseResult,
     Renew,
     RenewResult,
 )
-from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Failure, Lease, Leases
+from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Leases
 from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
 
 

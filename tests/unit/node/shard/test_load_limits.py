@@ -8,9 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.operations import TO_COPY, Get, GetOutcome, GetResult
-from cacheservice.node.shard.leases import TOO_MANY_LOADS, Failure
-from cacheservice.node.shard.load_limits import SLACK_MS, LoadLimit, LoadLimits
+from cacheservice.node.operations import TO_COPY, Failure, Get, GetOutcome, GetResult
+from cacheservice.node.shard.leases import SLACK_MS, TOO_MANY_LOADS, LoadLimit, LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.leasing import Fixture

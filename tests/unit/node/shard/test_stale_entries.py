@@ -10,6 +10,7 @@ from cacheservice.node.operations import (
     Delete,
     DeleteOutcome,
     DeleteResult,
+    Failure,
     Get,
     GetOutcome,
     NotStored,
@@ -19,7 +20,7 @@ from cacheservice.node.operations import (
     TouchResult,
 )
 from cacheservice.node.shard.columns import Reads
-from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Failure
+from cacheservice.node.shard.leases import FIRST_PAUSE_MS
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from tests.unit.node.leasing import Fixture
 

@@ -8,8 +8,7 @@ from random import Random
 import pytest
 
 from cacheservice.clock import ManualClock
-from cacheservice.node.operations import Delete, Get, GetOutcome, Increment, Set, Touch
-from cacheservice.node.shard.leases import Lease
+from cacheservice.node.operations import Delete, Get, GetOutcome, Increment, Lease, Set, Touch
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.sampler import MAX_PER_SECOND, WINDOW_MS, Sampler

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.operations import Change
-from cacheservice.server.codecs import copies
+from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_AGE_MS, MAX_VERSION, Bounds
 from cacheservice.store import Entry
 from cacheservice.v1 import peer_pb2
@@ -64,15 +64,15 @@ def expected(change: Change, later_ms: int) -> Change:
 
 def sent(some: list[Change]) -> peer_pb2.Copies:
     message = peer_pb2.Copies()
-    copies.fill(message, some, NOW)
+    replication.fill(message, some, NOW)
     return peer_pb2.Copies.FromString(message.SerializeToString())
 
 
 @given(st.lists(changes(), max_size=20), st.integers(0, 1_000))
 def test_what_is_sent_arrives_in_its_order(some: list[Change], later_ms: int) -> None:
     message = sent(some)
-    assert copies.size_of(message) == len(some)
-    arrived = copies.from_proto(message, NOW + later_ms, BOUNDS)
+    assert replication.size_of(message) == len(some)
+    arrived = replication.from_proto(message, NOW + later_ms, BOUNDS)
     assert arrived == [expected(change, later_ms) for change in some]
 
 
@@ -99,7 +99,7 @@ def test_a_copy_out_of_bounds_is_left_out_and_the_others_are_taken(
     other = peer_pb2.ReplicaEntry(key="", version=1)
     message = peer_pb2.Copies(**columns, others=[other], other_positions=[1])  # type: ignore[arg-type]
     with caplog.at_level(logging.WARNING):
-        arrived = copies.from_proto(message, NOW, BOUNDS)
+        arrived = replication.from_proto(message, NOW, BOUNDS)
     assert arrived == [None, None, plain(5)]
     assert caplog.text.count("rejected a replicated entry") == 2
 
@@ -118,5 +118,5 @@ def test_a_copy_out_of_bounds_is_left_out_and_the_others_are_taken(
 )
 def test_columns_that_do_not_fit_together_are_refused(message: peer_pb2.Copies, field: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
-        copies.from_proto(message, NOW, BOUNDS)
+        replication.from_proto(message, NOW, BOUNDS)
     assert caught.value.metadata["field"] == field

@@ -14,7 +14,7 @@ from cacheservice import Client
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.node.operations import Change, Get
-from cacheservice.server.codecs.compressed_copies import CopyCompressor, CopyExpander
+from cacheservice.server.codecs.replication import CopyCompressor, CopyExpander
 from cacheservice.server.peers.requests import RequestBatcher
 from cacheservice.store import Dictionary, Entry, HeldEntry, pack
 from cacheservice.v1 import cache_pb2 as pb

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from cacheservice.clock import ManualClock
 from cacheservice.errors import CacheServiceError, NotReady, Unavailable
 from cacheservice.node.operations import Change
-from cacheservice.server.codecs import copies
-from cacheservice.server.codecs.compressed_copies import CopyExpander
+from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
+from cacheservice.server.codecs.replication import CopyExpander
 from cacheservice.server.peers.requests import CopyRequests, PeerHeaders, RequestBatcher
 from cacheservice.store import Dictionary
 from cacheservice.v1 import peer_pb2
@@ -51,7 +51,9 @@ class Link:
     def answer(self, refusal: CacheServiceError | None = None) -> list[Change] | None:
         """Returns the copies of the oldest request if it is accepted, which must be those that were sent."""
         request, (changes, answer) = self.call.sent.get_nowait(), self.in_flight.pop(0)
-        arrived: list[Any] = copies.from_proto(request.replicate.copies, self.clock.now_ms(), Bounds(MiB, 2))
+        arrived: list[Any] = replication.from_proto(
+            request.replicate.copies, self.clock.now_ms(), Bounds(MiB, 2)
+        )
         try:
             if refusal is None:
                 self.expander.expand(arrived, request.compressed)

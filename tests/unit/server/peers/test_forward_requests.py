@@ -7,8 +7,7 @@ from itertools import product
 
 from cacheservice.node.operations import Get
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.server.peers.forward_requests import ForwardRequests
-from cacheservice.server.peers.requests import PeerHeaders
+from cacheservice.server.peers.requests import ForwardRequests, PeerHeaders
 
 WAYS = list(product(("n2", "n3"), (0, 1), (frozenset[str](), frozenset(("n5", "n4"))), ("", "shop")))
 

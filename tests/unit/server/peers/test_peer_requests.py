@@ -13,10 +13,10 @@ from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.headers import UNAVAILABLE, CallStatus
 from cacheservice.rpc.traces import TRACES
+from cacheservice.server.peers import channels as peer_stream
 from cacheservice.server.peers import requests as requests
-from cacheservice.server.peers import stream as peer_stream
+from cacheservice.server.peers.channels import PeerStream
 from cacheservice.server.peers.requests import PeerRequest, StreamEnded
-from cacheservice.server.peers.stream import PeerStream
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
 from tests.loop_time import let_pass
