@@ -27,10 +27,8 @@ import uvloop
 
 from benchmarks.harness import servers
 from benchmarks.harness.load_client import Cache, key_of, load, open_cache
-from cacheservice.tools.loadgen.clock import SystemPacingClock
-from cacheservice.tools.loadgen.loops import OpenLoop
-from cacheservice.tools.loadgen.operations import LoadOperation
-from cacheservice.tools.loadgen.plan import GET, SET
+from cacheservice.tools.loadgen.loops import OpenLoop, SystemPacingClock
+from cacheservice.tools.loadgen.plan import GET, SET, LoadOperation
 
 SYSTEMS = ("cacheservice", "redis-py", "glide")
 CALLERS = 100

@@ -27,10 +27,8 @@ import uvloop
 
 from benchmarks.demos.stampede_origin import PRODUCTS, OriginClient
 from cacheservice import Client
-from cacheservice.tools.loadgen.clock import SystemPacingClock
-from cacheservice.tools.loadgen.loops import OpenLoop
-from cacheservice.tools.loadgen.operations import LoadOperation, operations
-from cacheservice.tools.loadgen.plan import Plan, Share
+from cacheservice.tools.loadgen.loops import OpenLoop, SystemPacingClock
+from cacheservice.tools.loadgen.plan import LoadOperation, Plan, Share, operations
 
 WINDOW_SECONDS = 0.5
 PREFIX = "product:"

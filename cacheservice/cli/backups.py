@@ -16,8 +16,7 @@ from typing import IO, Annotated
 
 import typer
 
-from cacheservice.cli.all_nodes import TIMEOUT_SECONDS, AllNodes
-from cacheservice.cli.connecting import connected, open_client
+from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, connected, open_client
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
@@ -32,9 +31,14 @@ from cacheservice.cli.output import (
 from cacheservice.cli.transfer import ENTRY_RATE, run_transfer
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
-from cacheservice.tools.backups.backup import Backup, IncompleteBackup
-from cacheservice.tools.backups.file import BackupReader, UnusableBackup, created
-from cacheservice.tools.backups.restore import Restore
+from cacheservice.tools.backups import (
+    Backup,
+    BackupReader,
+    IncompleteBackup,
+    Restore,
+    UnusableBackup,
+    created,
+)
 from cacheservice.v1.admin_pb2 import StatsRequest
 
 _TIMEOUT_SECONDS = 30.0

@@ -1,10 +1,14 @@
-"""get, set, delete, touch, incr: operations on a single entry."""
+"""Commands for entries: get, set, delete, touch, incr, invalidate, flush, scan and watch."""
 
 from __future__ import annotations
 
+import asyncio
+import json as jsonlib
 import os
 import sys
-from typing import Annotated
+from collections.abc import AsyncIterator, Sequence
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
@@ -16,15 +20,27 @@ from cacheservice.cli.output import (
     as_text,
     counted,
     print_json,
+    printable,
     run,
     split_targets,
 )
-from cacheservice.client import Lookup, SetResult
+from cacheservice.client import EntryInfo, Invalidated, Lookup, SetResult
+from cacheservice.errors import InvalidArgument, ResourceExhausted
+from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.v1.admin_pb2 import FlushRequest
+from cacheservice.v1.cache_pb2 import Gap, WatchRequest, WatchResponse
+from cacheservice.wire import from_call
 
 Key = Annotated[str, typer.Argument(help="The key.")]
 Ttl = Annotated[
     float, typer.Option("--ttl", help="Time to live in seconds; 0 for the namespace's default, or no expiry.")
 ]
+
+_SCAN_TIMEOUT_SECONDS = 60.0
+"""Long enough to search all entries of a node, and for some nodes not to answer."""
+
+_RECONNECT_SECONDS = 1.0
+_FATAL_WATCH_ERRORS = (InvalidArgument, ResourceExhausted)
 
 
 @connected
@@ -158,3 +174,198 @@ def incr(
         print_json({"value": value})
     else:
         print(value)
+
+
+@connected
+def invalidate(
+    tag: Annotated[str | None, typer.Option("--tag", help="Remove entries with this tag.")] = None,
+    prefix: Annotated[
+        str | None, typer.Option("--prefix", help="Remove entries whose key begins with this prefix.")
+    ] = None,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Remove entries by tag or prefix on all nodes. The exit code is 1 if a node could not be reached."""
+    if (tag is None) == (prefix is None):
+        raise typer.BadParameter("either --tag or --prefix is needed")
+
+    async def work() -> Invalidated:
+        async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
+            if tag is not None:
+                return await client.invalidate_tag(tag)
+            return await client.invalidate_prefix(prefix or "")
+
+    _print_removed(run(work()), json)
+
+
+@connected
+def flush(
+    cluster_id: Annotated[
+        str, typer.Option("--cluster-id", help="The id of the cluster, as a confirmation.")
+    ],
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Remove all entries on all nodes. The exit code is 1 if a node could not be reached."""
+
+    async def work() -> Invalidated:
+        async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
+            request = FlushRequest(cluster_id=cluster_id)
+            response = await client.nodes.call(
+                lambda node, timeout: node.admin.Flush(request, timeout=timeout), repeatable=True
+            )
+            return Invalidated(response.removed, tuple(response.unreachable))
+
+    _print_removed(run(work()), json)
+
+
+@connected
+def scan(
+    key_prefix: Annotated[
+        str | None, typer.Argument(metavar="[PREFIX]", help="The same as --prefix.", show_default=False)
+    ] = None,
+    prefix: Annotated[
+        str | None, typer.Option("--prefix", help="List only keys that begin with this.")
+    ] = None,
+    values: Annotated[bool, typer.Option("--values", help="Print the values too.")] = False,
+    limit: Annotated[int | None, typer.Option("--limit", min=1, help="Maximum number of entries.")] = None,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """List entries, one per line.
+
+    The columns are key, size in bytes, seconds to live (0 for no expiry) and version, separated by tabs. The
+    exit code is 1 if a node could not be reached.
+    """
+    if None not in (key_prefix, prefix):
+        raise typer.BadParameter("it was given twice", param_hint="--prefix")
+
+    async def work() -> tuple[str, ...]:
+        async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
+            found = client.scan(prefix or key_prefix or "", values=values)
+            shown = 0
+            async for entry in found:
+                print(jsonlib.dumps(_entry_json(entry), ensure_ascii=False) if json else _entry_line(entry))
+                shown += 1
+                if shown == limit:
+                    break
+            return found.unreachable
+
+    unreachable = run(work())
+    for node_id in unreachable:
+        print(f"{node_id} could not be reached; some of its entries may be missing", file=sys.stderr)
+    if unreachable:
+        raise typer.Exit(1)
+
+
+def _print_removed(done: Invalidated, json: bool) -> None:
+    if json:
+        print_json({"removed": done.removed, "unreachable": list(done.unreachable)})
+    else:
+        print(f"removed {counted(done.removed, 'entry', 'entries')}")
+    for node_id in done.unreachable:
+        print(f"{node_id} could not be reached; it will be informed as soon as it answers", file=sys.stderr)
+    if done.unreachable:
+        raise typer.Exit(1)
+
+
+def _entry_line(entry: EntryInfo) -> str:
+    cells = [printable(entry.key), f"{entry.size}", f"{entry.ttl:g}", f"{entry.version}"]
+    if entry.collection:
+        cells.append(f"({entry.collection})")
+    elif entry.value is not None:
+        [text] = as_text(entry.value).values()
+        cells.append(printable(text))
+    return "\t".join(cells)
+
+
+def _entry_json(entry: EntryInfo) -> dict[str, Any]:
+    return {
+        "key": entry.key,
+        "bytes": entry.size,
+        "held_bytes": entry.held_size,
+        "ttl_seconds": entry.ttl,
+        "version": str(entry.version),
+        "age_seconds": entry.age,
+        "stale_seconds": entry.stale,
+        "load_seconds": entry.load,
+        "tags": list(entry.tags),
+        **({"collection": entry.collection} if entry.collection else {}),
+        **({} if entry.value is None else as_text(entry.value)),
+    }
+
+
+@connected
+def watch(
+    prefixes: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[PREFIX]...", help="Prefix of the keys; all keys by default."),
+    ] = None,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Print writes, removals and invalidations on all nodes until Ctrl-C, one line per node and event."""
+
+    async def work() -> None:
+        async for message in _watch_events(split_targets(target), prefixes or []):
+            if not message.HasField("heartbeat"):
+                _print_event(message, json)
+
+    try:
+        run(work())
+    except KeyboardInterrupt:
+        raise typer.Exit from None
+
+
+async def _watch_events(targets: Sequence[str], prefixes: Sequence[str]) -> AsyncIterator[WatchResponse]:
+    """Yields the events that one node streams. Moves on to the next if it disconnects, forever.
+
+    Raises an error if no node answers at first, or if one refuses the request.
+    """
+    async with open_client(targets) as client:
+        has_begun = False
+        while True:
+            for address in targets:
+                try:
+                    async for message in client.nodes.at(address).cache.Watch(
+                        WatchRequest(prefixes=prefixes)
+                    ):
+                        has_begun = True
+                        yield message
+                except CallFailed as failure:
+                    error = from_call(*failure.status)
+                    if isinstance(error, _FATAL_WATCH_ERRORS) or (address == targets[-1] and not has_begun):
+                        raise error from None
+                if has_begun:
+                    yield WatchResponse(gap=Gap())
+            await asyncio.sleep(_RECONNECT_SECONDS)
+
+
+def _print_event(message: WatchResponse, json: bool) -> None:
+    time = datetime.now().astimezone()
+    event = _event_json(message)
+    if json:
+        print(jsonlib.dumps({"time": time.isoformat(), **event}, ensure_ascii=False), flush=True)
+        return
+    moment = time.strftime("%H:%M:%S.%f")[:-3]
+    node = message.node or "all nodes"
+    if message.HasField("gap"):
+        lost = (
+            f"{message.gap.lost} events are missing" if message.gap.lost else "earlier events may be missing"
+        )
+        print(f"{moment} {node}: {lost}", flush=True)
+    else:
+        what, name = event["kind"], printable(event["name"])
+        print(f"{moment} {node}: {what} {name} version {event['version']}", flush=True)
+
+
+def _event_json(message: WatchResponse) -> dict[str, Any]:
+    if message.HasField("gap"):
+        return {"node": message.node, "kind": "gap", "lost": message.gap.lost}
+    kind = message.invalidation.WhichOneof("target") or ""
+    return {
+        "node": message.node,
+        "kind": kind,
+        "name": getattr(message.invalidation, kind, ""),
+        "version": str(message.invalidation.version),
+    }

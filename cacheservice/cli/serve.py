@@ -6,27 +6,52 @@ import asyncio
 import inspect
 import logging
 import os
+import re
+import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
+from difflib import get_close_matches
+from pathlib import Path, PurePosixPath
 from tomllib import TOMLDecodeError
 from typing import Annotated, Any
 
 import typer
 import uvloop
-from pydantic import ValidationError
+from pydantic import BaseModel, ByteSize, ValidationError
 from pydantic_settings import SettingsError
 
+from cacheservice.address import join_address, split_address
 from cacheservice.cli.log import settle_logging
-from cacheservice.cli.memory_limit import MemoryTooSmall, container_limit, machine_memory, with_memory
 from cacheservice.cli.output import fail
-from cacheservice.cli.variables import unknown_variables
-from cacheservice.cli.workers import run_workers
+from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.errors import NodeIdTaken
-from cacheservice.server.config import INSTEAD_OF_HOST, Settings, meaning_of
-from cacheservice.server.process.memory import settle_allocator
+from cacheservice.server.config import INSTEAD_OF_HOST, LEAST_BUFFERS, LEAST_MEMORY, MiB, Settings, meaning_of
+from cacheservice.server.process.memory import SLACK_BYTES, settle_allocator
+from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
-from cacheservice.setting_names import flag_of, variable_of
+from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
 
 _log = logging.getLogger(__name__)
+
+_OF_COMMANDS = ("TARGET", "TLS_TOKEN")
+"""What the commands that call a cluster read besides the settings for TLS that nodes have."""
+_SIMILARITY = 0.75
+_OF_SERVICES = re.compile(
+    r"(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT_\d+_(?:TCP|UDP|SCTP)(?:_(?:PROTO|PORT|ADDR))?)=.*"
+    r"|(?:\w+_)?PORT=\w+://.*"
+)
+"""Variables that Kubernetes adds for a Service called cacheservice, or cacheservice-NAME."""
+
+ENTRIES_FACTOR = 1.15
+"""Resident memory for entries, relative to max_memory, at most (docs/memory.md)."""
+KERNEL_FACTOR = 1.1
+"""What a container is charged, relative to the process's memory: connections have buffers in the kernel."""
+_DEFAULT_BUFFERS = 1 / 8
+_UNLIMITED = 1 << 60
+"""Control groups of version 1 have a limit near 2^63 if nobody set one."""
+
+_STOP_SLACK_SECONDS = 15.0
+"""Time in addition to drain_seconds that a node may take to leave the cluster and finish its requests."""
 
 
 def serve(**flags: str | None) -> None:
@@ -114,3 +139,190 @@ def _flags() -> inspect.Signature:
 
 
 serve.__signature__ = _flags()  # type: ignore[attr-defined]
+
+
+def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables with the settings' prefix that are no settings, each with the name that was
+    probably meant; "" if none is similar."""
+    known = [name.upper() for name in Settings.model_fields]
+    found: dict[str, str] = {}
+    for variable, value in environment.items():
+        prefix, name = variable[: len(ENV_PREFIX)].upper(), variable[len(ENV_PREFIX) :].upper()
+        if prefix != ENV_PREFIX or name in (*known, *_OF_COMMANDS):
+            continue
+        if _OF_SERVICES.fullmatch(f"{name}={value}"):
+            continue
+        similar = get_close_matches(name, known, 1, _SIMILARITY)
+        found[variable] = f"{ENV_PREFIX}{similar[0]}" if similar else ""
+    return found
+
+
+class MemoryTooSmall(ValueError):
+    """The settings need more memory than there is."""
+
+
+def container_limit(root: Path = Path("/")) -> int | None:
+    """The lowest memory limit of the process's control groups, in bytes; None if there is none.
+
+    Reads versions 1 and 2 of control groups, below `root`.
+    """
+    try:
+        groups = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        return None
+    found = [limit for group in groups for limit in _limits(root, group)]
+    return min((limit for limit in found if limit < _UNLIMITED), default=None)
+
+
+def machine_memory() -> int:
+    """The machine's memory in bytes."""
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
+
+
+def process_bytes(settings: Settings) -> int:
+    """What the node, or all its workers together, may take at most."""
+    worker = settings.model_copy(update={"max_memory": ByteSize(settings.max_memory // settings.workers)})
+    each = worker.max_memory * ENTRIES_FACTOR + SLACK_BYTES + worker.buffer_bytes
+    return round(each * settings.workers)
+
+
+def fitting_memory(settings: Settings, limit: int) -> int:
+    """The highest max_memory for a container with this limit, in whole MiB; 0 or less if there is none."""
+    rest = limit / KERNEL_FACTOR / settings.workers - SLACK_BYTES
+    if settings.max_buffer_memory is not None:
+        each = (rest - settings.max_buffer_memory) / ENTRIES_FACTOR
+    else:
+        each = min((rest - LEAST_BUFFERS) / ENTRIES_FACTOR, rest / (ENTRIES_FACTOR + _DEFAULT_BUFFERS))
+    return int(each * settings.workers // MiB * MiB)
+
+
+def with_memory(settings: Settings, limit: int | None, machine: int) -> tuple[Settings, str]:
+    """Returns the settings with a max_memory that fits, and a warning if the chosen one may not; else "".
+
+    Without a choice it follows the container's `limit`, if there is one. Raises MemoryTooSmall if the entries
+    alone would not fit into the container or the machine.
+    """
+    if "max_memory" not in settings.model_fields_set and limit is not None and limit < machine:
+        return _fit_to_container(settings, limit), ""
+    there = min(limit or machine, machine)
+    what = "the container's memory limit" if there == limit else "the machine's memory"
+    if settings.max_memory >= there:
+        raise MemoryTooSmall(
+            f"max_memory ({_mib(settings.max_memory)}) must be less than {what}, which is {_mib(there)}"
+        )
+    needed = process_bytes(settings)
+    if needed <= there:
+        return settings, ""
+    enough = max(0, fitting_memory(settings, there))
+    return settings, (
+        f"with max_memory {_mib(settings.max_memory)} the process may take {_mib(needed)}, and be killed for "
+        f"it: {what} is {_mib(there)}, which is enough for max_memory {_mib(enough)}"
+    )
+
+
+def _fit_to_container(settings: Settings, limit: int) -> Settings:
+    memory = fitting_memory(settings, limit)
+    if memory < settings.workers * LEAST_MEMORY:
+        smallest = settings.model_copy(update={"max_memory": settings.workers * LEAST_MEMORY})
+        least = _mib(round(process_bytes(smallest) * KERNEL_FACTOR))
+        raise MemoryTooSmall(f"the container's memory limit ({_mib(limit)}) must be at least {least}")
+    return settings.model_copy(update={"max_memory": ByteSize(memory)})
+
+
+def _mib(size: int) -> str:
+    return f"{-(-size // MiB):,} MiB"
+
+
+def _limits(root: Path, group: str) -> list[int]:
+    """The limits of a group and all that it is in. `group` is a line of /proc/self/cgroup."""
+    _, controllers, path = group.split(":", 2)
+    if not controllers:
+        folder, name = root / "sys/fs/cgroup", "memory.max"
+    elif "memory" in controllers.split(","):
+        folder, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+    else:
+        return []
+    whole = PurePosixPath(path)
+    return [
+        limit
+        for one in (whole, *whole.parents)
+        if (limit := _limit_in(folder / one.relative_to("/") / name)) is not None
+    ]
+
+
+def _limit_in(file: Path) -> int | None:
+    """None if there is no such file, as for groups outside the container, or no limit in it ("max")."""
+    try:
+        return int(file.read_text())
+    except (OSError, ValueError):
+        return None
+
+
+class WorkerConfig(BaseModel):
+    """What a worker gets from its parent."""
+
+    settings: Settings
+    siblings: tuple[str, ...]
+    """Addresses of all workers of this parent."""
+    parent_started_us: int
+    """Microseconds since 1970."""
+
+
+def settings_of_workers(settings: Settings) -> list[Settings]:
+    """Returns the settings of each worker."""
+    return [_settings_of(settings, number) for number in range(settings.workers)]
+
+
+def programs(settings: Settings) -> list[Program]:
+    """Returns the workers as programs for the supervisor.
+
+    They get all settings from the parent, so that a restarted worker has the same ones as the others, even if
+    the configuration file has changed.
+    """
+    workers = settings_of_workers(settings)
+    siblings = tuple(worker.advertise or worker.listen for worker in workers)
+    started_us = time.time_ns() // 1_000
+    return [
+        Program(
+            worker.node_id,
+            # The names identify the worker in a list of processes.
+            (sys.executable, "-m", "cacheservice.cli.worker", worker.node_id, worker.listen),
+            {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)},
+            # Unset settings must stay unset, because some may only be given together with others.
+            WorkerConfig(settings=worker, siblings=siblings, parent_started_us=started_us)
+            .model_dump_json(exclude_unset=True)
+            .encode()
+            + b"\n",
+        )
+        for worker in workers
+    ]
+
+
+async def run_workers(settings: Settings) -> int:
+    """Runs the workers until SIGTERM or SIGINT. Returns the exit code."""
+    supervisor = Supervisor(programs(settings), settings.drain_seconds + _STOP_SLACK_SECONDS)
+    on_stop_signal(supervisor.stop)
+    code = await supervisor.run()
+    ignore_stop_signals()
+    return code
+
+
+def _settings_of(settings: Settings, number: int) -> Settings:
+    return settings.model_copy(
+        update={
+            "node_id": f"{settings.node_id}-w{number}",
+            "listen": _offset_port(settings.listen, number),
+            "advertise": settings.advertise and _offset_port(settings.advertise, number),
+            "health_listen": settings.health_listen and _offset_port(settings.health_listen, number),
+            "http_listen": settings.http_listen and _offset_port(settings.http_listen, number),
+            "failure_domain": settings.failure_domain or settings.node_id,
+            "max_memory": ByteSize(settings.max_memory // settings.workers),
+            "workers": 1,
+            "config": None,
+        }
+    )
+
+
+def _offset_port(address: str, number: int) -> str:
+    host, port = split_address(address)
+    return join_address(host, port + number)

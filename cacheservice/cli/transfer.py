@@ -1,24 +1,64 @@
-"""What the commands have in common that bring entries into a cluster: resumption, progress, and stopping."""
+"""Commands that bring entries into a cluster from another cache: import, mirror and copy."""
 
 from __future__ import annotations
 
 import asyncio
+import json as jsonlib
+import os
+import re
 import signal
+import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import asdict
+from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Protocol
 
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+from rich.status import Status
 
+from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, connected, open_client, topology_of
 from cacheservice.cli.early_signals import exit_on_signals
-from cacheservice.cli.output import counted, fail
+from cacheservice.cli.output import (
+    DEFAULT_TARGET,
+    STOPPED,
+    Json,
+    Target,
+    counted,
+    fail,
+    print_json,
+    printable,
+    run,
+    split_targets,
+)
+from cacheservice.cli.tables import print_table
+from cacheservice.client import Client
+from cacheservice.clock import SystemClock
+from cacheservice.tools.importers.addresses import memcached_servers, redis_address
+from cacheservice.tools.importers.copier import Copier
+from cacheservice.tools.importers.importer import Importer, ResumeFile, batch_keys
 from cacheservice.tools.importers.key_rules import KeyRules
-from cacheservice.tools.importers.resume_file import ResumeFile
-from cacheservice.tools.importers.source import Position
+from cacheservice.tools.importers.source import Position, ReportingSource, Selects, SourceFailed
 from cacheservice.tools.importers.tally import KeyTally
+from cacheservice.tools.importers.writer import EntryWriter
+from cacheservice.v1.admin_pb2 import StatsRequest
+
+if TYPE_CHECKING:
+    from cacheservice.tools.importers.mirror import Mirror
+
+_CLIENT_TIMEOUT_SECONDS: Final = 10.0
+_SOURCE: Final = "SOURCE"
+_SERVERS: Final = "A server is given as redis://HOST:PORT, rediss://HOST:PORT or memcached://HOST:PORT."
+
+_SHOWN_SECONDS = 0.25
+"""How often the line on a terminal changes."""
+
+_NODES = "HOST:PORT of one node, or of several separated by commas."
 
 ENTRY_RATE: Final = typer.Option("--rate", min=1, help="Maximum number of entries a second.")
 MatchOption = Annotated[
@@ -39,10 +79,364 @@ ResumeOption = Annotated[
     typer.Option("--resume", help="Go on from the position in this file, and keep it up to date."),
 ]
 
-STOPPED: Final = "stopped before the end: run it again to go on"
-
 _SAVE_SECONDS: Final = 1.0
 """How often the position is written to the file of --resume."""
+
+
+@connected
+def import_(
+    source: Annotated[
+        str,
+        typer.Argument(
+            help="redis://HOST:PORT/DATABASE (also for Valkey; rediss:// with TLS),"
+            " memcached://HOST:PORT,HOST:PORT, or the path of an RDB file, an AOF or an appendonlydir"
+            " (- for the standard input).",
+        ),
+    ],
+    match: MatchOption = None,
+    rename: MapOption = None,
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Replace entries that the cluster already has.")
+    ] = False,
+    rate: Annotated[int | None, ENTRY_RATE] = None,
+    resume: ResumeOption = None,
+    database: Annotated[
+        int | None, typer.Option("--database", min=0, help="The Redis database to take from a file (0).")
+    ] = None,
+    partial: Annotated[
+        bool,
+        typer.Option(
+            "--partial", help="Only warn if the source is or may be a part of the data, as a shard's file is."
+        ),
+    ] = False,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Import entries with their times to live from Redis, Valkey or memcached, while all of them are in use.
+
+    Entries that the cluster already has are kept. The exit code is 1 if something was left out or not
+    read, or if it was stopped.
+    """
+    rules = key_rules(match, rename)
+    name, opened, database = _opened(source, rules.selects, batch_keys(rate), database)
+    try:
+        run(topology_of(target))
+        file = None if resume is None else ResumeFile(resume, [name, database or 0, match, rename, overwrite])
+        position, tally = begun(file)
+    except typer.Exit:
+        opened.close()
+        raise
+    client = open_client(split_targets(target), timeout=_CLIENT_TIMEOUT_SECONDS)
+    writer = EntryWriter(client, SystemClock(), overwrite=overwrite)
+    importer = Importer(opened, writer, rules, start=position, tally=tally, rate=rate)
+
+    async def work() -> None:
+        async with client:
+            await run_transfer("import", importer, file, opened.progress, show=not json)
+        if file is not None and not importer.is_stopped:
+            file.remove()
+
+    began = time.monotonic()
+    problems: list[str] = []
+    try:
+        run(work())
+    except SourceFailed as error:
+        problems.append(f"{name}: {error}")
+    except OSError as error:
+        problems.append(f"--resume: {error.strerror}")
+    except typer.Exit:
+        if tally.total:
+            print_tally(
+                tally, opened.other_databases, time.monotonic() - began, json, ["the cluster has failed"]
+            )
+        raise
+    has_begun = not problems or tally.total
+    if importer.is_stopped:
+        problems.append(STOPPED)
+    elif tally.lacking and not problems:
+        problems.append(f"{counted(tally.lacking, 'key')} of {tally.total:,} could not be imported")
+    gaps, warnings = list(opened.gaps), list(opened.warnings)
+    # Whoever names a database wants no other one, unless the named one is empty.
+    if opened.other_databases and (database is None or not tally.total):
+        how = "in the address, as in redis://HOST:PORT/0" if "://" in name else "with --database"
+        gaps.append(f"{unread_databases(opened.other_databases)}: name the one to import {how}")
+    (warnings if partial else problems).extend(gaps)
+    if has_begun:
+        print_tally(tally, opened.other_databases, time.monotonic() - began, json, problems, warnings)
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    if problems:
+        fail("\nerror: ".join(problems))
+
+
+def print_tally(
+    tally: KeyTally,
+    other_databases: Mapping[int, int],
+    seconds: float,
+    as_json: bool,
+    problems: Sequence[str] = (),
+    warnings: Sequence[str] = (),
+) -> None:
+    """Prints what became of the keys. Only JSON includes `problems` and `warnings`."""
+    if as_json:
+        figures = {"other_databases": dict(other_databases), "seconds": round(seconds, 3)}
+        verdict = {"complete": not problems, "problems": list(problems), "warnings": list(warnings)}
+        print_json({**tally.as_json(), **figures, **verdict})
+        return
+    rows: list[tuple[str, int, str]] = [
+        ("imported", tally.imported, "-"),
+        ("kept, as the cluster had them already", tally.kept, "-"),
+        ("expired, removed or invalidated at the source", tally.gone, "-"),
+        ("not selected", tally.not_selected, "-"),
+        *((f"left out: {reason}", named.count, named.example) for reason, named in tally.left_out.items()),
+        *(
+            (f"imported without their {what}", named.count, named.example)
+            for what, named in tally.incomplete.items()
+        ),
+        *(
+            (f"in database {database}, which was not read", count, "-")
+            for database, count in other_databases.items()
+        ),
+    ]
+    print_table(("keys", "number", "for example"), [row for row in rows if row[1]] or rows[:1])
+
+
+class _Opened(NamedTuple):
+    name: str
+    """For messages and files: it has no password."""
+    source: ReportingSource
+    database: int | None
+    """None unless the operator has named one."""
+
+
+def _opened(source: str, selects: Selects, page: int, database: int | None) -> _Opened:
+    """Returns the source. Exits with code 2 if it is none, or if the packages for it are missing."""
+    scheme, separator, rest = source.partition("://")
+    scheme = scheme.lower()
+    clock = SystemClock()
+    try:
+        if not separator:
+            from cacheservice.tools.importers.redis_files import FileSource
+
+            return _Opened(source, FileSource(Path(source), selects, clock, page, database or 0), database)
+        if database:
+            raise typer.BadParameter(
+                "it is for files; for a server it is part of the address, as in redis://HOST:PORT/3",
+                param_hint="--database",
+            )
+        if scheme in ("redis", "rediss"):
+            from cacheservice.tools.importers.redis_server import RedisSource
+
+            name, named = redis_address(source)
+            server = RedisSource(source, selects, clock, page, os.environ.get("REDISCLI_AUTH"))
+            return _Opened(name, server, database if named is None else named)
+        if scheme == "memcached":
+            from cacheservice.tools.importers.memcached import MemcachedSource
+
+            return _Opened(source, MemcachedSource(memcached_servers(rest), selects, clock, page), None)
+    except SourceFailed as error:
+        if os.path.exists(source):
+            fail(f"{source}: {error}")
+        # What is no file may be a misspelt address.
+        shown = source if re.fullmatch(r"[\w./~-]*", source) else _SOURCE
+        fail(f"{shown}: {error}\n{_SERVERS}", code=2)
+    except ModuleNotFoundError as error:
+        fail(f"{error.name} is missing: pip install 'cacheservice[import]'", code=2)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint=_SOURCE) from None
+    shown = f"{scheme}://" if re.fullmatch(r"[a-z+-]+", scheme) else "its scheme"
+    raise typer.BadParameter(f"{shown} is not known. {_SERVERS}", param_hint=_SOURCE)
+
+
+@connected
+def mirror(
+    source: Annotated[
+        str, typer.Argument(help="redis://HOST:PORT/DATABASE (also for Valkey; rediss:// with TLS).")
+    ],
+    match: MatchOption = None,
+    rename: MapOption = None,
+    rate: Annotated[int | None, ENTRY_RATE] = None,
+    interval: Annotated[
+        float, typer.Option("--interval", min=0.1, max=3_600, help="Seconds between two reports.")
+    ] = 10.0,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Import the entries of Redis or Valkey, and follow their changes until Ctrl-C.
+
+    What changes there replaces what the cluster has. The exit code is 1 if the cluster lacks something at the
+    end, or if that is not known.
+    """
+    rules = key_rules(match, rename)
+    try:
+        name, database = redis_address(source)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="SOURCE") from None
+    run(topology_of(target))  # Nothing is opened if no node answers.
+    began = time.monotonic()
+
+    async def work() -> Mirror:
+        from cacheservice.tools.importers.mirror import Mirror
+
+        async with open_client(split_targets(target), timeout=_CLIENT_TIMEOUT_SECONDS) as client:
+            password = os.environ.get("REDISCLI_AUTH")
+            made = Mirror(source, client, rules, password=password, rate=rate, tell=lambda what: tell(what))
+            tell = partial(_print_mirror_status, made, json)
+            stop_on_signals(made.stop)
+            running = asyncio.create_task(made.run())
+            with _status(json) as status:
+                pause = interval if status is None else _SHOWN_SECONDS
+                while not (await asyncio.wait([running], timeout=pause))[0]:
+                    if status is None:
+                        tell("")
+                    else:
+                        status.update(_mirror_status_line(made))
+            await running
+            if json:
+                tell("")
+            return made
+
+    try:
+        done = run(work())
+    except SourceFailed as error:
+        fail(f"{name}: {error}")
+    except ModuleNotFoundError as error:
+        fail(f"{error.name} is missing: pip install 'cacheservice[import]'", code=2)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="SOURCE") from None
+    tally = done.tally
+    if not json:
+        print_tally(tally, done.other_databases, time.monotonic() - began, as_json=False)
+    problems: list[str] = []
+    if not done.is_complete:
+        reason = f": {done.problem}" if done.problem else ""
+        problems.append(f"stopped before the cluster had everything{reason}")
+    elif tally.lacking:
+        problems.append(f"{counted(tally.lacking, 'key')} could not be copied")
+    if done.other_databases and database is None:
+        problems.append(f"{unread_databases(done.other_databases)}: name the one to follow, as in {name}/0")
+    if problems:
+        fail("\nerror: ".join(problems))
+
+
+def _status(as_json: bool) -> AbstractContextManager[Status | None]:
+    """Shows a line that changes, if the output is a terminal."""
+    console = Console()
+    return console.status("") if console.is_terminal and not as_json else nullcontext()
+
+
+def _print_mirror_status(mirror: Mirror, as_json: bool, event: str) -> None:
+    """Prints what has happened, or how far the mirror is if `event` is empty."""
+    time = datetime.now().astimezone()
+    if not as_json:
+        print(time.strftime("%H:%M:%S.%f")[:-3], event or _mirror_status_line(mirror), flush=True)
+        return
+    tally, lag = mirror.tally, mirror.lag_seconds
+    report = {
+        "time": time.isoformat(),
+        "state": mirror.state,
+        "problem": mirror.problem and str(mirror.problem),
+        "lag_seconds": None if lag is None else round(lag, 3),
+        "written": tally.imported,
+        "removed": tally.gone,
+        "left_out": {reason: asdict(named) for reason, named in tally.left_out.items()},
+        "other_databases": mirror.other_databases,
+    }
+    print(jsonlib.dumps({**report, "event": event} if event else report, ensure_ascii=False), flush=True)
+
+
+def _mirror_status_line(mirror: Mirror) -> str:
+    tally, lag = mirror.tally, mirror.lag_seconds
+    parts = [mirror.state if mirror.state != "importing" else f"importing {mirror.imported_share():.0%}"]
+    if lag is not None:
+        parts.append(f"{lag:.1f} s behind")
+    parts += [f"{tally.imported:,} written", f"{tally.gone:,} removed"]
+    parts += [f"{named.count:,} left out ({reason})" for reason, named in tally.left_out.items()]
+    if mirror.other_databases:
+        parts.append(unread_databases(mirror.other_databases))
+    return ", ".join(parts) + (f": {mirror.problem}" if mirror.problem else "")
+
+
+@connected
+def copy(
+    source: Annotated[str, typer.Option("--from", help=f"The cluster that has the entries: {_NODES}")],
+    target: Annotated[str, typer.Option("--to", help=f"The cluster that gets them: {_NODES}")],
+    prefix: Annotated[str, typer.Option("--prefix", help="Copy only keys that begin with this.")] = "",
+    rate: Annotated[int | None, ENTRY_RATE] = None,
+    resume: ResumeOption = None,
+    json: Json = False,
+) -> None:
+    """Copy entries with their times to live and tags to another cluster, while both are in use.
+
+    A newer entry in the target is kept. The exit code is 1 if entries may be missing, or if it was stopped.
+    """
+    sources, targets = split_targets(source, "--from"), split_targets(target, "--to")
+    file = None if resume is None else ResumeFile(resume, [source, target, prefix])
+    position, tally = begun(file)
+
+    async def work() -> Copier:
+        async with (
+            open_client(sources, timeout=_CLIENT_TIMEOUT_SECONDS) as old,
+            open_client(targets, timeout=_CLIENT_TIMEOUT_SECONDS) as new,
+        ):
+            await _check_differ(old, new)
+            copier = Copier(old, new, prefix, start=position, tally=tally, rate=rate)
+            total = None if prefix else await _entries_of(old)
+
+            def done() -> float:
+                return min(1.0, copier.tally.total / total) if total else 0.0
+
+            await run_transfer("copy", copier, file, done, show=not json)
+            return copier
+
+    began = time.monotonic()
+    copier = run(work(), "--from or --to")
+    _print_copied(copier, time.monotonic() - began, json)
+    if not copier.is_complete:
+        fail(STOPPED)
+    if file is not None:
+        file.remove()
+    if copier.unreachable or copier.tally.lacking:
+        fail("entries may be missing: run it again")
+
+
+async def _check_differ(old: Client, new: Client) -> None:
+    """Exits with code 2 if both are clients of the same cluster. Raises an error if one does not answer."""
+    members = [
+        {(member.node_id, member.address) for member in (await client.nodes.topology()).members}
+        for client in (old, new)
+    ]
+    if members[0] & members[1]:
+        fail("--from and --to are the same cluster", code=2)
+
+
+async def _entries_of(client: Client) -> int | None:
+    """Returns about how many entries the cluster has; None if a node does not tell."""
+    topology = await client.nodes.topology()
+    request = StatsRequest()
+    found, silent = await AllNodes(client, topology).ask(
+        topology, lambda node: node.Stats(request, timeout=TIMEOUT_SECONDS)
+    )
+    if silent:
+        return None
+    return sum(answer.entries for answer in found.values()) // min(topology.replication_factor, len(found))
+
+
+def _print_copied(copier: Copier, seconds: float, as_json: bool) -> None:
+    tally = copier.tally
+    if as_json:
+        missing = {reason: asdict(named) for reason, named in tally.left_out.items()}
+        counts = {"copied": tally.imported, "kept": tally.kept, "missing": missing}
+        print_json({**counts, "unreachable": copier.unreachable, "seconds": round(seconds, 3)})
+    else:
+        print(
+            f"copied {counted(tally.imported, 'entry', 'entries')} in {seconds:.1f} s,"
+            f" {tally.kept:,} were up to date"
+        )
+    for reason, named in tally.left_out.items():
+        print(f"{named.count:,} not copied, such as {printable(named.example)}: {reason}", file=sys.stderr)
+    for node_id in copier.unreachable:
+        print(f"{node_id} could not be reached; some of its entries may be missing", file=sys.stderr)
 
 
 class EntryTransfer(Protocol):

@@ -14,9 +14,8 @@ from typing import NoReturn
 
 from pydantic import ValidationError
 
-from cacheservice.cli.serve import problems, run_node
+from cacheservice.cli.serve import WorkerConfig, problems, run_node
 from cacheservice.cli.supervisor import HOPELESS
-from cacheservice.cli.workers import WorkerConfig
 from cacheservice.errors import NodeIdTaken
 from cacheservice.persistence.inventory import UnusableFiles
 from cacheservice.server.process.memory import settle_allocator

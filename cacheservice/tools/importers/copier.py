@@ -34,9 +34,9 @@ from cacheservice.errors import (
     Unavailable,
     WrongKind,
 )
-from cacheservice.tools.importers.leases import release_leases
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
+from cacheservice.tools.importers.writer import release_leases
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import time
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from pathlib import Path
+from queue import SimpleQueue
+from threading import Thread
+from typing import Final, TypeVar
 
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.values.keys import checked_key
@@ -19,7 +26,6 @@ from cacheservice.tools.importers.source import (
     SourceFailed,
     SourceValue,
 )
-from cacheservice.tools.importers.source_thread import ImportStopped, SourceThread
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.writer import EntryWriter, Postponed
 
@@ -32,6 +38,13 @@ BEING_LOADED: Final = "a service was loading the value"
 
 _BATCHES_A_SECOND: Final = 10
 """How often there is a batch at least, with a rate."""
+
+LAST_SECONDS: Final = 3.0
+"""How long a source may take for an answer once nobody wants to go on."""
+CLOSE_SECONDS: Final = 0.2
+_LOOK_SECONDS: Final = 0.05
+
+T = TypeVar("T")
 
 
 def batch_keys(rate: float | None) -> int:
@@ -172,3 +185,109 @@ def _give_up(postponed: Postponed, tally: KeyTally) -> None:
         if isinstance(error, CacheServiceError):
             raise error
         tally.leave_out(BEING_LOADED, key)
+
+
+class ImportStopped(Exception):
+    """The import was stopped before the nodes had taken everything, or the source had answered."""
+
+
+class SourceThread:
+    """Does one thing after the other.
+
+    Unlike the thread of an executor, it does not keep the process from ending while a server does not answer.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._is_started = False
+        self._works: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._begun = 0.0
+        """When the latest work began, by time.monotonic."""
+        self._stopped_at: float | None = None
+
+    def stop(self) -> None:
+        """From now on, `run` does not wait for a source that does not answer."""
+        if self._stopped_at is None:
+            self._stopped_at = time.monotonic()
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Returns its result. After `stop`, raises ImportStopped if that takes more than LAST_SECONDS."""
+        working = self._begin(work)
+        try:
+            while not (await asyncio.wait((working,), timeout=_LOOK_SECONDS))[0]:
+                if self._is_stuck:
+                    raise ImportStopped
+            return working.result()
+        finally:
+            working.cancel()
+
+    async def close(self, last: Callable[[], object]) -> None:
+        """Does the last thing, and ends the thread, as soon as the source lets it."""
+        closing = self._begin(last)
+        self._works.put(None)
+        await asyncio.wait((closing,), timeout=CLOSE_SECONDS)
+        closing.cancel()
+
+    @property
+    def _is_stuck(self) -> bool:
+        since = self._stopped_at
+        return since is not None and time.monotonic() - max(since, self._begun) > LAST_SECONDS
+
+    def _begin(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        done: Future[T] = Future()
+
+        def do() -> None:
+            if done.set_running_or_notify_cancel():
+                self._begun = time.monotonic()
+                try:
+                    done.set_result(work())
+                except Exception as error:
+                    done.set_exception(error)
+
+        self._works.put(do)
+        if not self._is_started:
+            self._is_started = True
+            Thread(target=self._run, name=self._name, daemon=True).start()
+        return asyncio.wrap_future(done)
+
+    def _run(self) -> None:
+        while work := self._works.get():
+            work()
+
+
+class ResumeFile:
+    """The file at `path`, which exists from the first `write` until that is finished."""
+
+    def __init__(self, path: Path, options: Sequence[object]) -> None:
+        """`options` tell one run from another: with others, the file must not be used."""
+        self._path = path
+        self._options = list(options)
+
+    def read(self) -> tuple[Position, KeyTally] | None:
+        """Returns None if there is no file, or if its run did not get far enough to have a position.
+
+        Raises ValueError if it is the file of something else.
+        """
+        try:
+            found = json.loads(self._path.read_bytes())
+            options, position, tally = found["options"], found["position"], KeyTally.from_json(found["tally"])
+        except FileNotFoundError:
+            return None
+        except (KeyError, TypeError, ValueError):
+            raise ValueError(f"{self._path} was not written by this command") from None
+        if position is None:
+            return None
+        if options != self._options:
+            # They are not quoted: earlier versions have left passwords in them.
+            raise ValueError(f"{self._path} belongs to a run with other options: name another file")
+        return position, tally
+
+    def write(self, position: Position | None, tally: KeyTally) -> None:
+        """Replaces the file, so that whoever is killed meanwhile leaves the previous one."""
+        found = {"options": self._options, "position": position, "tally": tally.as_json()}
+        new = self._path.with_name(f"{self._path.name}.new")
+        new.write_text(json.dumps(found))
+        os.replace(new, self._path)
+
+    def remove(self) -> None:
+        self._path.unlink(missing_ok=True)

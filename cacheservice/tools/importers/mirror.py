@@ -12,27 +12,36 @@ a time, and then they all rest for as long as that has taken. So they get half o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+import secrets
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
 from cacheservice.client import Client
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.cluster.placement import is_in_ring
-from cacheservice.clock import SystemClock
-from cacheservice.errors import CacheServiceError
-from cacheservice.tools.importers.importer import GIVE_UP_SECONDS, Importer, batch_keys
+from cacheservice.clock import Clock, SystemClock
+from cacheservice.errors import CacheServiceError, Unavailable
+from cacheservice.tools.importers.copier import answered
+from cacheservice.tools.importers.importer import (
+    GIVE_UP_SECONDS,
+    Importer,
+    ImportStopped,
+    SourceThread,
+    batch_keys,
+)
 from cacheservice.tools.importers.key_rules import KeyRules
-from cacheservice.tools.importers.mirror_writer import MirrorWriter
-from cacheservice.tools.importers.pending_keys import PendingKeys
 from cacheservice.tools.importers.redis_server import RedisSource
 from cacheservice.tools.importers.redis_stream import ReplicationStream
 from cacheservice.tools.importers.source import MAX_BATCH_KEYS, SourceFailed, SourceRefused, SourceStale
-from cacheservice.tools.importers.source_thread import ImportStopped, SourceThread
 from cacheservice.tools.importers.tally import KeyTally
+from cacheservice.tools.importers.writer import TRANSIENT, EntryWriter, Postponed, ReadSource
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import from_status
 
 MAX_PENDING: Final = 1_000_000
 """Number of keys to copy beyond which no more changes are read. The server then keeps them, up to its own
@@ -402,3 +411,153 @@ class Mirror:
         """Whether the cluster has everything that has changed before this offset."""
         is_there = self.is_connected and self.is_whole and not self._is_emptied
         return is_there and self._pending.copied_up_to(self._heard_up_to) >= offset
+
+
+class _Pending(NamedTuple):
+    offset: int
+    has_value: bool
+
+
+class PendingKeys:
+    """Each key once, in the order of their first changes. Offsets are those of the source's stream.
+
+    Keys that take long to copy can be put off. They then wait in a queue of their own.
+    """
+
+    def __init__(self) -> None:
+        self._keys: dict[bytes, _Pending] = {}
+        self._put_off: dict[bytes, _Pending] = {}
+        self._taken: dict[bytes, _Pending] = {}
+
+    def __len__(self) -> int:
+        return len(self._keys) + len(self._put_off)
+
+    @property
+    def has_new(self) -> bool:
+        """Whether there are keys that have not been put off."""
+        return bool(self._keys)
+
+    def add(self, keys: Mapping[bytes, bool], offset: int) -> None:
+        """Adds keys that have changed at `offset` or later, with what KeyChanges says of them."""
+        for key, has_value in keys.items():
+            queue = self._put_off if key in self._put_off else self._keys
+            before = queue.get(key)
+            if before is None:
+                queue[key] = _Pending(offset, has_value)
+            elif has_value and not before.has_value:
+                queue[key] = _Pending(before.offset, has_value)
+
+    def take(self, most: int, *, put_off: bool = False) -> dict[bytes, bool]:
+        """Takes the oldest out of one of the queues, which are being copied until `settle` is called."""
+        queue = self._put_off if put_off else self._keys
+        self._taken = dict(islice(queue.items(), most))
+        for key in self._taken:
+            del queue[key]
+        if not queue:
+            # Or each later call would skip the places of a backlog that is long gone.
+            queue.clear()
+        return {key: pending.has_value for key, pending in self._taken.items()}
+
+    def settle(self, put_off: Iterable[bytes] = ()) -> None:
+        """Notes that the keys that were taken are copied, but for those that are put off."""
+        later = set(put_off)
+        for key, pending in self._taken.items() if later else ():
+            if key in later:
+                again = self._keys.pop(key, pending)
+                self._put_off[key] = _Pending(pending.offset, pending.has_value or again.has_value)
+        self._taken = {}
+
+    def clear(self) -> None:
+        self._keys.clear()
+        self._put_off.clear()
+        self._taken = {}
+
+    def copied_up_to(self, end: int) -> int:
+        """Returns the offset before which all changes are copied, if the stream has been read up to `end`."""
+        queues = self._taken, self._put_off, self._keys
+        return min((next(iter(queue.values())).offset for queue in queues if queue), default=end)
+
+
+# Writes entries so that the cluster has them exactly as the source does: what the source lacks is removed.
+#
+# Entries written since `begin` have a tag of their own. So they can be told from what was written
+# before, by this process or an earlier one, and that can be removed if it has not come again. An entry that a
+# service has written itself has no such tag.
+
+
+class MirrorWriter(EntryWriter):
+    """Writes what one mirror brings."""
+
+    def __init__(self, client: Client, clock: Clock, name: str) -> None:
+        """`name` tells the mirror from others that write to the same cluster; at most 64 bytes long."""
+        super().__init__(client, clock, overwrite=True)
+        self._client = client
+        self._tags = f"mirror:{name}:"
+        self._tag = ""
+        self._left_out: set[str] = set()
+        # Otherwise a value could replace one that was read from the source after it.
+        self._turn = asyncio.Lock()
+
+    async def begin(self) -> None:
+        """Makes everything that was written so far old."""
+        async with self._turn:
+            self._tag = self._tags + secrets.token_hex(4)
+
+    async def remove_all(self) -> int:
+        """Removes everything that was written since `begin`. Returns the number of entries."""
+        async with self._turn:
+            tag, self._tag = self._tag, self._tags + secrets.token_hex(4)
+            return (await answered(lambda: self._client.invalidate_tag(tag))).removed
+
+    async def remove_old(self) -> int:
+        """Removes what was written before `begin` and not since. Returns the number of entries."""
+        tags = await answered(self._old_tags)
+        removed = [await answered(lambda tag=tag: self._client.invalidate_tag(tag)) for tag in tags]  # type: ignore[misc]
+        return sum(each.removed for each in removed)
+
+    async def write(self, keys: list[str], read: ReadSource, tally: KeyTally) -> Postponed:
+        """Writes the entries, and removes those that the source lacks, or that the cluster does not take."""
+        async with self._turn:
+            self._left_out.clear()
+            values = await read(keys)
+            now = self._clock.now_ms()
+            there = {key: value for key, value in values.items() if not value.has_expired(now)}
+            requests: list[pb.SetRequest] = []
+            for key, value in there.items():
+                if value.unfit:
+                    self._leave_out(key, value.unfit, tally)
+                else:
+                    requests.append(request := self._request(key, value, b"", now))
+                    request.tags.append(self._tag)
+            postponed = await self._store(requests, values, tally)
+            unwanted = [key for key in keys if key not in there or key in self._left_out]
+            return postponed | await self._remove(unwanted, tally)
+
+    async def _remove(self, keys: Sequence[str], tally: KeyTally) -> Postponed:
+        if not keys:
+            return {}
+        batch = pb.BatchDeleteRequest(keys=keys)
+        try:
+            answer = await self._nodes.call(
+                lambda node, timeout: node.cache.BatchDelete(batch, timeout=timeout), repeatable=True
+            )
+        except TRANSIENT as error:
+            return dict.fromkeys(keys, error)
+        postponed: Postponed = {}
+        for key, result in zip(keys, answer.results, strict=True):
+            if result.HasField("error"):
+                self._refused(key, from_status(result.error), tally, postponed)
+            elif result.response.outcome == pb.DELETE_OUTCOME_DELETED:
+                tally.gone += 1
+        return postponed
+
+    async def _old_tags(self) -> set[str]:
+        scan = self._client.scan()
+        tags = {tag async for entry in scan for tag in entry.tags if tag.startswith(self._tags)}
+        if scan.unreachable:
+            raise Unavailable(f"{', '.join(scan.unreachable)} did not answer")
+        return tags - {self._tag}
+
+    def _leave_out(self, key: str, reason: str, tally: KeyTally) -> None:
+        super()._leave_out(key, reason, tally)
+        self._left_out.add(key)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -34,6 +35,15 @@ _QUOTED_ARGUMENTS: Final = re.compile(r",? with args beginning with.*", re.DOTAL
 AnyRedis = Any
 """A redis.Redis, whose types are those of its asyncio variant, too."""
 Command = tuple[str | bytes, ...]
+
+SLOTS: Final = 16_384
+
+_PING_SECONDS: Final = 10
+"""How often a primary pings its replicas by default (`repl-ping-replica-period`)."""
+_LATE_SECONDS: Final = 2
+_MAX_DATABASES: Final = 1_024
+"""Number of databases that are tried one by one at most."""
+_ASK_THE_PRIMARY: Final = "give the user the right +info, or name the primary"
 
 
 def redis_client(url: str, password: str | None, **instead: Any) -> AnyRedis:
@@ -137,3 +147,119 @@ def _reply(connection: Any) -> Any:
         return connection.read_response()
     except redis.ResponseError as error:
         return error
+
+
+# What a Redis or Valkey server tells about itself: its role, its other databases, the shards of its cluster.
+#
+# Managed services often forbid INFO, so each question has another way to an answer where one exists.
+
+
+@dataclass(frozen=True, slots=True)
+class ServerStatus:
+    info: Mapping[str, str]
+    """The fields of INFO; empty if the server does not allow it."""
+    is_cluster: bool
+    doubt: str = ""
+    """Why it is not known whether the server's data is current."""
+
+    @property
+    def databases(self) -> dict[int, int]:
+        """Number of keys in each database that has some, according to INFO."""
+        return {
+            int(name[2:]): int(value.partition(",")[0].removeprefix("keys="))
+            for name, value in self.info.items()
+            if name.startswith("db") and name[2:].isdecimal()
+        }
+
+
+def status_of(client: AnyRedis) -> ServerStatus:
+    """Raises SourceStale if the server's data is known not to be current, and SourceFailed for a Sentinel."""
+    if (text := if_allowed(client, "INFO")) is None:
+        return _without_info(client)
+    lines = text.decode(errors="replace").splitlines()
+    info = {name: value for name, colon, value in (line.partition(":") for line in lines) if colon}
+    _refuse_sentinel(info.get("redis_mode") or info.get("server_mode"))
+    if "1" in (info.get("loading"), info.get("async_loading")):
+        raise SourceStale(LOADING)
+    if info.get("master_sync_in_progress") == "1":
+        raise SourceStale("the server is a replica that is still receiving the data of its primary")
+    if info.get("master_link_status", "up") != "up":
+        raise SourceStale(CUT_OFF)
+    # A replica calls its link "up" until `repl-timeout` is over, a minute by default.
+    silent = int(info.get("master_last_io_seconds_ago", 0)) - _LATE_SECONDS
+    if silent > _PING_SECONDS and silent > _ping_seconds(client):
+        raise SourceStale("the server is a replica whose primary has fallen silent")
+    return ServerStatus(info, info.get("cluster_enabled") == "1")
+
+
+def other_databases(client: AnyRedis, status: ServerStatus) -> dict[int, int] | None:
+    """Returns the number of keys in each other database that has some; None if the server does not tell."""
+    counts = status.databases if status.info else _tried_databases(client)
+    if counts is None:
+        return None
+    return {number: count for number, count in counts.items() if count and number != database_of(client)}
+
+
+def shards_of(client: AnyRedis) -> dict[tuple[str, int], set[int]]:
+    """Returns the slots of each primary of a cluster, by its host and port."""
+    [ranges] = answers(client, [("CLUSTER", "SLOTS")])
+    if isinstance(ranges, Exception):
+        if is_refusal(ranges):
+            raise SourceFailed(
+                f"the cluster's other shards cannot be found, as {refusal('CLUSTER SLOTS', ranges)}"
+            )
+        raise ranges
+    own = client.get_connection_kwargs().get("host", "localhost")
+    shards: dict[tuple[str, int], set[int]] = {}
+    for first, last, (host, port, *_), *_ in ranges:
+        shards.setdefault((host.decode() if host else own, port), set()).update(range(first, last + 1))
+    return shards
+
+
+def is_migrating(client: AnyRedis) -> bool:
+    """Whether a primary is known to be handing over the keys of a slot to another one."""
+    return b"->-" in (if_allowed(client, "CLUSTER", "NODES") or b"")
+
+
+def _without_info(client: AnyRedis) -> ServerStatus:
+    """HELLO needs no right. It tells the mode and the role, but nothing of a replica's link."""
+    hello = if_allowed(client, "HELLO", "2") or []
+    fields = dict(zip(hello[::2], hello[1::2], strict=True))
+    mode = fields.get(b"mode", b"").decode()
+    _refuse_sentinel(mode)
+    doubt = ""
+    if not fields:
+        doubt = "the server allows neither INFO nor HELLO, so it may be one of several shards, or stale"
+    elif mode != "cluster" and fields.get(b"role") != b"master":
+        if (role := if_allowed(client, "ROLE")) is None:
+            doubt = f"the server is a replica, and may be cut off from its primary: {_ASK_THE_PRIMARY}"
+        elif role[0] != b"master" and role[3] != b"connected":
+            raise SourceStale(CUT_OFF)
+    return ServerStatus({}, mode == "cluster", doubt)
+
+
+def _refuse_sentinel(mode: str | None) -> None:
+    if mode == "sentinel":
+        raise SourceFailed(
+            "this is a Sentinel, which has no entries: name the server that"
+            " SENTINEL GET-MASTER-ADDR-BY-NAME returns, or one of its replicas"
+        )
+
+
+def _ping_seconds(client: AnyRedis) -> int:
+    """Returns the replica's own setting, which is usually that of its primary."""
+    setting = if_allowed(client, "CONFIG", "GET", "repl-ping-replica-period")
+    return int(setting[1]) if setting else _PING_SECONDS
+
+
+def _tried_databases(client: AnyRedis) -> dict[int, int] | None:
+    counts: dict[int, int] = {}
+    back = ("SELECT", str(database_of(client)))
+    for number in range(_MAX_DATABASES):
+        selected, count, _ = answers(client, [("SELECT", str(number)), ("DBSIZE",), back])
+        if isinstance(selected, Exception):
+            return None if is_refusal(selected) and "cluster mode" not in str(selected) else counts
+        if isinstance(count, Exception):
+            return None
+        counts[number] = count
+    return None

@@ -22,13 +22,28 @@ from typing import Any, BinaryIO, Final, NamedTuple
 from xxhash import xxh3_64
 
 from cacheservice.clock import Clock
-from cacheservice.tools.importers.aof_keyspace import InBase, Keyspace, LeftOut, StoredKey
-from cacheservice.tools.importers.aof_reader import AofReader, listed_files, manifest_of
+from cacheservice.tools.importers.aof import (
+    AofReader,
+    AofReplay,
+    InBase,
+    Keyspace,
+    LeftOut,
+    StoredKey,
+    listed_files,
+    manifest_of,
+)
 from cacheservice.tools.importers.packing import Unfit
-from cacheservice.tools.importers.rdb_collections import packed_elements, read_elements
-from cacheservice.tools.importers.rdb_file import RdbLayout, check, has_title, keys_of
-from cacheservice.tools.importers.rdb_reader import RdbReader, UnreadableRdb
-from cacheservice.tools.importers.rdb_shapes import skip
+from cacheservice.tools.importers.rdb import (
+    RdbLayout,
+    RdbReader,
+    UnreadableRdb,
+    check,
+    has_title,
+    keys_of,
+    packed_elements,
+    read_elements,
+    skip,
+)
 from cacheservice.tools.importers.source import (
     MAX_BATCH_BYTES,
     KeyBatch,
@@ -199,9 +214,6 @@ class FileSource:
 
     def _replayed(self, layout: RdbLayout | None, files: list[tuple[str, BinaryIO]]) -> Iterator[_FileKey]:
         """`layout` is that of the RDB data with which the first file begins, if it does."""
-        # It needs the packages for servers, too.
-        from cacheservice.tools.importers.aof_replay import AofReplay
-
         base = files[0][1]
         base.seek(layout.start if layout else 0)
         reader = RdbReader(base, piece_bytes=_HEAD_BYTES)

@@ -8,9 +8,13 @@ instead of asking their database.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 
 from cacheservice.client import Client
+from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.client.many import parts
 from cacheservice.clock import Clock
 from cacheservice.errors import (
     AnswerTooLarge,
@@ -23,7 +27,6 @@ from cacheservice.errors import (
     WrongKind,
 )
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.tools.importers.leases import release_leases
 from cacheservice.tools.importers.source import SourceValue
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.v1 import cache_pb2 as pb
@@ -39,6 +42,8 @@ ABOVE_MESSAGE = "entry is larger than a message to the nodes may be (max_message
 TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
 """Errors of nodes that may do tomorrow what they do not do today."""
 _NO_TOKEN = b""
+
+_RELEASED_AT_A_TIME = 32
 
 
 class EntryWriter:
@@ -176,3 +181,18 @@ class EntryWriter:
 
     def _leave_out(self, key: str, reason: str, tally: KeyTally) -> None:
         tally.leave_out(reason, key)
+
+
+async def release_leases(nodes: Nodes, tokens: Mapping[str, bytes]) -> None:
+    """Gives leases back, so that nobody waits for them. If nodes do not answer, the leases expire."""
+
+    async def release(key: str, token: bytes) -> None:
+        request = pb.ReleaseLeaseRequest(key=key, lease_token=token)
+        await nodes.call(
+            lambda node, timeout: node.cache.ReleaseLease(request, timeout=timeout), repeatable=True
+        )
+
+    held = [(key, token) for key, token in tokens.items() if token]
+    with suppress(CacheServiceError):
+        for some in parts(held, _RELEASED_AT_A_TIME):
+            await asyncio.gather(*(release(key, token) for key, token in some))

@@ -8,7 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullLocator
 
-from cacheservice.tools.loadgen.curve import curve, ticks
+from cacheservice.tools.loadgen.histogram import curve, ticks
 from cacheservice.tools.loadgen.report import Report
 
 _COLOURS = {"get": "#0072b2", "set": "#d55e00", "delete": "#009e73"}

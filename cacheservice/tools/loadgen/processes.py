@@ -9,16 +9,18 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
+from pathlib import Path
 from types import FrameType
+from typing import NamedTuple
 
-from cacheservice.tools.loadgen.interval import Interval
-from cacheservice.tools.loadgen.machine import processors
 from cacheservice.tools.loadgen.plan import Plan, Share
-from cacheservice.tools.loadgen.report import Report
+from cacheservice.tools.loadgen.report import Interval, Report
 from cacheservice.tools.loadgen.worker import GO, STOP, Filling, Ready, work
 
 _POLL_SECONDS = 0.1
 _END_SECONDS = 5.0
+
+_STAT = Path("/proc/stat")
 
 
 class ProcessEnded(Exception):
@@ -167,3 +169,24 @@ def _receive(connection: Connection) -> Filling | Ready | Interval:
     except (EOFError, OSError):
         raise ProcessEnded("a process of the load generator ended early") from None
     return message
+
+
+class Processors(NamedTuple):
+    """Time since the machine started, summed over all CPUs, in clock ticks."""
+
+    busy: int
+    total: int
+
+
+def processors() -> Processors | None:
+    """Reads the CPU times from /proc/stat; returns None if they are not there in the format of Linux."""
+    try:
+        fields = _STAT.read_text().partition("\n")[0].split()
+    except OSError:
+        return None
+    if len(fields) < 9 or fields[0] != "cpu":
+        return None
+    # user nice system idle iowait irq softirq steal; the time of guests is included in user.
+    ticks = [int(field) for field in fields[1:9]]
+    total = sum(ticks)
+    return Processors(total - ticks[3] - ticks[4], total)

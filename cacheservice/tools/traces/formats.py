@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import gzip
+import io
 import logging
+import zlib
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Any, BinaryIO, Final
 
-from cacheservice.tools.traces.arc import ARC
-from cacheservice.tools.traces.cachelib import CACHELIB
-from cacheservice.tools.traces.files import DAMAGED, opened
+import zstandard
+
 from cacheservice.tools.traces.keys import KEYS
-from cacheservice.tools.traces.lirs import LIRS
 from cacheservice.tools.traces.memcached import MEMCACHED
-from cacheservice.tools.traces.oracle_general import ORACLE_GENERAL
 from cacheservice.tools.traces.redis import REDIS
 from cacheservice.tools.traces.request import Ignored, LogFormat, NotARequest, Request, lines_of, shown_line
-from cacheservice.tools.traces.twitter import TWITTER
+from cacheservice.tools.traces.research import ARC, CACHELIB, LIRS, ORACLE_GENERAL, TWITTER
 
 FORMATS: Final = {
     each.name: each for each in (KEYS, REDIS, MEMCACHED, ORACLE_GENERAL, TWITTER, CACHELIB, LIRS, ARC)
@@ -28,6 +29,12 @@ _MAX_KINDS: Final = 100
 """Number of kinds of Ignored that are counted separately."""
 
 _log = logging.getLogger(__name__)
+
+DAMAGED = (EOFError, OSError, UnicodeDecodeError, zlib.error, zstandard.ZstdError)
+"""What reading a file raises that is cut off or damaged."""
+
+_HEAD_BYTES = 1 << 16
+_CHUNK_BYTES = 1 << 16
 
 
 def read_trace(
@@ -89,3 +96,72 @@ def _first_strange_line(head: bytes) -> str:
         if not any(each.matches(line.encode()) for each in possible):
             return f", line {number}: {shown_line(line)}"
     return ""
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[tuple[bytes, BinaryIO]]:
+    """Opens a log. Yields its beginning, and the whole content.
+
+    It is read once from the beginning to the end, so `path` may be a pipe.
+    """
+    with path.open("rb") as raw:
+        content: BinaryIO
+        match path.suffix:
+            case ".zst":
+                content = io.BufferedReader(_ZstdFile(raw))
+            case ".gz":
+                content = io.BufferedReader(gzip.GzipFile(fileobj=raw))
+            case _:
+                content = raw
+        head = content.read(_HEAD_BYTES)
+        yield head, io.BufferedReader(_Joined(head, content), _CHUNK_BYTES)
+
+
+class _Joined(io.RawIOBase):
+    """What was read of a file already, followed by the rest."""
+
+    def __init__(self, head: bytes, rest: BinaryIO) -> None:
+        self._head = memoryview(head)
+        self._rest = rest
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        if not self._head:
+            return self._rest.readinto(buffer)  # type: ignore[attr-defined, no-any-return]
+        count = min(len(buffer), len(self._head))
+        buffer[:count] = self._head[:count]
+        self._head = self._head[count:]
+        return count
+
+
+class _ZstdFile(io.RawIOBase):
+    """The decompressed content of a .zst file with one or more frames. Raises EOFError if it is truncated."""
+
+    def __init__(self, raw: BinaryIO) -> None:
+        self._raw = raw
+        self._frame: zstandard.ZstdDecompressionObj | None = None
+        self._packed = b""
+        self._content = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while not self._content:
+            self._packed = self._packed or self._raw.read(_CHUNK_BYTES)
+            if not self._packed:
+                if self._frame is not None:
+                    raise EOFError("the file is cut off")
+                return 0
+            if self._frame is None:
+                self._frame = zstandard.ZstdDecompressor().decompressobj()
+            self._content = memoryview(self._frame.decompress(self._packed))
+            self._packed = self._frame.unused_data
+            if self._frame.eof:
+                self._frame = None
+        count = min(len(buffer), len(self._content))
+        buffer[:count] = self._content[:count]
+        self._content = self._content[count:]
+        return count

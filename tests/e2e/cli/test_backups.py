@@ -17,7 +17,7 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import Outcome, SyncClient
 from cacheservice.clock import SystemClock
-from cacheservice.tools.backups.file import (
+from cacheservice.tools.backups import (
     BackupPage,
     BackupReader,
     BackupWriter,
@@ -78,7 +78,7 @@ def of_three(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Result]:
         assert done.exit_code == 0, done.output
         cluster.nodes[2].kill()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("cacheservice.tools.backups.backup.SETTLE_SECONDS", 0)
+            patch.setattr("cacheservice.tools.backups.SETTLE_SECONDS", 0)
             failed = invoke("backup", path, "--overwrite", cluster=cluster)
     finally:
         cluster.kill()

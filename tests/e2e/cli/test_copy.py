@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from cacheservice.cli.main import app
 from cacheservice.client import Client, Outcome, SyncClient
 from cacheservice.tools.importers.copier import Copier
-from cacheservice.tools.importers.resume_file import ResumeFile
+from cacheservice.tools.importers.importer import ResumeFile
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2

@@ -85,7 +85,7 @@ def test_the_largest_values_come_first_with_the_nodes_that_hold_them(target: tup
 
 
 def test_stats_do_without_big_keys(target: tuple[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.cli.inspection._BIG_KEYS_SHOWN", 1_000_000)  # The nodes refuse that.
+    monkeypatch.setattr("cacheservice.cli.stats._BIG_KEYS_SHOWN", 1_000_000)  # The nodes refuse that.
     done = cli("stats", *target)
     assert done.exit_code == 0
     assert "the big keys of n1, n2 are missing" in done.stdout

@@ -148,7 +148,7 @@ def test_wrong_usage(node: NodeProcess, arguments: list[str], code: int, words: 
 
 def test_missing_packages_are_named(node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)
-    for name in ("mirror", "mirror_writer", "redis_commands", "redis_connection", "redis_stream"):
+    for name in ("mirror", "redis_connection", "redis_stream"):
         monkeypatch.delitem(sys.modules, f"cacheservice.tools.importers.{name}", raising=False)
     done = CliRunner().invoke(app, ["mirror", "redis://127.0.0.1:1", "--target", node.address])
     assert (done.exit_code, done.stdout) == (2, "")

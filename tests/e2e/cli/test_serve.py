@@ -12,15 +12,15 @@ from pathlib import Path
 import pytest
 from pydantic import ByteSize
 
-from cacheservice.cli.memory_limit import (
+from cacheservice.cli.serve import (
     KERNEL_FACTOR,
     MemoryTooSmall,
     container_limit,
     fitting_memory,
     process_bytes,
+    unknown_variables,
     with_memory,
 )
-from cacheservice.cli.variables import unknown_variables
 from cacheservice.server.config import MiB, Settings
 
 GiB = 1024 * MiB

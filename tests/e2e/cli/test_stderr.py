@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cacheservice import Client
-from cacheservice.cli.stderr import MAX_WAITING_BYTES, BackgroundWriter
+from cacheservice.cli.log import MAX_WAITING_BYTES, BackgroundWriter
 from cacheservice.errors import CacheServiceError
 from tests.e2e.processes import DEADLINE_SECONDS, free_port, wait_until
 
@@ -24,7 +24,7 @@ PORTS = 2
 @pytest.fixture(autouse=True)
 def _finish_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """In this process, `finish` returns only when the writer's thread has had its turn."""
-    monkeypatch.setattr("cacheservice.cli.stderr.EXIT_SECONDS", DEADLINE_SECONDS)
+    monkeypatch.setattr("cacheservice.cli.log.EXIT_SECONDS", DEADLINE_SECONDS)
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner, Result
 
-from cacheservice.cli.all_nodes import AllNodes
+from cacheservice.cli.connecting import AllNodes
 from cacheservice.cli.main import app
-from cacheservice.cli.top import ClusterReport, page, reports
+from cacheservice.cli.stats import ClusterReport, page, reports
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.v1.admin_pb2 import (

@@ -11,7 +11,7 @@ import kubernetes_validate
 import pytest
 
 from cacheservice.address import split_address
-from cacheservice.cli.memory_limit import with_memory
+from cacheservice.cli.serve import with_memory
 from cacheservice.server.auth.rules import Rules
 from cacheservice.server.config import MiB, Settings
 from cacheservice.server.readiness import LIVENESS, READINESS

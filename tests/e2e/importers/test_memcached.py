@@ -11,9 +11,13 @@ import pytest
 from cacheservice.address import split_address
 from cacheservice.clock import SystemClock
 from cacheservice.tools.importers.key_rules import KeyRules
-from cacheservice.tools.importers.memcached import CLIENT_FLAGS, SERVERS_DISAGREE, MemcachedSource
-from cacheservice.tools.importers.memcached_connection import MemcachedConnection
-from cacheservice.tools.importers.memcached_keys import ListedKeys
+from cacheservice.tools.importers.memcached import (
+    CLIENT_FLAGS,
+    SERVERS_DISAGREE,
+    ListedKeys,
+    MemcachedConnection,
+    MemcachedSource,
+)
 from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.tools.importers.tally import KeyTally
 from tests.e2e.importers.servers import MemcachedProcess

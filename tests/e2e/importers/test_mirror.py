@@ -17,9 +17,8 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.mirror import Mirror
-from cacheservice.tools.importers.redis_commands import KeyChanges, RedisCommands
 from cacheservice.tools.importers.redis_connection import redis_client
-from cacheservice.tools.importers.redis_stream import ReplicationStream
+from cacheservice.tools.importers.redis_stream import KeyChanges, RedisCommands, ReplicationStream
 from cacheservice.tools.importers.source import SourceFailed, SourceRefused
 from tests.e2e.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.e2e.importers.servers import RedisProcess

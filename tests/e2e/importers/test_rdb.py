@@ -14,8 +14,7 @@ from cacheservice.clock import ManualClock
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.lzf import decompress
-from cacheservice.tools.importers.rdb_file import check
-from cacheservice.tools.importers.rdb_reader import UnreadableRdb
+from cacheservice.tools.importers.rdb import UnreadableRdb, check
 from cacheservice.tools.importers.redis_files import FileSource
 from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.tools.importers.tally import KeyTally

@@ -10,9 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.tools.importers.packing import TOO_MANY, TOO_MANY_BYTES, Unfit
-from cacheservice.tools.importers.rdb_collections import COLLECTION_TYPES
-from cacheservice.tools.importers.rdb_reader import UnreadableRdb
-from cacheservice.tools.importers.redis_dump import dumped_value
+from cacheservice.tools.importers.rdb import COLLECTION_TYPES, UnreadableRdb, dumped_value
 from cacheservice.tools.importers.source import SourceValue
 from tests.e2e.importers.contents import Contents, unpacked
 

@@ -72,7 +72,7 @@ def aof(*commands: str) -> bytes:
 def test_an_aof_gives_what_its_server_has(
     logging_server: RedisProcess, tmp_path: Path, base: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cacheservice.tools.importers.aof_keyspace._CACHED_KEYS", 20)
+    monkeypatch.setattr("cacheservice.tools.importers.aof._CACHED_KEYS", 20)
     client, chosen, folder = logging_server.client, random.Random(7), tmp_path / "appendonlydir"
     client.config_set("aof-use-rdb-preamble", base)
     for turn in range(12):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from cacheservice.cli.workers import WorkerConfig, programs, settings_of_workers
+from cacheservice.cli.serve import WorkerConfig, programs, settings_of_workers
 from cacheservice.server.config import MiB, Settings
 from tests.certificates import Authority, settings_of
 

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import grpc
 import pytest
 
-from cacheservice.cli.all_nodes import AllNodes
+from cacheservice.cli.connecting import AllNodes
 from cacheservice.client import Client
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.tools.importers.pending_keys import PendingKeys
+from cacheservice.tools.importers.mirror import PendingKeys
 
 
 def test_a_key_that_is_put_off_waits_once_and_holds_the_offset_back() -> None:

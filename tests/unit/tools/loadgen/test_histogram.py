@@ -8,9 +8,15 @@ from math import ceil
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.tools.loadgen.curve import curve, ticks
-from cacheservice.tools.loadgen.histogram import LONGEST_MICROSECONDS, PERCENTILES, Histogram, cell
-from cacheservice.tools.loadgen.interval import Interval
+from cacheservice.tools.loadgen.histogram import (
+    LONGEST_MICROSECONDS,
+    PERCENTILES,
+    Histogram,
+    cell,
+    curve,
+    ticks,
+)
+from cacheservice.tools.loadgen.report import Interval
 
 PRECISION = 0.001
 MAX_CELLS = 57_601

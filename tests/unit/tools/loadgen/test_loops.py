@@ -8,9 +8,9 @@ from itertools import repeat
 import pytest
 
 from cacheservice.tools.loadgen.histogram import Histogram
-from cacheservice.tools.loadgen.interval import Interval
 from cacheservice.tools.loadgen.loops import ClosedLoop, Loop, OpenLoop
-from cacheservice.tools.loadgen.operations import LoadOperation
+from cacheservice.tools.loadgen.plan import LoadOperation
+from cacheservice.tools.loadgen.report import Interval
 from tests.simulation.virtual_time import run
 
 OPERATION: LoadOperation = ("get", ["k"], 0, 0.0)

@@ -10,9 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.tools.loadgen.operations import entries, entry_count, operations
-from cacheservice.tools.loadgen.plan import Plan, Share
-from cacheservice.tools.loadgen.trace import Trace
+from cacheservice.tools.loadgen.plan import Plan, Share, Trace, entries, entry_count, operations
 
 LOG = [("a", 5, 0.0, "get"), ("b", None, 2.0, "set"), ("a", 7, 0.0, "delete"), ("c", 9, 0.0, "get")]
 

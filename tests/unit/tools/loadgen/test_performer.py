@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from cacheservice.client import Client
-from cacheservice.tools.loadgen.clock import SystemPacingClock
-from cacheservice.tools.loadgen.interval import Interval
-from cacheservice.tools.loadgen.performer import Performer
+from cacheservice.tools.loadgen.loops import SystemPacingClock
+from cacheservice.tools.loadgen.report import Interval
+from cacheservice.tools.loadgen.worker import Performer
 
 
 async def test_a_failure_and_its_latency_are_in_the_same_interval() -> None:

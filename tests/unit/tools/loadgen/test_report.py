@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.errors import DeadlineExceeded
-from cacheservice.tools.loadgen.interval import Interval
-from cacheservice.tools.loadgen.report import Report
+from cacheservice.tools.loadgen.report import Interval, Report
 
 
 def interval(latencies: list[float], seconds: float = 1.0, kind: str = "get") -> Interval:

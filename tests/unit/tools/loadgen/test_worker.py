@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from cacheservice.tools.loadgen.interval import Interval
 from cacheservice.tools.loadgen.plan import Plan, Share
+from cacheservice.tools.loadgen.report import Interval
 from cacheservice.tools.loadgen.worker import GO, STOP, Filling, Ready, work
 from tests.e2e.processes import NodeProcess, wait_until
 

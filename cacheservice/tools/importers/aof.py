@@ -1,28 +1,31 @@
-"""Executes the commands of an AOF, as Redis does when it loads the file.
-
-An AOF has only commands that have changed something, so the conditions of a single write (SET NX, EXPIRE GT)
-have held. Nothing expires meanwhile: Redis logs a DEL for that.
-
-A command that is not implemented here makes the key that it writes LeftOut, until the key is replaced or
-removed. If that key is not known either, nothing in the file can be trusted, and the replay fails.
-"""
+"""Parses and replays the append-only files (AOF) of Redis and Valkey."""
 
 from __future__ import annotations
 
+import os
+import pickle
+import shlex
+import sqlite3
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import copy
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice, pairwise
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, BinaryIO, Final, NamedTuple
 
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS
-from cacheservice.tools.importers.aof_keyspace import Keyspace, LeftOut, StoredKey
 from cacheservice.tools.importers.packing import TOO_MANY, Unfit
-from cacheservice.tools.importers.rdb_collections import Hash, SortedSet
-from cacheservice.tools.importers.redis_commands import KNOWN_MODULES, WITHOUT_EFFECT
-from cacheservice.tools.importers.redis_dump import dumped_elements
+from cacheservice.tools.importers.rdb import Hash, SortedSet, dumped_elements
 from cacheservice.tools.importers.source import MAX_SOURCE_VALUE_BYTES, TOO_LARGE, SourceFailed
+
+_LINE_BYTES: Final = 1_024
+_MAX_MANIFEST_BYTES: Final = 1024 * 1024
+
+_CACHED_KEYS: Final = 10_000
+_CACHED_BYTES: Final = 32 * 1024 * 1024
+"""Size of the values and commands after which the values in memory are written to the file."""
 
 Arguments = Sequence[bytes]
 
@@ -41,6 +44,229 @@ _OF_STREAMS: Final = frozenset(
 )
 _OF_ARRAYS: Final = frozenset(b"ardel ardelrange arinsert armset arring arseek arset".split())
 _STORING: Final = frozenset({b"sort", b"georadius", b"georadiusbymember"})
+
+
+WITHOUT_EFFECT: Final = frozenset(
+    {b"ping", b"multi", b"exec", b"publish", b"spublish", b"function", b"script", b"replconf"}
+)
+"""Replicated commands that change no key."""
+KNOWN_MODULES: Final = (
+    b"json.",
+    b"bf.",
+    b"cf.",
+    b"cms.",
+    b"topk.",
+    b"tdigest.",
+    b"ts.",
+    b"vadd",
+    b"vrem",
+    b"vsetattr",
+)
+"""Prefixes of module commands that change only values of their own types. Others can change any key."""
+
+
+class AofReader:
+    """The commands of a file, from its current position on."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.incomplete_bytes = 0
+        """Size of the unfinished command or transaction at the end, once `commands` is exhausted."""
+        self._file = file
+        self._start = file.tell()
+        self._size = file.seek(0, os.SEEK_END)
+
+    def commands(self) -> Iterator[list[bytes]]:
+        """Yields the commands, except those of an unfinished transaction. Raises SourceFailed."""
+        complete = self._file.seek(self._start)
+        transaction: list[list[bytes]] | None = None
+        while command := self._command():
+            name = command[0].lower()
+            if name == b"multi":
+                transaction = []
+            elif transaction is not None and name != b"exec":
+                transaction.append(command)
+            else:
+                yield from [command] if transaction is None else transaction
+                transaction, complete = None, self._file.tell()
+        is_whole = command is not None and transaction is None
+        self.incomplete_bytes = 0 if is_whole else self._size - complete
+
+    def _command(self) -> list[bytes] | None:
+        """Returns an empty list at the end of the file, and None if the file ends within the command."""
+        line = self._file.readline(_LINE_BYTES)
+        while line.startswith(b"#") and line.endswith(b"\n"):  # An annotation, such as a timestamp.
+            line = self._file.readline(_LINE_BYTES)
+        if not line:
+            return []
+        if (count := self._number(line, b"*")) is None:
+            return None
+        if not count:
+            raise self._damaged()
+        command: list[bytes] = []
+        for _ in range(count):
+            size = self._number(self._file.readline(_LINE_BYTES), b"$")
+            if size is None or size + 2 > self._size - self._file.tell():
+                return None
+            command.append(self._file.read(size))
+            if self._file.read(2) != b"\r\n":
+                raise self._damaged()
+        return command
+
+    def _number(self, line: bytes, prefix: bytes) -> int | None:
+        if line.startswith(prefix) and line.endswith(b"\r\n") and line[1:-2].isdigit():
+            return int(line[1:-2])
+        if not line.endswith(b"\n") and self._file.tell() == self._size:
+            return None
+        raise self._damaged()
+
+    def _damaged(self) -> SourceFailed:
+        return SourceFailed(f"the file is damaged: it has no command before byte {self._file.tell()}")
+
+
+def manifest_of(path: Path) -> Path | None:
+    """Returns the manifest if the path is one, an appendonlydir, or the folder above that.
+
+    Raises SourceFailed for another folder.
+    """
+    if not path.is_dir():
+        return path if path.suffix == ".manifest" else None
+    for pattern in ("*.manifest", "*/*.manifest"):
+        found = [each for each in path.glob(pattern) if not each.name.startswith("temp-")]
+        if len(found) == 1:
+            return found[0]
+        if found:
+            raise SourceFailed(f"the folder has {len(found)} manifests: name one of them")
+    raise SourceFailed("the folder has no manifest, so it is no appendonlydir: name a file in it")
+
+
+def listed_files(manifest: Path) -> list[Path]:
+    """Returns the base and the increments, in the order in which they are loaded. Raises SourceFailed."""
+    with manifest.open("rb") as file:
+        text = file.read(_MAX_MANIFEST_BYTES).decode(errors="surrogateescape")
+    names: dict[str, list[str]] = {"b": [], "i": [], "h": []}
+    for number, line in enumerate(text.splitlines(), 1):
+        try:
+            if words := [] if line.startswith("#") else shlex.split(line):
+                fields = dict(zip(words[::2], words[1::2], strict=True))
+                if "/" in fields["file"]:
+                    raise ValueError
+                names[fields["type"]].append(fields["file"])
+        except (KeyError, ValueError):
+            raise SourceFailed(f"line {number} of {manifest.name} does not name a file of an AOF") from None
+    if len(names["b"]) > 1 or not (names["b"] or names["i"]):
+        raise SourceFailed(f"{manifest.name} has to list a file, and one base at most")
+    return [manifest.parent / name for name in (*names["b"], *names["i"])]
+
+
+class InBase(NamedTuple):
+    """A value that is still as the RDB file has it."""
+
+    value_type: int
+    position: int
+
+
+class LeftOut(NamedTuple):
+    """A value that cannot be imported, or that is not known."""
+
+    reason: str
+
+
+@dataclass(slots=True)
+class StoredKey:
+    value: Any
+    """A bytearray, one of the Elements of rdb_collections.py, InBase or LeftOut."""
+    expires_ms: int = 0
+    """In milliseconds since 1970; 0 for never."""
+
+
+class Keyspace:
+    """All databases. Methods raise sqlite3.Error."""
+
+    def __init__(self, load: Callable[[InBase], Any]) -> None:
+        """`load` reads a value from the RDB file."""
+        self._load = load
+        self._file = sqlite3.connect("", check_same_thread=False)
+        self._file.execute("PRAGMA journal_mode = OFF")
+        self._file.execute("CREATE TABLE keys (space INTEGER, name BLOB, stored BLOB, UNIQUE (space, name))")
+        self._spaces: dict[int, int] = {}
+        """The number under which the keys of a database are stored, where SWAPDB has changed it."""
+        self._cached: dict[tuple[int, bytes], StoredKey | None] = {}
+        self._bytes = 0
+
+    def peek(self, database: int, name: bytes) -> StoredKey | None:
+        """Returns the key, whose value may be InBase. It can be changed in place until `settle`."""
+        place = self._space(database), name
+        if place not in self._cached:
+            row = self._file.execute("SELECT stored FROM keys WHERE space = ? AND name = ?", place).fetchone()
+            self._cached[place] = StoredKey(*pickle.loads(row[0])) if row else None
+            self._bytes += len(row[0]) if row else 0
+        return self._cached[place]
+
+    def get(self, database: int, name: bytes) -> StoredKey | None:
+        """As `peek`, but reads the value if it is InBase."""
+        stored = self.peek(database, name)
+        if stored and isinstance(stored.value, InBase):
+            stored.value = self._load(stored.value)
+            self._bytes += len(pickle.dumps(stored.value))
+        return stored
+
+    def put(self, database: int, name: bytes, stored: StoredKey | None) -> None:
+        """None removes the key."""
+        self._cached[self._space(database), name] = stored
+
+    def settle(self, added_bytes: int) -> None:
+        """Is called between commands, to keep memory within its bound."""
+        self._bytes += added_bytes
+        if len(self._cached) >= _CACHED_KEYS or self._bytes >= _CACHED_BYTES:
+            self._write()
+
+    def flush(self, database: int | None) -> None:
+        """Removes the keys of a database; of all with None."""
+        self._write()
+        if database is None:
+            self._file.execute("DELETE FROM keys")
+        else:
+            self._file.execute("DELETE FROM keys WHERE space = ?", (self._space(database),))
+
+    def swap(self, first: int, second: int) -> None:
+        self._spaces |= {first: self._space(second), second: self._space(first)}
+
+    def count(self) -> int:
+        self._write()
+        return int(self._file.execute("SELECT count(*) FROM keys").fetchone()[0])
+
+    def items(self) -> Iterator[tuple[int, bytes, StoredKey]]:
+        """Yields database, name and key. The same commands give the same order."""
+        self._write()
+        databases = {space: database for database, space in self._spaces.items()}
+        for space, name, stored in self._file.execute("SELECT * FROM keys ORDER BY rowid"):
+            yield databases.get(space, space), name, StoredKey(*pickle.loads(stored))
+
+    def close(self) -> None:
+        self._file.close()
+
+    def _space(self, database: int) -> int:
+        return self._spaces.get(database, database)
+
+    def _write(self) -> None:
+        cached = self._cached.items()
+        self._file.executemany(
+            "DELETE FROM keys WHERE space = ? AND name = ?", (place for place, stored in cached if not stored)
+        )
+        self._file.executemany(
+            "REPLACE INTO keys VALUES (?, ?, ?)",
+            ((*place, pickle.dumps((stored.value, stored.expires_ms))) for place, stored in cached if stored),
+        )
+        self._cached, self._bytes = {}, 0
+
+
+# Executes the commands of an AOF, as Redis does when it loads the file.
+#
+# An AOF has only commands that changed something, so the conditions of a single write (SET NX, EXPIRE GT)
+# have held. Nothing expires meanwhile: Redis logs a DEL for that.
+#
+# A command that is not implemented here makes the key that it writes LeftOut, until the key is replaced or
+# removed. If that key is not known either, nothing in the file can be trusted, and the replay fails.
 
 
 class AofReplay:

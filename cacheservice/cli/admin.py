@@ -1,0 +1,235 @@
+"""Commands that inspect and manage the nodes of a cluster: members, ring, drain and snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import json as jsonlib
+from collections.abc import AsyncIterator
+from datetime import datetime
+from typing import Annotated, Any
+
+import typer
+
+from cacheservice.cli.connecting import ask_all, connected, end_if_incomplete, open_client, topology_of
+from cacheservice.cli.output import (
+    DEFAULT_TARGET,
+    Json,
+    Target,
+    counted,
+    fail,
+    print_json,
+    run,
+    split_targets,
+)
+from cacheservice.cli.tables import print_table
+from cacheservice.client.cluster.placement import is_in_ring, ring_of
+from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.v1.admin_pb2 import DrainRequest, DrainResponse, SnapshotRequest
+from cacheservice.v1.cluster_pb2 import Member, MemberState, Topology, WatchTopologyRequest
+from cacheservice.wire import from_call
+
+_MEMBER_COLUMNS = ("node_id", "address", "state", "zone", "failure_domain", "weight", "version", "reason")
+_STATE_PREFIX = "MEMBER_STATE_"
+_RETRY_SECONDS = 1.0
+
+_SNAPSHOT_TIMEOUT_SECONDS = 3_600.0
+"""Time that each node has to write all its entries."""
+
+
+@connected
+def members(
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Keep running, and print every change until Ctrl-C.")
+    ] = False,
+) -> None:
+    """List the members of the cluster as one node sees them, with the reason for each state."""
+    if watch:
+        try:
+            run(_watch_members(split_targets(target), json))
+        except KeyboardInterrupt:
+            raise typer.Exit from None
+    else:
+        _print_members(run(topology_of(target)), json)
+
+
+def state_of(member: Member) -> str:
+    return MemberState.Name(member.state).removeprefix(_STATE_PREFIX).lower()
+
+
+def _print_members(topology: Topology, json: bool) -> None:
+    found = list(map(_member_json, topology.members))
+    ring = ring_of(topology)
+    if json:
+        print_json(
+            {
+                "cluster_id": topology.cluster_id,
+                "ring_epoch": str(topology.ring_epoch),
+                "seen_by": topology.node_id,
+                "replication_factor": ring.replication_factor,
+                "replicas_missing": ring.replicas_missing,
+                "members": found,
+            }
+        )
+    else:
+        print_table(_MEMBER_COLUMNS, [[member[column] for column in _MEMBER_COLUMNS] for member in found])
+        if ring.replicas_missing:
+            print(f"warning: {ring.describe_missing_replicas()}", flush=True)
+
+
+def _member_json(member: Member) -> dict[str, Any]:
+    return {
+        "node_id": member.node_id,
+        "address": member.address,
+        "state": state_of(member),
+        "zone": member.zone,
+        "failure_domain": member.host,
+        "weight": member.weight,
+        "version": member.version,
+        "incarnation": member.incarnation,
+        "reason": member.reason,
+    }
+
+
+async def _watch_members(targets: list[str], json: bool) -> None:
+    known: dict[str, dict[str, Any]] | None = None
+    async for topology in _topologies(targets):
+        found = {member.node_id: _member_json(member) for member in topology.members}
+        if known is None:
+            _print_members(topology, json)
+        else:
+            for node_id in sorted(found.keys() | known.keys()):
+                _print_change(topology.node_id, known.get(node_id), found.get(node_id), json)
+        known = found
+
+
+def _print_change(
+    seen_by: str, before: dict[str, Any] | None, after: dict[str, Any] | None, json: bool
+) -> None:
+    """Prints a line if the member's state, address or version has changed."""
+    shown = [(some["state"], some["address"], some["version"]) if some else None for some in (before, after)]
+    member = after or before
+    if member is None or shown[0] == shown[1]:
+        return
+    was, now = before["state"] if before else "unknown", after["state"] if after else "forgotten"
+    time = datetime.now().astimezone()
+    if json:
+        change = {"time": time.isoformat(), "seen_by": seen_by, "before": was, **member, "state": now}
+        print(jsonlib.dumps(change, ensure_ascii=False), flush=True)
+    else:
+        why = f" ({member['reason']})" if after and member["reason"] else ""
+        moment = time.strftime("%H:%M:%S.%f")[:-3]
+        print(
+            f"{moment} {seen_by}: {member['node_id']} at {member['address']} {was} -> {now}{why}", flush=True
+        )
+
+
+async def _topologies(targets: list[str]) -> AsyncIterator[Topology]:
+    """Yields a node's view after each change. Moves on to another node if that one disconnects, forever.
+
+    Raises Unavailable if no node answers at first.
+    """
+    async with open_client(targets) as client:
+        topology = await client.nodes.topology()
+        while True:
+            client.nodes.learn([member.address for member in filter(is_in_ring, topology.members)])
+            for address in list(client.nodes.addresses):
+                stream = client.nodes.at(address).cluster.WatchTopology(WatchTopologyRequest())
+                try:
+                    async for response in stream:
+                        topology = response.topology
+                        yield topology
+                except CallFailed:
+                    continue
+            await asyncio.sleep(_RETRY_SECONDS)
+
+
+@connected
+def ring(
+    key: Annotated[str | None, typer.Option("--key", help="Show which nodes hold this key.")] = None,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Show each node's share of the ring, and which nodes hold a key."""
+    topology = run(topology_of(target))
+    whole = ring_of(topology)
+    shares = whole.shares()
+    owners = whole.owners(key, topology.replication_factor) if key else ()
+    if json:
+        print_json(
+            {
+                "ring_epoch": str(topology.ring_epoch),
+                "virtual_nodes": topology.virtual_nodes,
+                "replication_factor": topology.replication_factor,
+                "nodes": [{"node_id": node_id, "share": share} for node_id, share in shares.items()],
+                **({"key": key, "owners": list(owners)} if key else {}),
+            }
+        )
+        return
+    copies = min(topology.replication_factor, whole.failure_domain_count)
+    print(f"ring {topology.ring_epoch}, each entry on {counted(copies, 'node')}")
+    print_table(("node_id", "share"), [(node_id, f"{share:.1%}") for node_id, share in shares.items()])
+    if owners:
+        print(f"{key}: owner {owners[0]}, replicas {', '.join(owners[1:]) or 'none'}")
+
+
+@connected
+def drain(
+    deadline: Annotated[
+        float,
+        typer.Option("--deadline", help="Time limit in seconds; 0 for the node's drain_seconds."),
+    ] = 0,
+    target: Annotated[
+        str, typer.Option("--target", envvar="CACHESERVICE_TARGET", help="HOST:PORT of the node.")
+    ] = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Make one node hand its entries over and leave the cluster.
+
+    Its process keeps running until it is stopped. The exit code is 1 if there was not enough time for all
+    entries.
+    """
+    addresses = split_targets(target)
+    if len(addresses) != 1:
+        fail("--target: drain is for one node", code=2)
+
+    async def work() -> DrainResponse:
+        async with open_client(addresses) as client:
+            try:
+                return await client.nodes.at(addresses[0]).admin.Drain(
+                    DrainRequest(deadline_seconds=deadline)
+                )
+            except CallFailed as error:
+                raise from_call(*error.status) from None
+
+    done = run(work())
+    if json:
+        print_json({"handed_off": done.handed_off, "left_behind": done.left_behind})
+    else:
+        entries = counted(done.handed_off, "entry", "entries")
+        print(f"handed off {entries}, left {done.left_behind} behind")
+    if done.left_behind:
+        raise typer.Exit(1)
+
+
+@connected
+def snapshot(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
+    """Make each node write a snapshot of its entries, and wait until it is on the disk.
+
+    The nodes must have a data_dir. The exit code is 1 if one of them wrote nothing.
+    """
+    request = SnapshotRequest()
+    written, silent = run(
+        ask_all(target, lambda node: node.Snapshot(request, timeout=_SNAPSHOT_TIMEOUT_SECONDS))
+    )
+    if json:
+        nodes = {
+            node_id: {"entries": one.entries, "bytes": one.bytes, "path": one.path}
+            for node_id, one in written.items()
+        }
+        print_json({"nodes": nodes, "silent": silent})
+    else:
+        rows = [(node_id, one.entries, one.bytes, one.path) for node_id, one in written.items()]
+        print_table(("node_id", "entries", "bytes", "path"), rows)
+    end_if_incomplete(silent)

@@ -1,0 +1,630 @@
+"""Commands that report the load and memory use of a cluster: stats, hotkeys, bigkeys and top."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass
+from functools import partial
+from heapq import nlargest
+from typing import Annotated, Any, NamedTuple
+
+import typer
+from google.protobuf.message import Message
+from rich.console import Group
+from rich.live import Live
+from rich.text import Text
+
+from cacheservice.cli.admin import state_of
+from cacheservice.cli.connecting import (
+    TIMEOUT_SECONDS,
+    Admin,
+    AllNodes,
+    ask_all,
+    connected,
+    end_if_incomplete,
+    end_without_result,
+    open_client,
+)
+from cacheservice.cli.output import (
+    DEFAULT_TARGET,
+    Json,
+    KeysLimit,
+    Target,
+    counted,
+    fail,
+    print_json,
+    run,
+    split_targets,
+)
+from cacheservice.cli.tables import FoldedTable, console_for_tables, print_table, table_of
+from cacheservice.client.cluster.placement import ring_of
+from cacheservice.errors import CacheServiceError
+from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.v1 import admin_pb2
+from cacheservice.v1.admin_pb2 import (
+    BigKeysRequest,
+    HotKeysRequest,
+    HotKeysResponse,
+    SlowCall,
+    StatsRequest,
+    StatsResponse,
+)
+from cacheservice.v1.cluster_pb2 import Topology
+
+_UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
+_NAMESPACES_SHOWN = 10
+_BIG_KEYS_SHOWN = 5
+_CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "loading saved")
+_SLOW_CALLS_EACH = 5
+"""Maximum number of slow calls that are shown for each reason."""
+_TABLES = ("node_id", "parts", "namespaces", "callers", "slow_calls")
+"""What `stats` prints in other places than the table of all counters."""
+_NAMESPACE_COLUMNS = (
+    "namespace",
+    "entries",
+    "bytes",
+    "uncompressed",
+    "hits",
+    "misses",
+    "hit ratio",
+    "loading saved",
+)
+_PART_COLUMNS = (
+    "node",
+    "part",
+    "policy",
+    "full",
+    "hit ratio",
+    "with half the memory",
+    "with twice",
+    "evicted",
+    "expired",
+)
+
+_MOST_AT_PRESENT = 1_000
+"""Maximum number of keys that a node lists by their present load."""
+
+SEARCH_SECONDS = 60.0
+"""Time that each node has to look at all its entries."""
+
+_MIB = 1024 * 1024
+_TOP_NODE_COLUMNS = (
+    "node",
+    "state",
+    "MiB",
+    "full",
+    "entries",
+    "reads/s",
+    "hit ratio",
+    "with half the memory",
+    "with twice",
+    "writes/s",
+    "evicted/s",
+    "ring",
+    "to hand off",
+)
+_TOP_NAMESPACE_COLUMNS = ("namespace", "entries", "MiB", "reads/s", "hit ratio", "loads saved")
+_TOP_CALLER_COLUMNS = ("caller", "reads/s", "hit ratio", "loads saved")
+
+SLOW_CALL_COLUMNS = ("slow call", "node", "namespace", "caller", "ms", "seconds ago", "ms spent on")
+_PACKAGE = "cacheservice.v1."
+
+
+@connected
+def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
+    """Show the statistics of all nodes. The exit code is 1 if a node did not answer."""
+    answers, silent = run(ask_all(target, _stats_and_big_keys))
+    found = [answer for answer, _ in answers.values()]
+    searched = {node_id: keys for node_id, (_, keys) in answers.items() if keys is not None}
+    unsearched = sorted(answers.keys() - searched.keys())
+    largest = largest_of(searched, _BIG_KEYS_SHOWN)
+    nodes = [_as_dict(answer) for answer in found]
+    hits, misses = sum(answer.hits for answer in found), sum(answer.misses for answer in found)
+    hit_ratio = hits / (hits + misses) if hits + misses else None
+    if json:
+        big_keys = {"keys": [big._asdict() for big in largest], "unsearched": unsearched}
+        print_json({"nodes": nodes, "hit_ratio": hit_ratio, "big_keys": big_keys, "silent": silent})
+        end_if_incomplete(silent)
+        return
+    names = [name for name in (nodes[0] if nodes else ()) if name not in _TABLES]
+    rows = [[name, *(_rounded(node[name]) for node in nodes)] for name in names]
+    print_table(("", *(node["node_id"] for node in nodes)), rows)
+    print()
+    print_table(_PART_COLUMNS, [_part_row(answer.node_id, part) for answer in found for part in answer.parts])
+    if any(answer.namespaces for answer in found):
+        print()
+        print_table(_NAMESPACE_COLUMNS, _namespace_rows(found))
+    if any(usage.caller for answer in found for usage in answer.callers):
+        print()
+        print_table(_CALLER_COLUMNS, _caller_rows(found))
+    if largest:
+        print()
+        print_table(("big key", "bytes", "nodes"), [big.row() for big in largest])
+    if unsearched:
+        print(f"\nthe big keys of {', '.join(unsearched)} are missing; `cacheservice bigkeys` waits longer")
+    if any(answer.slow_calls for answer in found):
+        print()
+        print_table(SLOW_CALL_COLUMNS, slow_call_rows(found, _SLOW_CALLS_EACH))
+    print(f"hit ratio of the stores: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
+    end_if_incomplete(silent)
+
+
+async def _stats_and_big_keys(
+    node: Admin,
+) -> tuple[admin_pb2.StatsResponse, admin_pb2.BigKeysResponse | None]:
+    """The statistics count even without big keys, which a node with millions of entries finds too late."""
+    answer = await node.Stats(admin_pb2.StatsRequest(), timeout=TIMEOUT_SECONDS)
+    request = admin_pb2.BigKeysRequest(limit=_BIG_KEYS_SHOWN)
+    try:
+        return answer, await node.BigKeys(request, timeout=TIMEOUT_SECONDS)
+    except CallFailed:
+        return answer, None
+
+
+def _as_dict(message: Message) -> dict[str, Any]:
+    """Converts a message to JSON values, without ring_epoch."""
+    return {
+        field.name: [_as_dict(each) for each in getattr(message, field.name)]
+        if field.message_type
+        else getattr(message, field.name)
+        for field in message.DESCRIPTOR.fields
+        if field.name != "ring_epoch"
+    }
+
+
+def _namespace_rows(found: Sequence[admin_pb2.StatsResponse]) -> list[tuple[str, ...]]:
+    namespaces = NamespaceTotals()
+    for answer in found:
+        namespaces.add(answer.namespaces)
+    return [
+        (
+            each.name or "(none)",
+            f"{each.entries:,}",
+            f"{each.size:,}",
+            f"{each.uncompressed_size:,}",
+            *_traffic_cells(each),
+        )
+        for each in namespaces.best(_NAMESPACES_SHOWN)
+    ]
+
+
+def _caller_rows(found: Sequence[admin_pb2.StatsResponse]) -> list[tuple[str, ...]]:
+    callers = NamespaceTotals()
+    for answer in found:
+        callers.add(callers_of(answer))
+    return [(each.name or "(unknown)", *_traffic_cells(each)) for each in callers.best(_NAMESPACES_SHOWN)]
+
+
+def _traffic_cells(total: NamespaceTotal) -> tuple[str, ...]:
+    """Returns hits, misses, hit ratio, and the loading that the hits have saved."""
+    return f"{total.hits:,.0f}", f"{total.misses:,.0f}", total.hit_ratio, _duration(total.saved_seconds)
+
+
+def _duration(seconds: float) -> str:
+    unit, length = next((each for each in _UNITS if seconds >= 2 * each[1]), ("s", 1))
+    return f"{seconds / length:,.1f} {unit}"
+
+
+def _part_row(node_id: str, part: admin_pb2.StorePart) -> tuple[str, ...]:
+    estimates = {estimate.factor: f"{estimate.hit_ratio:.1%}" for estimate in part.estimates}
+    return (
+        node_id,
+        part.namespace or "(shared)",
+        part.policy,
+        f"{part.bytes / part.max_bytes:.0%}",
+        shown_ratio(part.hits, part.misses),
+        estimates.get(0.5, "-"),
+        estimates.get(2.0, "-"),
+        f"{part.evictions}",
+        f"{part.expired_on_access + part.expired_unseen}",
+    )
+
+
+def _rounded(value: Any) -> Any:
+    return f"{value:,.1f}" if isinstance(value, float) else value
+
+
+@connected
+def hotkeys(
+    limit: Annotated[
+        int,
+        typer.Option(
+            "--limit",
+            min=1,
+            max=10_000,
+            help=f"Maximum number of keys; above {_MOST_AT_PRESENT:,} only with --hours.",
+        ),
+    ] = 20,
+    hours: Annotated[
+        int,
+        typer.Option(
+            "--hours",
+            min=0,
+            max=24,
+            help="Show what was read most in so many of the last hours and the present one.",
+        ),
+    ] = 0,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Show the keys with the most operations per second, in total and for each node.
+
+    With --hours, show those that were read most in that time; `cacheservice warm` loads what --json prints.
+    The exit code is 1 if a node did not answer.
+    """
+    if limit > _MOST_AT_PRESENT and not hours:
+        fail(f"--limit is above {_MOST_AT_PRESENT:,}, which needs --hours", code=2)
+
+    async def rates(node: Admin) -> dict[str, float]:
+        return rates_of(await node.HotKeys(HotKeysRequest(limit=limit), timeout=TIMEOUT_SECONDS))
+
+    async def reads(node: Admin) -> dict[str, float]:
+        total = Counter[str]()
+        for hour in range(1, hours + 2):
+            answer = await node.HotKeys(HotKeysRequest(hour=hour), timeout=TIMEOUT_SECONDS)
+            total.update({hot.key: hot.reads for hot in answer.keys})
+        return dict(total)
+
+    found, silent = run(ask_all(target, reads if hours else rates))
+    keys = merged(found)[:limit]
+    if json:
+        figure = "reads" if hours else "operations_per_second"
+        print_json(
+            {
+                "keys": [
+                    {"key": key, figure: sum(of_nodes.values()), "nodes": of_nodes} for key, of_nodes in keys
+                ],
+                "silent": silent,
+            }
+        )
+        end_if_incomplete(silent)
+        return
+    rows = [
+        (
+            key,
+            round(sum(of_nodes.values())),
+            ", ".join(f"{node_id} {number:,.0f}" for node_id, number in of_nodes.items()),
+        )
+        for key, of_nodes in keys
+    ]
+    print_table(("key", "reads" if hours else "operations a second", "nodes"), rows)
+    end_if_incomplete(silent)
+
+
+def rates_of(answer: HotKeysResponse) -> dict[str, float]:
+    """Returns the operations per second by key."""
+    return {hot.key: hot.operations_per_second for hot in answer.keys}
+
+
+def merged(found: Mapping[str, Mapping[str, float]]) -> list[tuple[str, dict[str, float]]]:
+    """Takes the figures of keys by node, and returns those of nodes by key. The highest total comes first."""
+    by_key: dict[str, dict[str, float]] = {}
+    for node_id, keys in found.items():
+        for key, number in keys.items():
+            by_key.setdefault(key, {})[node_id] = number
+    return sorted(by_key.items(), key=lambda item: -sum(item[1].values()))
+
+
+class BigKey(NamedTuple):
+    """A key, the size of its value, and the nodes that have reported it."""
+
+    key: str
+    bytes: int
+    nodes: list[str]
+
+    def row(self) -> tuple[str, int, str]:
+        return self.key, self.bytes, ", ".join(self.nodes)
+
+
+@connected
+def bigkeys(
+    limit: KeysLimit = 20,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Show the keys with the largest values, and the nodes that hold them.
+
+    Each node looks at all its entries. The exit code is 1 if a node did not answer.
+    """
+    request = admin_pb2.BigKeysRequest(limit=limit)
+    found, silent = run(ask_all(target, lambda node: node.BigKeys(request, timeout=SEARCH_SECONDS)))
+    largest = largest_of(found, limit)
+    if json:
+        print_json({"keys": [big._asdict() for big in largest], "silent": silent})
+    else:
+        print_table(BigKey._fields, [big.row() for big in largest])
+    end_if_incomplete(silent)
+
+
+def largest_of(found: Mapping[str, admin_pb2.BigKeysResponse], limit: int) -> list[BigKey]:
+    """Combines the answers, given by node. The largest value comes first."""
+    sizes: dict[str, dict[str, int]] = {}
+    for node_id, answer in found.items():
+        for big in answer.keys:
+            sizes.setdefault(big.key, {})[node_id] = big.bytes
+    keys = [BigKey(key, max(nodes.values()), list(nodes)) for key, nodes in sizes.items()]
+    return sorted(keys, key=lambda big: -big.bytes)[:limit]
+
+
+@dataclass(frozen=True)
+class ClusterReport:
+    """What the nodes said at one time."""
+
+    at: float
+    """By time.monotonic."""
+    topology: Topology
+    stats: Mapping[str, StatsResponse]
+    hot: Mapping[str, HotKeysResponse]
+    silent: Mapping[str, str]
+    """Why other nodes did not answer."""
+    big: Sequence[tuple[str, int]] = ()
+    """The keys with the largest values and their bytes, as of the last search that has ended."""
+
+
+@connected
+def top(
+    interval: Annotated[
+        float, typer.Option("--interval", min=0.5, max=3_600, help="Seconds between two reports.")
+    ] = 2.0,
+    count: Annotated[
+        int, typer.Option("--count", min=0, help="Stop after so many reports; 0 means never.")
+    ] = 0,
+    limit: Annotated[
+        int, typer.Option("--limit", min=1, max=1_000, help="Maximum number of namespaces and of keys.")
+    ] = 10,
+    target: Target = DEFAULT_TARGET,
+) -> None:
+    """Show the load, memory and savings of the cluster, until Ctrl-C.
+
+    The first report has the averages since the nodes were started, and each later one those since the report
+    before it.
+    """
+    try:
+        run(_run_top(split_targets(target), interval, count, limit))
+    except KeyboardInterrupt:
+        raise typer.Exit from None
+
+
+async def _run_top(targets: list[str], interval: float, count: int, limit: int) -> None:
+    console = console_for_tables()
+    before: ClusterReport | None = None
+    shown = 0
+    with ExitStack() as stack:
+        show: Callable[[Group], None] = console.print
+        if console.is_terminal:
+            screen = stack.enter_context(Live(console=console, screen=True, auto_refresh=False))
+            show = partial(screen.update, refresh=True)
+        async for report in reports(targets, interval, limit):
+            if before is None and not report.stats:
+                stack.close()  # The message would vanish with the screen.
+                end_without_result(report.silent)
+            show(page(report, before, limit))
+            before = report
+            shown += 1
+            if shown == count:
+                return
+
+
+async def reports(targets: list[str], interval: float, limit: int) -> AsyncGenerator[ClusterReport]:
+    """Yields a report every `interval` seconds. Raises Unavailable if no node answers at first."""
+    hot_keys = HotKeysRequest(limit=limit)
+
+    async def ask(node: Admin) -> tuple[StatsResponse, HotKeysResponse]:
+        stats = await node.Stats(StatsRequest(), timeout=TIMEOUT_SECONDS)
+        return stats, await node.HotKeys(hot_keys, timeout=TIMEOUT_SECONDS)
+
+    big: list[tuple[str, int]] = []
+
+    async def search() -> None:
+        """Nodes look at all their entries for this, so it is done rarely, and no report waits for it."""
+        nonlocal big
+        request = BigKeysRequest(limit=limit)
+        while True:
+            found, _ = await nodes.ask(topology, lambda node: node.BigKeys(request, timeout=SEARCH_SECONDS))
+            big = [(each.key, each.bytes) for each in largest_of(found, limit)]
+            await asyncio.sleep(SEARCH_SECONDS)
+
+    async with open_client(targets) as client, AsyncExitStack() as stack:
+        topology = await client.nodes.topology()
+        nodes = AllNodes(client, topology)
+        searching = asyncio.create_task(search())
+        stack.push_async_callback(asyncio.wait, [searching])
+        stack.callback(searching.cancel)
+        while True:
+            began = time.monotonic()
+            found, silent = await nodes.ask(topology, ask)
+            stats = {node_id: answer[0] for node_id, answer in found.items()}
+            hot = {node_id: answer[1] for node_id, answer in found.items()}
+            yield ClusterReport(began, topology, stats, hot, silent, big)
+            await asyncio.sleep(began + interval - time.monotonic())
+            client.nodes.learn(nodes.addresses(topology))
+            try:
+                topology = await client.nodes.topology()
+            except CacheServiceError:
+                """The members are asked all the same, and the report says which of them are silent."""
+
+
+def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
+    """Returns what is shown: rates since the report before, or since each node's start."""
+    namespaces, callers = NamespaceTotals(), NamespaceTotals()
+    nodes: list[tuple[Any, ...]] = []
+    shares = ring_of(now.topology).shares()
+    for member in now.topology.members:
+        answer = now.stats.get(member.node_id)
+        if answer is None:
+            nodes.append((member.node_id, state_of(member), *["-"] * (len(_TOP_NODE_COLUMNS) - 2)))
+            continue
+        earlier, seconds = _since(answer, now, before)
+        namespaces.add(answer.namespaces, earlier.namespaces, seconds)
+        callers.add(callers_of(answer), callers_of(earlier), seconds)
+        hits, misses = answer.hits - earlier.hits, answer.misses - earlier.misses
+        nodes.append(
+            (
+                member.node_id,
+                state_of(member),
+                answer.bytes // _MIB,
+                f"{answer.bytes / answer.max_bytes:.0%}",
+                answer.entries,
+                round((hits + misses) / seconds),
+                shown_ratio(hits, misses),
+                _gain(answer, 0.5),
+                _gain(answer, 2.0),
+                round((answer.sets - earlier.sets) / seconds),
+                round((answer.evictions - earlier.evictions) / seconds),
+                f"{shares.get(member.node_id, 0):.1%}",
+                answer.left_to_hand_off,
+            )
+        )
+    used = [
+        (
+            each.name or "(none)",
+            each.entries,
+            each.size // _MIB,
+            round(each.hits + each.misses),
+            each.hit_ratio,
+            f"{each.saved_seconds:,.1f}",
+        )
+        for each in namespaces.best(limit)
+    ]
+    services = [
+        (each.name, round(each.hits + each.misses), each.hit_ratio, f"{each.saved_seconds:,.1f}")
+        for each in callers.best(limit)
+        if each.name
+    ]
+    slow = slow_call_rows(now.stats.values(), 1)
+    hottest = merged({node_id: rates_of(answer) for node_id, answer in now.hot.items()})
+    hot = [(key, round(sum(rates.values()))) for key, rates in hottest[:limit]]
+    title = f"{now.topology.cluster_id} at {time.strftime('%H:%M:%S')}: {counted(len(now.stats), 'node')}"
+    return Group(
+        Text(f"{title}; without the cache, {namespaces.saved_seconds:,.1f} more loads would run at any time"),
+        FoldedTable(_TOP_NODE_COLUMNS, nodes),
+        *(Text(f"{node_id} did not answer: {why}") for node_id, why in now.silent.items()),
+        Text(),
+        table_of(_TOP_NAMESPACE_COLUMNS, used),
+        Text(),
+        *((table_of(_TOP_CALLER_COLUMNS, services), Text()) if services else ()),
+        table_of(("key", "operations/s"), hot),
+        Text(),
+        *((table_of(("big key", "bytes"), now.big), Text()) if now.big else ()),
+        *((FoldedTable(SLOW_CALL_COLUMNS, slow), Text()) if slow else ()),
+    )
+
+
+def _since(
+    answer: StatsResponse, now: ClusterReport, before: ClusterReport | None
+) -> tuple[StatsResponse, float]:
+    """Returns what the node said before, and how many seconds ago; zeros if it has been started since."""
+    earlier = None if before is None else before.stats.get(answer.node_id)
+    if before is None or earlier is None or earlier.uptime_seconds > answer.uptime_seconds:
+        return StatsResponse(), max(answer.uptime_seconds, 1e-3)
+    return earlier, now.at - before.at
+
+
+def _gain(answer: StatsResponse, factor: float) -> str:
+    """Returns by how much the hit ratio since the start would change with `factor` times the memory."""
+    reads = gained = 0.0
+    for part in answer.parts:
+        expected = {estimate.factor: estimate.hit_ratio for estimate in part.estimates}
+        reads += part.hits + part.misses
+        gained += expected.get(factor, 0.0) * (part.hits + part.misses) - part.hits
+    # The other sign can only be an error of the sample.
+    gained = max(0.0, gained) if factor > 1 else min(0.0, gained)
+    return f"{gained / reads:+z.1%}" if reads else "-"
+
+
+@dataclass
+class NamespaceTotal:
+    """The sums of a namespace; the last three count from a given time, or are rates per second."""
+
+    name: str
+    entries: int = 0
+    size: int = 0
+    uncompressed_size: int = 0
+    """What the entries would take if no values were compressed."""
+    hits: float = 0.0
+    misses: float = 0.0
+    saved_seconds: float = 0.0
+
+    @property
+    def hit_ratio(self) -> str:
+        return shown_ratio(self.hits, self.misses)
+
+
+class NamespaceTotals:
+    """Adds up the reports of several nodes."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, NamespaceTotal] = {}
+
+    def add(
+        self,
+        usages: Iterable[admin_pb2.NamespaceUsage],
+        before: Iterable[admin_pb2.NamespaceUsage] = (),
+        seconds: float = 1.0,
+    ) -> None:
+        """Adds a node's report: how much it has counted since `before`, divided by `seconds`."""
+        earlier = {usage.namespace: usage for usage in before}
+        for usage in usages:
+            name = usage.namespace
+            since = earlier.get(name) or admin_pb2.NamespaceUsage()
+            total = self._by_name.setdefault(name, NamespaceTotal(name))
+            total.entries += usage.entries
+            total.size += usage.bytes
+            total.uncompressed_size += usage.bytes + usage.saved_bytes
+            total.hits += (usage.hits - since.hits) / seconds
+            total.misses += (usage.misses - since.misses) / seconds
+            total.saved_seconds += (usage.saved_seconds - since.saved_seconds) / seconds
+
+    @property
+    def saved_seconds(self) -> float:
+        return sum(each.saved_seconds for each in self._by_name.values())
+
+    def best(self, count: int) -> list[NamespaceTotal]:
+        """Returns those that save most, then those that are read most, then the largest."""
+        found = self._by_name.values()
+        return sorted(found, key=lambda each: (-each.saved_seconds, -each.hits, -each.size))[:count]
+
+
+def callers_of(answer: admin_pb2.StatsResponse) -> list[admin_pb2.NamespaceUsage]:
+    """Returns what the calling services have read, in the form in which namespaces are added up."""
+    return [
+        admin_pb2.NamespaceUsage(
+            namespace=usage.caller, hits=usage.hits, misses=usage.misses, saved_seconds=usage.saved_seconds
+        )
+        for usage in answer.callers
+    ]
+
+
+def shown_ratio(hits: float, misses: float) -> str:
+    return f"{hits / (hits + misses):.1%}" if hits + misses else "-"
+
+
+def slow_call_rows(found: Iterable[StatsResponse], each: int) -> list[tuple[str | int, ...]]:
+    """Returns a row for each of the slowest calls, `each` for every reason on which they spent most time."""
+    by_reason: defaultdict[str, list[tuple[float, str, SlowCall]]] = defaultdict(list)
+    for answer in found:
+        for call in answer.slow_calls:
+            by_reason[call.spent[0].reason].append((call.seconds, answer.node_id, call))
+    slowest = [call for calls in by_reason.values() for call in nlargest(each, calls, key=_seconds)]
+    return [_slow_call_row(node_id, call) for _, node_id, call in sorted(slowest, key=_seconds, reverse=True)]
+
+
+def _seconds(call: tuple[float, str, SlowCall]) -> float:
+    return call[0]
+
+
+def _slow_call_row(node_id: str, call: SlowCall) -> tuple[str | int, ...]:
+    parts = [(part.reason, round(part.seconds * 1_000)) for part in call.spent]
+    return (
+        call.method.removeprefix(_PACKAGE),
+        node_id,
+        call.namespace or "(none)",
+        call.caller or "(unknown)",
+        round(call.seconds * 1_000),
+        round(call.seconds_ago),
+        ", ".join(f"{reason} {ms:,}" for reason, ms in parts if ms),
+    )

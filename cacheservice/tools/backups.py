@@ -1,0 +1,457 @@
+"""Backs up the entries of a cluster to one file, and restores them into a cluster of any size."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from io import BufferedWriter
+from pathlib import Path
+from struct import Struct
+from typing import IO, Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+from pydantic import BaseModel, NonNegativeInt, ValidationError
+from xxhash import xxh3_64_intdigest
+from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
+
+from cacheservice.client import Client
+from cacheservice.client.many import parts
+from cacheservice.client.scan import PAGE_SIZE
+from cacheservice.clock import Clock
+from cacheservice.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    Overloaded,
+    ResourceExhausted,
+    Unavailable,
+    WrongKind,
+)
+from cacheservice.files import create_private, sync_folder
+from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.tools.importers.copier import answered
+from cacheservice.tools.importers.source import Position
+from cacheservice.tools.importers.tally import KeyTally, reason_of
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import cluster_pb2
+from cacheservice.wire import from_status
+
+SETTLE_SECONDS = 30.0
+"""How long a backup waits for nodes that are joining, warming, leaving or suspected."""
+
+_LOOK_SECONDS = 0.2
+_SETTLED = (cluster_pb2.MEMBER_STATE_ALIVE, cluster_pb2.MEMBER_STATE_LEFT, cluster_pb2.MEMBER_STATE_DEAD)
+
+RETRY_SECONDS = (0.1, 0.5, 2.0, 5.0)
+"""Pauses before entries are written again that a node has refused for the moment."""
+
+_TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
+_SHORTEST_TTL = 0.001
+
+TITLE: Final = b"cacheservice backup "
+FORMAT: Final = 1
+FIRST_LINE: Final = TITLE + b"%d\n" % FORMAT
+MAX_RECORD_BYTES: Final = 1 << 30
+"""More than any page of a scan has, compressed or not."""
+
+_RECORD: Final = Struct("<IBQQ")
+"""Size of the data, kind, time in milliseconds since 1970, and checksum."""
+_HEADER, _PAGE, _FOOTER = range(3)
+
+
+class IncompleteBackup(Exception):
+    """Entries may be missing, so the backup was not finished."""
+
+
+class Pace:
+    """Spreads entries over time."""
+
+    def __init__(self, rate: int | None) -> None:
+        """`rate` is the maximum number of entries a second; None for no limit."""
+        self.batch_size = PAGE_SIZE if rate is None else max(1, min(PAGE_SIZE, rate // 10))
+        self._seconds_each = 0.0 if rate is None else 1 / rate
+        self._next_at = 0.0
+
+    async def wait(self, entries: int) -> None:
+        """Waits until that many entries are due."""
+        now = time.monotonic()
+        due = max(now, self._next_at)
+        self._next_at = due + entries * self._seconds_each
+        await asyncio.sleep(due - now)
+
+
+class Backup:
+    """One backup. Entries that are written or removed meanwhile may or may not be in it; all others are."""
+
+    position: Position | None = None
+    """A backup cannot be resumed."""
+
+    def __init__(
+        self, client: Client, file: IO[bytes], clock: Clock, prefix: str = "", rate: int | None = None
+    ) -> None:
+        self.tally = KeyTally()
+        self.size = 0
+        """Size of the finished file in bytes."""
+        self._client = client
+        self._file = file
+        self._clock = clock
+        self._prefix = prefix
+        self._pace = Pace(rate)
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        """Lets `run` raise IncompleteBackup."""
+        self._is_stopped = True
+
+    async def run(self, on_page: Callable[[], None] = lambda: None) -> None:
+        """Writes the file. Raises IncompleteBackup, CacheServiceError or OSError before its footer."""
+        before = await self._settled_topology()
+        header = Header(cluster_id=before.cluster_id, prefix=self._prefix, began_ms=self._clock.wall_ms())
+        writer = BackupWriter(self._file, header)
+        request = pb.ScanRequest(prefix=self._prefix, page_size=self._pace.batch_size, include_values=True)
+        while True:
+            await self._pace.wait(request.page_size)
+            self._check_stopped()
+            # Taken before the call, so that no entry lives longer than it would have.
+            wall_ms = self._clock.wall_ms()
+            page = await answered(partial(self._client.scan_page, request))
+            if page.unreachable:
+                raise IncompleteBackup(f"the entries of {', '.join(page.unreachable)} could not all be read")
+            await asyncio.to_thread(writer.add, BackupPage(wall_ms, page.entries))
+            self.tally.imported = writer.entries
+            on_page()
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                break
+        # A node that was restarted before its turn would have listed only a part of its entries.
+        if changed := _serving(before) - _serving(await answered(self._client.nodes.topology)):
+            names = ", ".join(sorted(node_id for node_id, _, _ in changed))
+            raise IncompleteBackup(f"{names} stopped, restarted or did not answer during the backup")
+        writer.finish()
+        self.size = writer.size
+
+    async def _settled_topology(self) -> cluster_pb2.Topology:
+        """Waits until each node has all its entries. A node that is warming lists only those it has."""
+        give_up_at = time.monotonic() + SETTLE_SECONDS
+        while True:
+            topology = await self._client.nodes.topology()
+            unsettled = [member for member in topology.members if member.state not in _SETTLED]
+            if not unsettled:
+                return topology
+            if time.monotonic() >= give_up_at:
+                raise IncompleteBackup(", ".join(map(_state_of, unsettled)))
+            self._check_stopped()
+            await asyncio.sleep(_LOOK_SECONDS)
+
+    def _check_stopped(self) -> None:
+        if self._is_stopped:
+            raise IncompleteBackup("it was stopped")
+
+
+def _state_of(member: cluster_pb2.Member) -> str:
+    state = cluster_pb2.MemberState.Name(member.state).removeprefix("MEMBER_STATE_").lower()
+    return f"{member.node_id} is {state}"
+
+
+def _serving(topology: cluster_pb2.Topology) -> set[tuple[str, int, int]]:
+    """Returns what identifies the processes that serve, and changes if one may have missed writes."""
+    return {
+        (member.node_id, member.epoch, member.absences)
+        for member in topology.members
+        if member.state == cluster_pb2.MEMBER_STATE_ALIVE
+    }
+
+
+class Restore:
+    """One restore. In `tally`, `kept` are keys that the cluster already had, and `gone` have expired."""
+
+    position: Position | None = None
+    """A restore that was stopped is simply run again."""
+
+    def __init__(
+        self,
+        client: Client,
+        backup: BackupReader,
+        clock: Clock,
+        prefix: str = "",
+        *,
+        overwrite: bool = False,
+        rate: int | None = None,
+    ) -> None:
+        """With `overwrite`, entries of the backup replace those of the cluster."""
+        self.tally = KeyTally()
+        self.is_complete = False
+        self._nodes = client.nodes
+        self._backup = backup
+        self._clock = clock
+        self._prefix = prefix
+        self._overwrite = overwrite
+        self._pace = Pace(rate)
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        """Lets `run` return when the batch in flight is done."""
+        self._is_stopped = True
+
+    async def run(self, on_batch: Callable[[], None] = lambda: None) -> None:
+        """Raises CacheServiceError if the cluster refuses whole calls, UnusableBackup, and OSError."""
+        pages = self._backup.pages()
+        while (page := await asyncio.to_thread(next, pages, None)) is not None:
+            selected = [entry for entry in page.entries if entry.key.startswith(self._prefix)]
+            self.tally.not_selected += len(page.entries) - len(selected)
+            for entries in parts(selected, self._pace.batch_size):
+                await self._pace.wait(len(entries))
+                if self._is_stopped:
+                    return
+                await self._restore(entries, page.wall_ms)
+                on_batch()
+        self.is_complete = True
+
+    async def _restore(self, entries: Sequence[pb.EntryInfo], wall_ms: int) -> None:
+        elapsed = max(0, self._clock.wall_ms() - wall_ms) / 1_000
+        requests = [request for entry in entries if (request := self._request(entry, elapsed)) is not None]
+        self.tally.gone += len(entries) - len(requests)
+        for pause in RETRY_SECONDS:
+            requests = await self._write(requests, may_retry=True)
+            if not requests:
+                return
+            await asyncio.sleep(pause)
+        await self._write(requests, may_retry=False)
+
+    def _request(self, entry: pb.EntryInfo, elapsed: float) -> pb.SetRequest | None:
+        """Returns the write of an entry that was read `elapsed` seconds ago; None if it is dead by now."""
+        if entry.collection and _is_expired_hash(entry.value, self._clock.wall_ms()):
+            return None
+        request = pb.SetRequest(
+            key=entry.key,
+            value=entry.value,
+            stale_seconds=entry.stale_seconds,
+            stale_if_error_seconds=entry.stale_if_error_seconds,
+            load_seconds=entry.load_seconds,
+            tags=entry.tags,
+            absent=entry.absent,
+            collection=bool(entry.collection),
+            if_absent=not self._overwrite,
+        )
+        if entry.ttl_seconds or entry.expired_seconds:
+            left = entry.ttl_seconds - entry.expired_seconds - elapsed
+            request.ttl_seconds = max(_SHORTEST_TTL, left)
+            if left <= 0:
+                request.stale_seconds = max(0, entry.stale_seconds + left)
+                request.stale_if_error_seconds = max(0, entry.stale_if_error_seconds + left)
+                if max(request.stale_seconds, request.stale_if_error_seconds) < _SHORTEST_TTL:
+                    return None
+        return request
+
+    async def _write(self, requests: list[pb.SetRequest], *, may_retry: bool) -> list[pb.SetRequest]:
+        """Writes the entries and counts them. Returns those to try again."""
+        if not requests:
+            return []
+        batch = pb.BatchSetRequest(requests=requests)
+        try:
+            response = await answered(
+                lambda: self._nodes.call(
+                    lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), repeatable=True
+                )
+            )
+        except (ResourceExhausted, InvalidArgument) as error:
+            if isinstance(error, _TRANSIENT):
+                raise
+            # The message is larger than the nodes of this cluster take.
+            if len(requests) == 1:
+                self.tally.leave_out(reason_of(error), requests[0].key)
+                return []
+            halves = requests[: len(requests) // 2], requests[len(requests) // 2 :]
+            return [request for half in halves for request in await self._write(half, may_retry=may_retry)]
+        again: list[pb.SetRequest] = []
+        for request, result in zip(requests, response.results, strict=True):
+            if result.HasField("error"):
+                refusal = from_status(result.error)
+                if may_retry and isinstance(refusal, _TRANSIENT):
+                    again.append(request)
+                else:
+                    self.tally.leave_out(reason_of(refusal), request.key)
+            elif result.response.outcome == pb.SET_OUTCOME_STORED:
+                self.tally.imported += 1
+            else:
+                self.tally.kept += 1
+        return again
+
+
+def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:
+    """Whether it is a hash whose fields have all expired, which its own time to live does not show."""
+    try:
+        return not PackedHash(packed, now=wall_ms).has_fields()
+    except WrongKind:
+        return False
+
+
+# The file of a backup: a line with the version of the format, a header, pages of entries, and a footer.
+#
+# docs/backup.md has the details. Everything here blocks.
+
+
+class UnusableBackup(Exception):
+    """The file is incomplete, damaged, of another version, or no backup."""
+
+
+class Header(BaseModel):
+    """Where the entries are from."""
+
+    cluster_id: str
+    prefix: str
+    began_ms: NonNegativeInt
+    """When the backup was begun, in milliseconds since 1970."""
+
+
+class _Footer(BaseModel):
+    entries: NonNegativeInt
+
+
+class BackupPage(NamedTuple):
+    """Entries that were read together."""
+
+    wall_ms: int
+    """The moment from which their times to live count, in milliseconds since 1970."""
+    entries: Sequence[pb.EntryInfo]
+
+
+class BackupWriter:
+    """Writes a backup, which no reader accepts before `finish`. Every method may raise OSError."""
+
+    def __init__(self, file: IO[bytes], header: Header) -> None:
+        self.entries = 0
+        self.size = file.write(FIRST_LINE)
+        """Number of bytes written so far."""
+        self._file = file
+        self._compressor = ZstdCompressor(level=1)
+        self._checksum = 0
+        self._write(_HEADER, header.model_dump_json().encode())
+
+    def add(self, page: BackupPage) -> None:
+        self._write(_PAGE, pb.ScanResponse(entries=page.entries).SerializeToString(), page.wall_ms)
+        self.entries += len(page.entries)
+
+    def finish(self) -> None:
+        self._write(_FOOTER, _Footer(entries=self.entries).model_dump_json().encode())
+        self._file.flush()
+
+    def _write(self, kind: int, content: bytes, wall_ms: int = 0) -> None:
+        data = self._compressor.compress(content)
+        self._checksum = _checksum(self._checksum, kind, wall_ms, data)
+        self.size += self._file.write(_RECORD.pack(len(data), kind, wall_ms, self._checksum) + data)
+
+
+class BackupReader:
+    """Reads a backup that has been verified completely. Methods raise UnusableBackup, and OSError."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        """Reads the whole file, which must be seekable."""
+        self._file = file
+        header, footer = b"", b""
+        for kind, _, data in self._records():
+            if kind == _HEADER:
+                header = _expanded(data)
+            elif kind == _FOOTER:
+                footer = _expanded(data)
+        try:
+            self.header = Header.model_validate_json(header)
+            self.entries = _Footer.model_validate_json(footer).entries
+        except ValidationError:
+            raise UnusableBackup("its header or footer is not of this version") from None
+
+    def pages(self) -> Iterator[BackupPage]:
+        for kind, wall_ms, data in self._records():
+            if kind == _PAGE:
+                try:
+                    yield BackupPage(wall_ms, pb.ScanResponse.FromString(_expanded(data)).entries)
+                except DecodeError:
+                    raise UnusableBackup("it is damaged: a page cannot be decoded") from None
+
+    def _records(self) -> Iterator[tuple[int, int, bytes]]:
+        """Yields kind, time and compressed data of each record, up to the footer."""
+        file = self._file
+        end = file.seek(0, os.SEEK_END)
+        file.seek(0)
+        _check_first_line(file.read(len(FIRST_LINE)))
+        checksum, kind = 0, _HEADER
+        while kind != _FOOTER:
+            offset = file.tell()
+            size, kind, wall_ms, expected = _RECORD.unpack(self._read(_RECORD.size, end))
+            data = self._read(size, end)
+            checksum = _checksum(checksum, kind, wall_ms, data)
+            if checksum != expected or kind > _FOOTER:
+                raise UnusableBackup(f"it is damaged: the record at byte {offset:,} has a wrong checksum")
+            yield kind, wall_ms, data
+        if file.tell() != end:
+            raise UnusableBackup(f"{end - file.tell():,} bytes follow its end")
+
+    def _read(self, size: int, end: int) -> bytes:
+        fits = size <= min(MAX_RECORD_BYTES, end - self._file.tell())
+        data = self._file.read(size) if fits else b""
+        if len(data) < size:
+            raise UnusableBackup(
+                "it is incomplete: the backup did not finish, or the file was cut or damaged"
+            )
+        return data
+
+
+@contextmanager
+def created(path: Path, *, overwrite: bool) -> Iterator[IO[bytes]]:
+    """Yields a private file that gets the name `path` once the block has ended well and it is on the disk.
+
+    Raises FileExistsError if that name is taken by then, unless it may `overwrite`; and OSError.
+    """
+    unfinished = path.with_name(f"{path.name}.{secrets.token_hex(4)}.unfinished")
+    raw = create_private(unfinished)
+    try:
+        with BufferedWriter(raw) as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        if overwrite:
+            unfinished.replace(path)
+        else:
+            _name_if_free(unfinished, path)
+        sync_folder(path.parent)
+    finally:
+        unfinished.unlink(missing_ok=True)
+
+
+def _name_if_free(unfinished: Path, path: Path) -> None:
+    try:
+        os.link(unfinished, path)
+    except OSError:
+        # Some file systems have no hard links.
+        if os.path.lexists(path):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path)) from None
+        unfinished.rename(path)
+
+
+def _checksum(previous: int, kind: int, wall_ms: int, data: bytes) -> int:
+    """Depends on all earlier records, so that none can be missing or out of order."""
+    return xxh3_64_intdigest(data, xxh3_64_intdigest(_RECORD.pack(len(data), kind, wall_ms, previous)))
+
+
+def _expanded(data: bytes) -> bytes:
+    try:
+        if 0 <= frame_content_size(data) <= MAX_RECORD_BYTES:
+            return ZstdDecompressor().decompress(data)
+    except ZstdError:
+        pass
+    raise UnusableBackup("it is damaged: a record cannot be decompressed")
+
+
+def _check_first_line(line: bytes) -> None:
+    if line.startswith((b"cacheservice snap", b"cacheservice jour")):
+        raise UnusableBackup("it is a node's snapshot or journal; docs/backup.md says how to put those back")
+    if FIRST_LINE.startswith(line):
+        return
+    if line.startswith(TITLE):
+        raise UnusableBackup(f"its format is not {FORMAT}, which this version reads")
+    raise UnusableBackup("it is not a file of `cacheservice backup`")
