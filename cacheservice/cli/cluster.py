@@ -159,10 +159,6 @@ async def _all_ready(nodes: list[ChildNode], stopped: asyncio.Event) -> bool:
     return not stopped.is_set()
 
 
-def _complain(problem: str, node: ChildNode) -> None:
-    print(f"error: {problem}; the last of {node.log.name}:\n{node.last_words()}", file=sys.stderr)
-
-
 async def _sees(node: ChildNode, count: int, timeout: float) -> bool:
     async with Client(node.address, timeout=timeout) as client:
         try:

@@ -7,7 +7,6 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
-from importlib.metadata import version
 from typing import Annotated, Any
 
 import typer
@@ -124,6 +123,8 @@ def common(
     ] = False,
 ) -> None:
     if show_version:
+        from importlib.metadata import version  # Too slow to import for every command.
+
         print(version("cacheservice"))
         raise typer.Exit
     if context.invoked_subcommand is None:

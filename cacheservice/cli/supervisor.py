@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import random
 import signal
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-
-from cacheservice.client.cluster.channel import Backoff
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +70,7 @@ class Supervisor:
 
     async def _keep(self, program: Program) -> bool:
         """Keeps a program running. Returns whether it ended in order, after it was told to stop."""
-        backoff = Backoff(self._first_pause_seconds, _LONGEST_PAUSE_SECONDS)
+        max_pause = self._first_pause_seconds
         has_started = False
         while True:
             began_at = asyncio.get_running_loop().time()
@@ -80,12 +79,13 @@ class Supervisor:
             if self._stopped.is_set():
                 return code in (0, -signal.SIGTERM)
             if asyncio.get_running_loop().time() - began_at >= self._settled_seconds:
-                backoff.reset()
+                max_pause = self._first_pause_seconds
             if code == HOPELESS or (code > 0 and not has_started):
                 _log.error("%s ended %s; stopping", program.name, ending(code))
                 self.stop()
                 return False
-            pause = backoff.next()
+            pause = random.uniform(max_pause / 2, max_pause)
+            max_pause = min(2 * max_pause, _LONGEST_PAUSE_SECONDS)
             _log.warning("%s ended %s; restarting it in %.1f s", program.name, ending(code), pause)
             if await self._is_told_to_stop_within(pause):
                 return True
