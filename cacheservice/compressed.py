@@ -22,8 +22,6 @@ LEAST_PRESSED_BYTES: Final = 64
 MAX_PRESSED_BYTES: Final = 16 * 1024
 """Maximum size of a value that is compressed. It takes 100 us; larger values need no dictionary, and their
 writers can compress them."""
-MAX_EXPANDED_BYTES: Final = 1024 * 1024
-"""Maximum size, as they were written, of all values that a client has compressed in one batch."""
 
 _ABOUT: Final = Struct(">BH")
 """What is before the blocks: the dictionary's number, and the size of the value."""
@@ -61,7 +59,7 @@ def has_zstandard() -> bool:
         features = set(getattr(import_module("zstandard"), "backend_features", ()))
     except ImportError:
         return False
-    return features >= {"multi_compress_to_buffer", "multi_decompress_to_buffer"}
+    return "multi_decompress_to_buffer" in features
 
 
 class Compressor:
@@ -93,16 +91,7 @@ class Compressor:
 
     def compress(self, value: bytes) -> bytes | None:
         """Returns None if the value would hardly become smaller."""
-        return self._from_frame(self._frame_of(value), len(value))
-
-    def compress_all(self, values: list[bytes]) -> list[bytes | None]:
-        """Same as `compress` for each value, but gives up Python's lock only once."""
-        if len(values) <= 1:
-            return [self.compress(value) for value in values]
-        frames = self._compressor.multi_compress_to_buffer([*values])
-        return [self._from_frame(frames[place].tobytes(), len(value)) for place, value in enumerate(values)]
-
-    def _from_frame(self, frame: bytes, size: int) -> bytes | None:
+        frame, size = self._frame_of(value), len(value)
         if len(frame) > size - size // _WORTH_IT:
             return None
         return _ABOUT.pack(self._number, size) + frame[_BARE_HEADER_BYTES:]

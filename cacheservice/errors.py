@@ -11,7 +11,6 @@
     │   ├── UndecodableValue    the reader's codec cannot decode the value
     │   ├── RecursiveLoad       a loader reads a key whose value waits for what it loads itself
     │   ├── ClusterIdMismatch   the request was meant for another cluster
-    │   ├── ClusterSettingsMismatch  the caller's settings would lead to another ring
     │   ├── ProtocolMismatch    the versions of two nodes are too far apart
     │   ├── NodeIdMismatch      the request was meant for another node
     │   └── NodeIdTaken         another running process has the same node id
@@ -137,10 +136,6 @@ class ClusterIdMismatch(FailedPrecondition):
         return cls(
             f"this is a node of cluster {own!r}, not of {format_key(meant)}", serving=str(is_serving).lower()
         )
-
-
-class ClusterSettingsMismatch(FailedPrecondition):
-    reason = "CLUSTER_SETTINGS_MISMATCH"
 
 
 class ProtocolMismatch(FailedPrecondition):

@@ -168,7 +168,7 @@ def _compare(size: int, names: Iterable[str]) -> None:
         ways = {
             "off": Way(off, {}),
             "in the node": Way(dictionary, {"expand_values": False}),
-            "in the client": Way(dictionary, {"compress_writes": True}),
+            "in the client": Way(dictionary, {}),
         }
         asyncio.run(compare(ways, names))
 

@@ -65,8 +65,6 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
       smaller. Clients that read them need this option too, with any number.
     - `expand_values`: gets the values that nodes hold compressed as they are, and expands them here, if
       zstandard is installed. With False, the nodes spend that time (see docs/compression.md).
-    - `compress_writes`: compresses what `set` and `set_many` write with the nodes' dictionaries. It needs
-      zstandard, and more time in this process, but less of the network.
     - `near_cache`: caches in this process what `get` and `get_many` read. `lookup` always asks a node.
     - `hedged_reads`: asks a second owner too if a read takes longer than 95 % of the fastest node's answers,
       and uses the first answer. It may lack the last write if replication is asynchronous or that owner was

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import starmap
-from time import monotonic
 from types import TracebackType
 from typing import Any, Generic, Literal, Self, TypeVar
 
@@ -36,8 +35,7 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.results import Outcome, SetResult
 from cacheservice.client.values.values import Values
-from cacheservice.compressed import has_zstandard
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable, Unimplemented
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -88,7 +86,6 @@ class ClusterConnection(Generic[Value]):
         codec: Codec[Value] | None = None,
         compress_above: int | None = None,
         expand_values: bool = True,
-        compress_writes: bool = False,
         near_cache: NearCache | None = None,
         hedged_reads: bool = False,
         telemetry: bool = True,
@@ -101,16 +98,12 @@ class ClusterConnection(Generic[Value]):
             raise ValueError(
                 f"timeout must be above 0 and at most {MAX_TIMEOUT_SECONDS:.0f} s, not {timeout}"
             )
-        if compress_writes and not has_zstandard():
-            raise ValueError(
-                "compress_writes needs the package zstandard: pip install 'cacheservice[zstandard]'"
-            )
         check_option("near_cache", near_cache, NearCache)
         check_option("tls", tls, Tls)
         targets = [targets] if isinstance(targets, str) else targets
         self._kind = type(self)
         """The class before `instrument.observe` has changed it."""
-        self._options = targets, zone, near_cache, tls, expand_values, compress_writes
+        self._options = targets, zone, near_cache, tls, expand_values
         self._is_direct = routing == "direct"
         self._timeout = timeout
         self._nearest = is_nearest(read_preference)
@@ -123,17 +116,10 @@ class ClusterConnection(Generic[Value]):
 
     def _begin(self) -> None:
         """Creates everything that belongs to an event loop."""
-        targets, zone, near_cache, tls, expand_values, compress_writes = self._options
+        targets, zone, near_cache, tls, expand_values = self._options
         certificates = None if tls is None else Certificates(tls)
         traceparent = traceparent_of_call if self._has_telemetry else str
-        self.nodes = Nodes(
-            targets,
-            self._timeout,
-            certificates,
-            traceparent,
-            expands=expand_values,
-            compresses=compress_writes,
-        )
+        self.nodes = Nodes(targets, self._timeout, certificates, traceparent, expands=expand_values)
         self.hot = KnownHotKeys()
         """Keys that nodes have recently reported as hot. docs/hot-keys.md explains how they are read."""
         nodes = self.nodes
@@ -280,16 +266,12 @@ class ClusterConnection(Generic[Value]):
         """Executes an operation on the key, whose value has `size` bytes. Returns the response to it.
 
         It leaves with others in a batch; or in a unary call, if it is too large, or has a timeout of its own
-        (see `_call` for `longer`), or the node has no such batches.
+        (see `_call` for `longer`).
         """
         router = self._router()
         stream = router.nearest_stream(key) if nearest else router.stream(key)
-        if size <= MAX_ON_STREAM and not longer and stream.takes_operations:
-            began = monotonic()
-            try:
-                return await stream.execute(kind, key, operation, size)
-            except Unimplemented:
-                longer -= monotonic() - began
+        if size <= MAX_ON_STREAM and not longer:
+            return await stream.execute(kind, key, operation, size)
         return await self._call(
             unary(operation), repeatable=kind.may_repeat, first=stream.address, longer=longer
         )

@@ -61,7 +61,7 @@ class _Pages(Generic[Value]):
             entry.absent,
             self._values.read(entry.key, entry.value, None) if has_value else None,
             entry.collection,
-            entry.held_bytes or entry.value_bytes,  # Nodes of earlier builds do not tell.
+            entry.held_bytes,
         )
 
 

@@ -32,8 +32,8 @@ PROTOCOL = 1
 
 As long as an older node may be in the cluster, nodes must use only what all members can do.
 """
-OLDEST_PROTOCOL = 0
-"""Lowest protocol of nodes that this version works with. 0: versions that do not announce theirs."""
+OLDEST_PROTOCOL = 1
+"""Lowest protocol of nodes that this version works with."""
 MAX_OUTLIVED = 16
 """Maximum length of `Member.outlived`."""
 

@@ -25,7 +25,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.replication.replicator import Written
 from cacheservice.node.scatter_gather import ScatterGather, then
-from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Row, Writes, rows_of
+from cacheservice.node.shard.columns import Errors, Reads, Removals, Row, Writes, rows_of
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard
 
@@ -50,18 +50,14 @@ class LocalBatches:
             return None
         return self._shard.get_many(keys, values_only=values_only, lease=lease, as_held=as_held)
 
-    def set(
-        self, rows: Sequence[Row], timeout_ms: int, compressed: CompressedRows | None = None
-    ) -> MaybeDeferred[Writes] | None:
+    def set(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes] | None:
         keys = [row[0] for row in rows]
         journal = self._shard.journal
         if not self._ownership.may_write(keys) or (journal is not None and journal.refuses(keys)):
             return None
         noted = 0 if journal is None else journal.awaited
         has_replicas = self._ownership.has_replicas
-        versions, errors, changes = self._shard.set_many(
-            rows, with_changes=has_replicas, compressed=compressed
-        )
+        versions, errors, changes = self._shard.set_many(rows, with_changes=has_replicas)
         done: MaybeDeferred[Writes]
         if has_replicas:
             done = Deferred(self._replicate(changes, timeout_ms), partial(_writes, versions, errors))
@@ -179,14 +175,13 @@ class Batches:
         ttl_ms: Sequence[int],
         stale_ms: Sequence[int],
         timeout_ms: int,
-        compressed: CompressedRows | None = None,
     ) -> MaybeDeferred[Writes]:
         """Writes the values.
 
         `ttl_ms` and `stale_ms` have an element per key, one for all keys, or none for 0.
         """
         rows = rows_of(keys, values, ttl_ms, stale_ms)
-        done = self._own.set(rows, timeout_ms, compressed)
+        done = self._own.set(rows, timeout_ms)
         if done is not None:
             return done
         return Deferred(create_task(self._spread.set(rows, timeout_ms)))

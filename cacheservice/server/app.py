@@ -60,7 +60,7 @@ from cacheservice.server.listening import bound, own_host
 from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
-from cacheservice.server.peers.gossip import Gossip, RingSettings
+from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.peers.other_pods import OtherReplicas
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.process.learning import LearningThread
@@ -185,7 +185,6 @@ class NodeServer:
         self._gossip = Gossip(
             core,
             settings.cluster_id,
-            RingSettings(settings.vnodes, settings.replication_factor),
             settings.seeds,
             self._siblings,
             self._channels,

@@ -1246,7 +1246,6 @@ class SetColumns(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     STALE_MS_FIELD_NUMBER: _builtins.int
-    COMPRESSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 10,000 keys. None is no error."""
@@ -1263,14 +1262,6 @@ class SetColumns(_message.Message):
     def stale_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Milliseconds past the time to live during which the entry is served as STALE."""
 
-    @_builtins.property
-    def compressed(self) -> Global___CompressedValues:
-        """Present: the caller can compress values, and asks for the dictionaries of these keys' namespaces; see
-        `write_dictionary` of ExchangeResponse. It lists `namespace` and `id` of the latest one that it has got for
-        each of these namespaces, also if it has compressed nothing. The values that it has compressed must be
-        smaller than before, and may have had 1 MiB in all.
-        """
-
     def __init__(
         self,
         *,
@@ -1278,11 +1269,10 @@ class SetColumns(_message.Message):
         values: _abc.Iterable[_builtins.bytes] | None = ...,
         ttl_ms: _abc.Iterable[_builtins.int] | None = ...,
         stale_ms: _abc.Iterable[_builtins.int] | None = ...,
-        compressed: Global___CompressedValues | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "keys", b"keys", "stale_ms", b"stale_ms", "ttl_ms", b"ttl_ms", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "stale_ms", b"stale_ms", "ttl_ms", b"ttl_ms", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1290,7 +1280,7 @@ Global___SetColumns: _TypeAlias = SetColumns  # noqa: Y015
 
 @_typing.final
 class CompressedValues(_message.Message):
-    """Which values of a request are compressed, and with what. Dictionary describes their form."""
+    """Which values of a request between nodes are compressed, and with what. Dictionary describes their form."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1468,9 +1458,7 @@ class ExchangeRequest(_message.Message):
 
     @_builtins.property
     def operations(self) -> Global___KeyOperations:
-        """All else that can be done with one key. A node of an earlier version takes such a batch for an empty one:
-        it is `refused` with INVALID_ARGUMENT, whose field is `batch` or `keys`.
-        """
+        """All else that can be done with one key."""
 
     @_builtins.property
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExchangeRequest]:
@@ -1880,7 +1868,6 @@ class ExchangeResponse(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     DICTIONARY_FIELD_NUMBER: _builtins.int
-    WRITE_DICTIONARY_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """The request's batch_id."""
     ring_epoch: _builtins.int
@@ -1913,13 +1900,6 @@ class ExchangeResponse(_message.Message):
     def dictionary(self) -> Global___Dictionary:
         """Present: this message answers no batch, and has no other field."""
 
-    @_builtins.property
-    def write_dictionary(self) -> Global___Dictionary:
-        """Present: likewise. Only for callers that ask for it with `compressed` of SetColumns. They may compress the
-        values of its namespace with it, until the stream ends or brings another one for that namespace. Without
-        `data` there is none any more. It says nothing about the values of answers, whatever its number is.
-        """
-
     def __init__(
         self,
         *,
@@ -1932,11 +1912,10 @@ class ExchangeResponse(_message.Message):
         errors: _abc.Iterable[Global___ExchangeError] | None = ...,
         refused: _status_pb2.Status | None = ...,
         dictionary: Global___Dictionary | None = ...,
-        write_dictionary: Global___Dictionary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set", "write_dictionary", b"write_dictionary"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set", "write_dictionary", b"write_dictionary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015

@@ -14,14 +14,14 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Protocol
 
-from cacheservice.client.batching.batch import Batch, HotReadBatch, ReadBatch, Slot, Times, WriteBatch
+from cacheservice.client.batching.batch import Batch, HotReadBatch, ReadBatch, Slot, Times
 from cacheservice.client.batching.batcher import LEAST_KEYS, Batcher
 from cacheservice.client.batching.hedging import Hedging
 from cacheservice.client.batching.operations import OperationBatch
 from cacheservice.client.batching.reads import LeasedRead, LeasedReadBatch
 from cacheservice.client.batching.reconnect import keep_open
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.cluster.dictionaries import ReceivedDictionaries, WriteDictionaries
+from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
 from cacheservice.limits import SLOW_SECONDS
 from cacheservice.otel import TracedFuture
@@ -79,8 +79,7 @@ class Dispatcher(Protocol):
 class NodeStream:
     """Sends batches to the node at `address`. Must be created in a running event loop.
 
-    `hedging` is for multi-key batches (True) and for others (False); empty if there is none. If it
-    `compresses`, it does so with the values of plain writes for which the node has a dictionary.
+    `hedging` is for multi-key batches (True) and for others (False); empty if there is none.
     """
 
     def __init__(
@@ -91,14 +90,11 @@ class NodeStream:
         leased: type[LeasedReadBatch],
         *,
         nearest: bool = False,
-        compresses: bool = False,
         hedging: Mapping[bool, Hedging],
     ) -> None:
         self.address = address
         self.is_usable = True
         """Whether to prefer this node for its keys: false after a failure, until the node answers again."""
-        self.takes_operations = True
-        """Whether the node's version knows batches of single operations, as far as is known."""
         self._hedging = hedging
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
@@ -118,7 +114,6 @@ class NodeStream:
         """Whether a combined batch was answered since the last message; its callers may soon ask again."""
         self._call: ClientCall | None = None
         self._dictionaries = ReceivedDictionaries()
-        self._for_writes = WriteDictionaries() if compresses else None
         self._is_ending = False
         """Whether nothing more is sent on this stream, because another one is to be opened."""
         self._may_send = False
@@ -270,10 +265,7 @@ class NodeStream:
         """Called when the stream has ended; returns whether the node had answered on it."""
         self._call = None
         self._dictionaries = ReceivedDictionaries()
-        if self._for_writes is not None:
-            self._for_writes = WriteDictionaries()
         self._may_send = False
-        self.takes_operations = True  # Its successor may have a later version.
         had_answers, self._has_received = self._has_received, False
         return had_answers
 
@@ -388,8 +380,6 @@ class NodeStream:
                 self._loop.call_later(delay, self._hedge, first + number)
             own = request.more.add() if number else request
             batch.fill(own, first + number, left_ms)
-            if self._for_writes is not None and isinstance(batch, WriteBatch):
-                self._for_writes.compress(own.set, batch.keys, batch.values)
             if self._is_traced:
                 own.traceparents.extend(batch.traces())
         return request
@@ -418,8 +408,6 @@ class NodeStream:
                 self._dispatcher.give_back(late.keys[lease.index], lease.token)
         elif response.HasField("dictionary"):
             self._dictionaries.take(response.dictionary)
-        elif self._for_writes is not None and response.HasField("write_dictionary"):
-            self._for_writes.take(response.write_dictionary)
         if self._may_send:
             self.wake()
 

@@ -11,7 +11,7 @@ from cacheservice.client.batching.batch import Batch, Times
 from cacheservice.client.batching.callers import ResultReceiver
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import NO_ANSWER, outcome_unknown
-from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.errors import CacheServiceError
 from cacheservice.v1 import cache_pb2 as pb
 
 _RPCS: Final = {
@@ -91,11 +91,3 @@ def unary(operation: pb.KeyOperation) -> Callable[[NodeStubs, float], Awaitable[
         return lambda node, timeout: getattr(node.collections, rpc)(request, timeout=timeout)
     request, rpc = getattr(operation, kind), _RPCS[kind]
     return lambda node, timeout: getattr(node.cache, rpc)(request, timeout=timeout)
-
-
-def is_unknown(error: CacheServiceError) -> bool:
-    """Whether a node has refused a batch of operations because its version has no such batches.
-
-    It takes them for batches without content.
-    """
-    return isinstance(error, InvalidArgument) and error.metadata.get("field") in ("batch", "keys")

@@ -21,13 +21,12 @@ from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import all_found, one_found
 from cacheservice.client.batching.node_stream import NodeStream
-from cacheservice.client.batching.operations import OperationBatch, is_unknown
 from cacheservice.client.batching.reads import GiveBack, LeasedMultiKeyCaller, LeasedRead, LeasedReadBatch
 from cacheservice.client.cluster.nodes import MAX_REFUSALS, Nodes, outcome_unknown
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.values.results import SetResult
-from cacheservice.errors import CacheServiceError, NotReady, Unauthenticated, Unavailable, Unimplemented
+from cacheservice.errors import CacheServiceError, NotReady, Unauthenticated, Unavailable
 from cacheservice.otel import TracedFuture, sdk
 from cacheservice.ring import Ring
 from cacheservice.rpc.http2.protocol import PROBE_SECONDS
@@ -256,9 +255,6 @@ class Router:
                 stream.reopen(batch)
             elif is_no_answer(error):
                 self.not_answered(stream, batch, error)
-            elif isinstance(batch, OperationBatch) and is_unknown(error):
-                stream.takes_operations = False
-                batch.fail(Unimplemented(f"{stream.address} has an earlier version"))
             else:
                 batch.fail(error)
             return
@@ -415,7 +411,6 @@ class Router:
                 self,
                 self._leased,
                 nearest=self._nearest,
-                compresses=self._nodes.compresses,
                 hedging=self._hedging,
             )
             if self.is_traced:

@@ -52,10 +52,8 @@ class Nodes:
         traceparent: Callable[[], str] = str,
         *,
         expands: bool = True,
-        compresses: bool = False,
     ) -> None:
-        """For `traceparent`, see Channel. With `expands`, Exchange streams ask for compressed values, and
-        with `compresses` they send them."""
+        """For `traceparent`, see Channel. With `expands`, Exchange streams ask for compressed values."""
         if not targets:
             raise ValueError("a client needs the address of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
@@ -64,7 +62,6 @@ class Nodes:
         self._traceparent = traceparent
         self.exchange_header: Callable[[], bytes] = dictionaries_header if expands else bytes
         """Returns the header that Exchange streams have beside those of all calls."""
-        self.compresses = compresses
         self._stubs: dict[str, NodeStubs] = {}
         self.addresses: Sequence[str] = self.targets
         """Addresses of all known nodes."""

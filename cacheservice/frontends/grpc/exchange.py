@@ -9,19 +9,16 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from google.rpc.status_pb2 import Status
 
-from cacheservice.compressed import expanded_size
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.frontends.grpc.exchange_caller import Denied, ExchangeCaller, Rights, SentDictionaries
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
-from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
+from cacheservice.node.shard.columns import Errors, Reads, Removals, Writes
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.rpc.http2.memory_budget import COPIES, SMALL_BYTES, ConnectionBudget, MemoryBudget
+from cacheservice.rpc.http2.memory_budget import SMALL_BYTES, MemoryBudget
 from cacheservice.rpc.requests import (
-    LARGE_BYTES,
     Admission,
-    LargeMessage,
     MaybePending,
     PendingResponse,
     completed,
@@ -66,7 +63,6 @@ class BatchExecutor(Protocol):
         ttl_ms: Sequence[int],
         stale_ms: Sequence[int],
         timeout_ms: int,
-        compressed: CompressedRows | None,
     ) -> MaybeDeferred[Writes]: ...
 
     def delete(self, keys: Sequence[str], timeout_ms: int) -> MaybeDeferred[Removals]: ...
@@ -181,13 +177,9 @@ class Exchange:
                 )
                 return reads, keys.refused, _encode_reads if sent is None else partial(_encode_held, sent)
             case "set":
-                expand = None if caller.writes is None else caller.writes.expand
-                entries = codec.entries(request.set, self._bounds, denied, expand)
-                share = caller.share if expand is not None and request.set.compressed.positions else None
-                writes = (
-                    self._set(entries, timeout_ms)
-                    if share is None
-                    else self._set_counted(entries, timeout_ms, share, _expanded_bytes(request.set))
+                entries = codec.entries(request.set, self._bounds, denied)
+                writes = self._batches.set(
+                    entries.keys, entries.values, entries.ttl_ms, entries.stale_ms, timeout_ms
                 )
                 return writes, entries.refused, _encode_writes
             case "delete":
@@ -195,26 +187,6 @@ class Exchange:
                 return self._batches.delete(keys.keys, timeout_ms), keys.refused, _encode_removals
             case _:
                 raise InvalidArgument.of("batch", "present", "none")
-
-    def _set(self, entries: codec.Entries, timeout_ms: int) -> MaybeDeferred[Writes]:
-        return self._batches.set(
-            entries.keys, entries.values, entries.ttl_ms, entries.stale_ms, timeout_ms, entries.compressed
-        )
-
-    def _set_counted(
-        self, entries: codec.Entries, timeout_ms: int, share: ConnectionBudget, size: int
-    ) -> MaybeDeferred[Writes]:
-        """Values of `size` bytes were expanded: they count as the message that they would have needed."""
-        if size < LARGE_BYTES:
-            return self._set(entries, timeout_ms)
-        # The message itself may be among what is held.
-        of_others = share.held - COPIES * sum(map(len, entries.values))
-        if of_others > share.buffers.of_one or share.is_overdrawn_by(size):
-            raise no_room()
-        writes = self._set(entries, timeout_ms)
-        if isinstance(writes, Deferred):
-            writes.future.add_done_callback(LargeMessage(share, size).ended)
-        return writes
 
     def _decoded(self, operations: Sequence[pb.KeyOperation], rights: Rights | None) -> decode.Decoded:
         """Checks the operations. There are fewer than in other batches, since each takes longer."""
@@ -257,12 +229,6 @@ def _denied(request: pb.ExchangeRequest, denied: Denied) -> Errors:
     batch_size("keys", keys)
     is_leased = kind == "get" and request.get.HasField("lease")
     return denied(keys, reads=kind == "get", writes=kind != "get" or is_leased)
-
-
-def _expanded_bytes(columns: pb.SetColumns) -> int:
-    """Returns the size of the compressed values as they were written. They must have been checked."""
-    values = columns.values
-    return sum([expanded_size(values[row]) for row in codec.listed(columns.compressed.positions)])
 
 
 @cache

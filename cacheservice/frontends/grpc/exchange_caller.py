@@ -6,11 +6,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from cacheservice.frontends.grpc.compressed_writes import CompressedWrites
 from cacheservice.node.operations import Operation
 from cacheservice.node.shard.columns import Errors, Reads
 from cacheservice.node.shard.compression import Compression, prefix_of
-from cacheservice.rpc.http2.memory_budget import ConnectionBudget
 from cacheservice.rpc.http2.stream import Stream
 from cacheservice.server.auth.access import Access
 from cacheservice.store import Dictionary
@@ -74,7 +72,7 @@ class SentDictionaries:
 
 class ExchangeCaller:
     """`name` is that under which the caller is counted. Without `rights` it may do everything, and without
-    `dictionaries` it gets values as they were written. Without `writes` it must send them so."""
+    `dictionaries` it gets values as they were written."""
 
     def __init__(
         self, name: str = "", rights: Rights | None = None, dictionaries: SentDictionaries | None = None
@@ -82,9 +80,6 @@ class ExchangeCaller:
         self.name = name
         self.rights = rights
         self.dictionaries = dictionaries
-        self.writes: CompressedWrites | None = None
-        self.share: ConnectionBudget | None = None
-        """The memory of its connection, if it has `writes`."""
 
 
 def caller_of(call: Stream, access: Access, compression: Compression) -> ExchangeCaller:
@@ -93,9 +88,6 @@ def caller_of(call: Stream, access: Access, compression: Compression) -> Exchang
     may_read = partial(access.may_read, call)
     if access.is_limited:
         caller.rights = Rights(partial(access.denied, call), partial(access.permit, call), may_read)
-    if compression.is_on:
-        caller.writes = CompressedWrites(compression, call.send, may_read)
-        caller.share = call.share
-        if call.headers.get(DICTIONARIES_HEADER) == ZSTANDARD:
-            caller.dictionaries = SentDictionaries(call.send, may_read)
+    if compression.is_on and call.headers.get(DICTIONARIES_HEADER) == ZSTANDARD:
+        caller.dictionaries = SentDictionaries(call.send, may_read)
     return caller

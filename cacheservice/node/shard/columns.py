@@ -21,8 +21,6 @@ Errors = dict[int, CacheServiceError]
 Cell = TypeVar("Cell")
 Row = tuple[str, bytes, int, int]
 """Key, value, time to live and stale time of a plain write; times are in milliseconds."""
-CompressedRows = dict[int, tuple[bytes, Dictionary]]
-"""By position among such rows: the value as its writer has compressed it, and with what."""
 
 
 def rows_of(

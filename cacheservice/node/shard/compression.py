@@ -192,7 +192,7 @@ class Compression:
     def press(self, key: str, packed: Packed, sent: HeldEntry | None = None) -> bytes:
         """Returns what the store is to hold: the entry with its value compressed, if that is worth it.
 
-        `sent` is the same entry as a client or another node has compressed it.
+        `sent` is the same entry as another node has compressed it.
         """
         similar = self._similar_in(namespace_of(key)) if _may_be_pressed(packed) else None
         if similar is None:

@@ -61,7 +61,7 @@ from cacheservice.node.operations import (
     Value,
     WriteCollection,
 )
-from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Row
+from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
@@ -276,9 +276,7 @@ class Shard:
         ]
         return self.compression.sizes(found)
 
-    def set_many(
-        self, rows: Sequence[Row], *, with_changes: bool, compressed: CompressedRows | None = None
-    ) -> tuple[list[int], Errors, list[Change]]:
+    def set_many(self, rows: Sequence[Row], *, with_changes: bool) -> tuple[list[int], Errors, list[Change]]:
         """Writes the rows in order.
 
         Returns the versions, 0 where there is an error; the errors by row; and, with `with_changes`, the
@@ -292,9 +290,8 @@ class Shard:
         for row, (key, value, ttl_ms, stale_ms) in enumerate(rows):
             version = versions[row]
             packed = pack(self._entry(key, value, version, now, ttl_ms, stale_ms))
-            sent = HeldEntry.of(packed, *compressed[row]) if compressed and row in compressed else None
             try:
-                held = self.put(key, version, packed, False, sent)
+                held = self.put(key, version, packed, False)
             except ResourceExhausted as error:
                 errors[row] = error.without_traceback()
                 versions[row] = 0

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import compress
 from typing import Final, TypeVar, cast
+
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
 from cacheservice.node.operations import Result
-from cacheservice.node.shard.columns import CompressedRows, Errors, Reads, Removals, Writes
+from cacheservice.node.shard.columns import Errors, Reads, Removals, Writes
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2 as pb
@@ -21,11 +23,10 @@ from cacheservice.wire_format import tag, varint, with_column
 Cell = TypeVar("Cell")
 ReadRow = tuple[int, bytes, int, int, int, CacheServiceError | None]
 WrittenRow = tuple[int, int, CacheServiceError | None]
-Expand = Callable[[list[str], list[bytes], pb.CompressedValues], CompressedRows]
-"""Is given keys and values, and replaces the compressed ones; see CompressedWrites."""
 
 _MAX_TTL_MS: Final = round(MAX_TTL_SECONDS * 1_000)
 _MAX_PLAIN_LENGTH: Final = MAX_KEY_BYTES // 4
+_RESERVED_COMPRESSED_FIELD: Final = 5
 
 MAX_DISTINCT_ERRORS: Final = 100
 """Number of refused rows of a batch that get errors of their own; the others share one.
@@ -59,7 +60,6 @@ class Entries:
         self.ttl_ms = ttl_ms
         self.stale_ms = stale_ms
         self.refused = refused
-        self.compressed: CompressedRows | None = None
 
 
 def keys(column: Sequence[str], denied: Errors | None = None) -> Keys:
@@ -75,10 +75,8 @@ def keys(column: Sequence[str], denied: Errors | None = None) -> Keys:
     return Keys(_without(found, refused), refused)
 
 
-def entries(
-    columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None, expand: Expand | None = None
-) -> Entries:
-    """Checks the entries, except for those that are `denied`. Without `expand`, no value may be compressed.
+def entries(columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None) -> Entries:
+    """Checks the entries, except for those that are `denied`.
 
     Raises InvalidArgument if the batch as a whole is out of bounds, or the columns' lengths do not match.
     """
@@ -93,12 +91,7 @@ def entries(
     for field, column in (("ttl_ms", ttl_ms), ("stale_ms", stale_ms)):
         if len(column) not in (0, 1, size):
             raise InvalidArgument.of(field, f"none, one, or as many as keys, {size}", str(len(column)))
-    compressed = None
-    if columns.HasField("compressed"):
-        if expand is not None:
-            compressed = expand(found, values, columns.compressed)
-        elif columns.compressed.positions:
-            raise InvalidArgument.of("compressed.positions", "none, as no dictionary was sent", "some")
+    _reject_compressed_values(columns)
     if (
         are_plain(found)
         and max(map(len, values)) <= bounds.max_value_bytes
@@ -106,9 +99,7 @@ def entries(
         and max(stale_ms, default=0) <= _MAX_TTL_MS
         and not denied
     ):
-        valid = Entries(found, values, ttl_ms, stale_ms, {})
-        valid.compressed = compressed
-        return valid
+        return Entries(found, values, ttl_ms, stale_ms, {})
     refused = {**_refused(found, values, ttl_ms, stale_ms, bounds), **(denied or {})}
     return Entries(
         _without(found, refused),
@@ -117,6 +108,17 @@ def entries(
         _without(stale_ms, refused) if len(stale_ms) == size else stale_ms,
         refused,
     )
+
+
+def _reject_compressed_values(columns: pb.SetColumns) -> None:
+    """Raises InvalidArgument if the batch uses the reserved field that marked values as compressed.
+
+    Protobuf ignores unknown fields, so such values would be stored, and served, as if they were plain.
+    """
+    unknown = UnknownFieldSet(columns)
+    for index in range(len(unknown)):
+        if unknown[index].field_number == _RESERVED_COMPRESSED_FIELD and unknown[index].data:
+            raise InvalidArgument.of("compressed", "absent: values must be sent uncompressed", "present")
 
 
 def dictionaries_in(message: pb.CompressedValues) -> Sequence[pb.Dictionary]:

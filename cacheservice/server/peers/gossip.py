@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
     CacheServiceError,
     ClusterIdMismatch,
-    ClusterSettingsMismatch,
     DeadlineExceeded,
     NodeIdMismatch,
     PermissionDenied,
@@ -58,7 +56,6 @@ _NO_TLS_ADVICE = "start this node without TLS, or a second cluster with it"
 _ACCESS_ADVICE = "put a name of each node's certificate under [nodes] in the access_file of all nodes"
 _ADVICE: dict[type[CacheServiceError], str] = {
     ClusterIdMismatch: "start this node with their cluster_id, or stop all nodes before that is changed",
-    ClusterSettingsMismatch: "run this version on all nodes before vnodes or replication_factor is changed",
     PermissionDenied: _ACCESS_ADVICE,
     Unauthenticated: _ACCESS_ADVICE,
     ProtocolMismatch: "upgrade in smaller steps, by way of a version between the two",
@@ -111,17 +108,6 @@ _MAX_COMPLAINTS = 100
 _ANNOUNCEMENT_SECONDS = 1.0
 
 
-@dataclass(frozen=True, slots=True)
-class RingSettings:
-    """Settings that determine the owners of keys. Older versions require all nodes to share them."""
-
-    virtual_nodes: int
-    replication_factor: int
-
-    def __str__(self) -> str:
-        return f"{self.virtual_nodes} virtual nodes and replication factor {self.replication_factor}"
-
-
 class Gossip:
     """Runs the membership protocol, with a task for its timer, one for the seeds, and one for each message.
 
@@ -134,7 +120,6 @@ class Gossip:
         self,
         core: Membership,
         cluster_id: str,
-        ring_settings: RingSettings,
         seeds: Sequence[str],
         siblings: Sequence[str],
         channels: PeerChannels,
@@ -144,7 +129,6 @@ class Gossip:
     ) -> None:
         self._core = core
         self._cluster_id = cluster_id
-        self._ring_settings = ring_settings
         self._seeds = Seeds(seeds, siblings, lambda addresses: self._handle(SeedsResolved(addresses)))
         self._channels = channels
         self._clock = clock
@@ -228,7 +212,6 @@ class Gossip:
     def receive(self, request: peer_pb2.GossipRequest) -> peer_pb2.GossipResponse:
         """Handles a peer's messages. The response contains the immediate replies to that peer."""
         self._check_protocol(request)
-        self._check_ring_settings(request)
         sender = gossip_codec.member_from_proto(request.sender)
         outputs = self._handle_messages(request.cluster_id, sender, request.to_node, request.messages)
         back = (sender.node_id, sender.address)
@@ -289,27 +272,6 @@ class Gossip:
                 else:
                     continue
             self._handle(Timer())
-
-    def _check_ring_settings(self, request: peer_pb2.GossipRequest) -> None:
-        """Rejects a node of an older version if its ring settings differ from those of any node here.
-
-        Such a version does not announce settings for each member, but assumes that all nodes have its own.
-        """
-        if request.cluster_id != self._cluster_id or request.sender.virtual_nodes:
-            return
-        ours = self._ring_settings
-        theirs = RingSettings(request.virtual_nodes, request.replication_factor)
-        others = (
-            RingSettings(
-                member.virtual_nodes or ours.virtual_nodes,
-                member.replication_factor or ours.replication_factor,
-            )
-            for member in self._core.members
-            if member.is_reachable
-        )
-        for settings in (ours, *others):
-            if settings != theirs:
-                raise ClusterSettingsMismatch(f"this cluster has {settings}, not {theirs}")
 
     def _check_protocol(self, request: peer_pb2.GossipRequest) -> None:
         """Rejects a node whose version is too old for this one, or too new."""
@@ -390,8 +352,6 @@ class Gossip:
             sender=gossip_codec.member_to_proto(self._core.local),
             to_node=send.to_node,
             messages=[gossip_codec.message_to_proto(send.message)],
-            virtual_nodes=self._ring_settings.virtual_nodes,
-            replication_factor=self._ring_settings.replication_factor,
             oldest_protocol=OLDEST_PROTOCOL,
         )
         keep = self._is_at(send)

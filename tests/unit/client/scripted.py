@@ -8,13 +8,12 @@ from typing import Any
 
 import grpc
 
-from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.errors import CacheServiceError
 from cacheservice.ring import Ring, RingMember
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceServicer
-from cacheservice.wire import to_status
 
 Answer = pb.ExchangeResponse | list[pb.ExchangeResponse] | CacheServiceError | None
 Script = Callable[[pb.ExchangeRequest], Answer]
@@ -24,15 +23,10 @@ class ScriptedNode(CacheServiceServicer):
     """Answers each batch as its script says: with a response, with several, which have their batch_id, with
     nothing, or by ending the stream; and not before it may.
 
-    Unless it `takes_operations`, it knows no batches of single operations, like nodes of earlier versions.
+    Releases of leases bypass the script, and are recorded in `released`.
     """
 
     def __init__(self, script: Script) -> None:
-        self.takes_operations = False
-        self.refused = 0
-        """Number of such batches that it did not know."""
-        self.count = 0
-        """The only counter."""
         self.script = script
         self.requests: list[pb.ExchangeRequest] = []
         self.released: list[tuple[str, bytes]] = []
@@ -46,10 +40,9 @@ class ScriptedNode(CacheServiceServicer):
         self.streams += 1
         try:
             async for request in requests:
-                if request.HasField("operations") and not self.takes_operations:
-                    self.refused += 1
-                    refusal = to_status(InvalidArgument.of("batch", "present", "none"))
-                    await context.write(pb.ExchangeResponse(batch_id=request.batch_id, refused=refusal))
+                operations = request.operations.operations
+                if operations and all(operation.HasField("release") for operation in operations):
+                    await context.write(self._release(request))
                     continue
                 self.requests.append(request)
                 await self.may_answer.wait()
@@ -65,13 +58,12 @@ class ScriptedNode(CacheServiceServicer):
         finally:
             self.streams -= 1
 
-    async def Increment(self, request: Any, context: Any) -> pb.IncrementResponse:  # noqa: N802
-        self.count += request.delta
-        return pb.IncrementResponse(value=self.count)
-
-    async def ReleaseLease(self, request: Any, context: Any) -> pb.ReleaseLeaseResponse:  # noqa: N802
-        self.released.append((request.key, request.lease_token))
-        return pb.ReleaseLeaseResponse()
+    def _release(self, request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+        response = pb.ExchangeResponse(batch_id=request.batch_id)
+        for operation in request.operations.operations:
+            self.released.append((operation.release.key, operation.release.lease_token))
+            response.operations.results.add().release.SetInParent()
+        return response
 
 
 class Teller(ClusterServiceServicer):

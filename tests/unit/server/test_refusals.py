@@ -14,7 +14,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.clock import ManualClock
-from cacheservice.errors import ClusterIdMismatch, ClusterSettingsMismatch, NotReady, Unavailable
+from cacheservice.errors import ClusterIdMismatch, NotReady, Unavailable
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.server.peers import gossip as refusals
@@ -22,8 +22,6 @@ from cacheservice.server.peers.gossip import Refusals
 from cacheservice.server.readiness import READINESS
 from cacheservice.v1.cache_pb2 import GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
-from cacheservice.wire import STATUS_DETAILS_KEY, to_status
 from tests.certificates import Authority, settings_of
 from tests.grpcio import from_rpc_error
 from tests.unit.server.serving import address_of, started
@@ -127,30 +125,6 @@ async def test_once_taken_in_another_clusters_node_among_the_seeds_does_not_matt
     _, joins = await joining(stack, node_id="n2", cluster_id="one", seeds=seeds)
     async with asyncio.timeout(20):
         await joins
-
-
-class FormerVersion(PeerServiceServicer):
-    """A node that computes its ring with its own settings alone, and so refuses others."""
-
-    async def Gossip(self, request: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
-        error = ClusterSettingsMismatch("this cluster has 256 virtual nodes and replication factor 2, not 3")
-        details = to_status(error).SerializeToString()
-        await context.abort(
-            grpc.StatusCode.FAILED_PRECONDITION, error.message, ((STATUS_DETAILS_KEY, details),)
-        )
-
-
-async def test_who_differs_from_nodes_of_a_former_version_waits(stack: AsyncExitStack) -> None:
-    former = grpc.aio.server()
-    add_PeerServiceServicer_to_server(FormerVersion(), former)  # type: ignore[abstract]
-    port = former.add_insecure_port("127.0.0.1:0")
-    await former.start()
-    stack.push_async_callback(former.stop, None)
-    server, joins = await joining(stack, replication_factor=3, seeds=(f"127.0.0.1:{port}",))
-    assert "run this version on all nodes before vnodes or replication_factor is changed" in await refused(
-        server
-    )
-    assert not joins.done()
 
 
 async def test_who_has_tls_waits_where_the_others_have_none(stack: AsyncExitStack, tmp_path: Path) -> None:

@@ -88,9 +88,8 @@ def two(play: Play, connect: Connect) -> Callable[[Script], Awaitable[tuple[Clie
     the address of the first one."""
 
     async def start(script: Script) -> tuple[Client, ScriptedNode, str]:
-        bad, bad_address = await play(script)
+        _, bad_address = await play(script)
         good, address = await play(does)
-        bad.takes_operations = good.takes_operations = True
         cache = await connect([bad_address, address], timeout=timeout_for(script))
         return await connected(cache), good, bad_address
 
@@ -159,23 +158,11 @@ async def test_a_new_stream_for_new_credentials_waits_for_what_is_in_flight(
         return found
 
     node, address = await play(answer)
-    node.takes_operations = True
     cache = await connect([address])
     count = asyncio.create_task(cache.incr("n"))
     await until(lambda: first)
     assert await cache.get("k") == b"v"
     assert await count == 1
-
-
-async def test_nodes_of_an_earlier_version_get_single_calls(play: Play, connect: Connect) -> None:
-    """They take a batch of operations for one without content. Each stream tries that once."""
-    node, address = await play(silence)
-    cache = await connect([address])
-    counts = await asyncio.gather(*(cache.incr("n") for _ in range(10)))
-    assert sorted(counts) == list(range(1, 11))
-    for number in range(11, 20):
-        assert await cache.incr("n") == number
-    assert node.refused == 1
 
 
 async def test_a_node_that_stops_counts_nothing_twice(stack: AsyncExitStack, connect: Connect) -> None:

@@ -18,6 +18,7 @@ from cacheservice.errors import (
     ResourceExhausted,
 )
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
+from cacheservice.membership import PROTOCOL
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -347,8 +348,8 @@ async def test_peers_that_mean_somebody_else_are_refused(channel: grpc.aio.Chann
     message = peer_pb2.GossipMessage(ping=peer_pb2.Ping(sequence=1))
     gossip = peer_pb2.GossipRequest(cluster_id="other", sender=member, messages=[message])
     assert (await error_of(peer.Gossip(gossip))).reason == "CLUSTER_ID_MISMATCH"
-    own: Any = {"virtual_nodes": 256, "replication_factor": 2}
-    nonsense = peer_pb2.GossipRequest(cluster_id="cacheservice", messages=[message], **own)
+    nonsense = peer_pb2.GossipRequest(cluster_id="cacheservice", messages=[message])
+    nonsense.sender.protocol = PROTOCOL
     assert isinstance(await error_of(peer.Gossip(nonsense)), InvalidArgument)
 
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import grpc
 import pytest
 
-from cacheservice.errors import ClusterSettingsMismatch, ProtocolMismatch
+from cacheservice.errors import ProtocolMismatch
 from cacheservice.membership import PROTOCOL, Member
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers import gossip
@@ -54,7 +53,7 @@ async def listener() -> AsyncIterator[Listener]:
     listener = Listener()  # type: ignore[abstract]
     add_PeerServiceServicer_to_server(listener, server)
     port = server.add_insecure_port("127.0.0.1:0")
-    listener.member = Member("n2", f"127.0.0.1:{port}")
+    listener.member = Member("n2", f"127.0.0.1:{port}", protocol=PROTOCOL)
     await server.start()
     yield listener
     await server.stop(None)
@@ -68,8 +67,6 @@ async def introduce(channel: grpc.aio.Channel, listener: Listener) -> None:
         sender=gossip_codec.member_to_proto(listener.member),
         to_node="n1",
         messages=[peer_pb2.GossipMessage(ping=peer_pb2.Ping(sequence=7))],
-        virtual_nodes=256,
-        replication_factor=2,
     )
     response = await peer.Gossip(request)
     assert [message.ack.sequence for message in response.messages] == [7]
@@ -119,24 +116,12 @@ async def test_a_data_request_from_a_node_with_another_ring_has_views_exchanged(
     assert [member.node_id for member in sync.sync.members] == ["n1", "n2"]
 
 
-async def test_a_node_of_a_former_version_is_refused_where_members_have_other_settings(
-    start_node: StartNode, listener: Listener
-) -> None:
-    """It announces none, and would compute a ring of its own."""
-    channel = await start_node()
-    peer: Any = PeerServiceStub(channel)
-    former = peer_pb2.GossipRequest(
-        cluster_id="cacheservice",
-        sender=gossip_codec.member_to_proto(Member("n3", "127.0.0.1:1")),
-        virtual_nodes=256,
-        replication_factor=2,
-    )
-    await peer.Gossip(former)
-    listener.member = replace(listener.member, virtual_nodes=64, replication_factor=2)
-    await introduce(channel, listener)
+async def test_a_node_that_announces_no_protocol_is_refused(start_node: StartNode) -> None:
+    peer: Any = PeerServiceStub(await start_node())
+    sender = gossip_codec.member_to_proto(Member("n3", "127.0.0.1:1", protocol=0))
     with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await peer.Gossip(former)
-    assert isinstance(from_rpc_error(caught.value), ClusterSettingsMismatch)
+        await peer.Gossip(peer_pb2.GossipRequest(cluster_id="cacheservice", sender=sender))
+    assert isinstance(from_rpc_error(caught.value), ProtocolMismatch)
 
 
 async def test_a_suspect_is_told_of_it(start_node: StartNode, listener: Listener) -> None:
