@@ -27,9 +27,8 @@ from zstandard import ZstdCompressor, ZstdDecompressor
 from benchmarks.harness.steady_load import print_table
 from benchmarks.persistence.snapshots import entries
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
-from cacheservice.persistence.blocks import KEPT, Level, SnapshotBlock
-from cacheservice.persistence.file import SnapshotReader, SnapshotWriter
-from cacheservice.persistence.restoring import SnapshotTime
+from cacheservice.persistence.blocks import JOURNALED, BlockBuilder, SnapshotBlock, SnapshotTime
+from cacheservice.persistence.format import SnapshotReader, SnapshotWriter
 from cacheservice.store import Entry, pack
 
 Blocks = list[SnapshotBlock]
@@ -42,7 +41,7 @@ LMDB_MAP_BYTES = 1 << 40
 def blocks_of(total: int) -> Blocks:
     rows = [(key, pack(Entry(value, 1, 0, 0))) for batch in entries(total) for key, value in batch.items()]
     Random(3).shuffle(rows)
-    level = Level(KEPT)
+    level = BlockBuilder(JOURNALED)
     return [*level.add(list(rows)), level.take()]
 
 

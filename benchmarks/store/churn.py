@@ -15,10 +15,10 @@ from random import Random
 
 import cacheservice.server.app  # noqa: F401  (a node's own memory is part of the promise)
 from cacheservice.server.process.memory import (
-    MemoryKeeper,
+    MemoryLimiter,
+    configure_allocator,
+    configure_gc,
     resident_bytes,
-    settle_allocator,
-    settle_collector,
 )
 from cacheservice.store import Entry, Store, pack
 
@@ -80,11 +80,11 @@ MIXES: dict[str, Callable[[Random, Callable[[], float]], Sizes]] = {
 
 def measure(mix: str, max_memory: int, policy: str) -> None:
     """Prints largest resident bytes, least share, last share, bytes in use at the end, entries."""
-    settle_allocator()
-    settle_collector()
+    configure_allocator()
+    configure_gc()
     random = Random(1)
     store = Store(max_memory, policy)
-    keeper = MemoryKeeper(store)
+    keeper = MemoryLimiter(store)
     to_write = TURNOVERS * max_memory
     sizes = MIXES[mix](random, lambda: store.stats.written / to_write)
     largest, least, number, checked = 0, 1.0, 0, 0

@@ -27,7 +27,7 @@ from benchmarks.harness.redis_server import RedisCache, redis_server
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.server.process.memory import resident_bytes, settle_allocator
+from cacheservice.server.process.memory import configure_allocator, resident_bytes
 from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack
 from cacheservice.store.entry import cost_in_bytes
 
@@ -50,7 +50,7 @@ def key_of(number: int) -> str:
 
 def measure(policy: str, value_bytes: int, entries: int) -> None:
     """Prints bytes an entry: filled, renewed, overhead, accounted."""
-    settle_allocator()
+    configure_allocator()
     gc.collect()
     before = resident_bytes()
     store = Store(entries, policy, cost=cost_of_one)
@@ -121,7 +121,7 @@ def of_policies() -> None:
 
 def empty_shard(compressed: str, max_bytes: int = 1 << 30, policy: str = "lru") -> Shard:
     """That of a node, in a process whose allocator is set as a node's is."""
-    settle_allocator()
+    configure_allocator()
     clock = ManualClock()
     namespaces = Namespaces(NamespacePolicy(is_compressed=compressed == "dictionary"))
     return Shard("n1", Store(max_bytes, policy), clock, namespaces, Random(1))

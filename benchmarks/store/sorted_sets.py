@@ -18,7 +18,7 @@ from benchmarks.harness.servers import redis
 from cacheservice.node.collections import sorted_sets
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.sorted_sets import PackedSortedSet
-from cacheservice.server.process.memory import resident_bytes, settle_allocator
+from cacheservice.server.process.memory import configure_allocator, resident_bytes
 from cacheservice.store import Entry, Store, pack
 
 SIZES = (20, 800, 20_000)
@@ -108,7 +108,7 @@ def their_bytes(client: Any, members: int, random: Random) -> float:
 
 
 def main() -> None:
-    settle_allocator()
+    configure_allocator()
     random = Random(1)
     how = "interpreted" if str(sorted_sets.__file__).endswith(".py") else "compiled"
     with redis() as address:

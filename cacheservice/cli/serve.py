@@ -26,7 +26,7 @@ from cacheservice.cli.output import fail
 from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.errors import NodeIdTaken
 from cacheservice.server.config import INSTEAD_OF_HOST, LEAST_BUFFERS, LEAST_MEMORY, MiB, Settings, meaning_of
-from cacheservice.server.process.memory import SLACK_BYTES, settle_allocator
+from cacheservice.server.process.memory import SLACK_BYTES, configure_allocator
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
 from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
@@ -60,7 +60,7 @@ def serve(**flags: str | None) -> None:
     All settings can also be given as environment variables or in a TOML file.
     """
     settings, warnings = _chosen(flags)
-    settle_allocator()
+    configure_allocator()
     settle_logging(settings)
     for warning in warnings:
         _log.warning("%s", warning)

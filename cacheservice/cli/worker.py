@@ -17,8 +17,8 @@ from pydantic import ValidationError
 from cacheservice.cli.serve import WorkerConfig, problems, run_node
 from cacheservice.cli.supervisor import HOPELESS
 from cacheservice.errors import NodeIdTaken
-from cacheservice.persistence.inventory import UnusableFiles
-from cacheservice.server.process.memory import settle_allocator
+from cacheservice.persistence.files import UnusableFiles
+from cacheservice.server.process.memory import configure_allocator
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
 
@@ -33,7 +33,7 @@ def main() -> None:
     except ValidationError as error:
         # The parent has checked the certificates, but their files may have changed since.
         _fail(name, problems(error, within=("settings",)))
-    settle_allocator()
+    configure_allocator()
     Thread(target=_end_with_parent, daemon=True).start()
     try:
         run_node(

@@ -6,17 +6,21 @@ the pattern of a fence with its kind and version.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice, starmap
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from mypy_extensions import i64
 
+from cacheservice.clock import Clock
+from cacheservice.namespace import namespace_of
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Notes
 from cacheservice.node.shard.rows import SnapshotRow
+from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import (
     HASH_BITS,
@@ -26,6 +30,8 @@ from cacheservice.store import (
     Store,
     dead_before,
     shifted,
+    tags_of,
+    value_start,
     version_of,
     versions_of,
 )
@@ -33,23 +39,23 @@ from cacheservice.store import (
 FENCES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
 ENTRIES: Final = "entries"
-LET_GO: Final = "let go"
-KINDS: Final = (FENCES, LET_GO, TOMBSTONES, ENTRIES)
+DROPPED: Final = "let go"
+KINDS: Final = (FENCES, DROPPED, TOMBSTONES, ENTRIES)
 """In the order in which they are restored: an entry must not come back if its removal is known.
 
-Snapshots have no rows of the kind LET_GO.
+Snapshots have no rows of the kind DROPPED.
 """
-KEPT: Final = 0
+JOURNALED: Final = 0
 """Warmth of entries that are restored first, and in any case."""
 LEVELS: Final = 8
 """Number of parts into which the other entries are sorted by how warm they are."""
-OLDER: Final = KEPT + 1 + LEVELS
+OLDER: Final = JOURNALED + 1 + LEVELS
 """Least warmth of entries that may be restored while the node serves.
 
 The recent ones come before, in levels of their own. Another owner's snapshot may be from before they were
 written, and that node must hear of them when it asks.
 """
-ROWS_TOGETHER: Final = 500
+JOURNAL_BLOCK_ROWS: Final = 500
 """Maximum number of rows in a block of a journal. While a thread packs them, the event loop has to wait."""
 BLOCK_BYTES: Final = 1024 * 1024
 """Size of the entries from which a block of a snapshot is complete, in bytes.
@@ -64,7 +70,7 @@ ENTRIES_PER_GROUP: Final = 30_000
 GROUP_ROWS: Final = 500
 GROUP_BYTES: Final = 256 * 1024
 """Number of entries, and size of keys and entries in bytes, from which a group is a block."""
-ROOM_PER_GROUP: Final = 64 * GROUP_BYTES
+STORE_BYTES_PER_GROUP: Final = 64 * GROUP_BYTES
 """Least size of the store in bytes for each group."""
 
 _VERSION: Final = Struct(">Q")
@@ -80,17 +86,17 @@ class SnapshotBlock(NamedTuple):
     kind: str
     """One of KINDS."""
     warmth: int
-    """For entries, KEPT if their namespace has a journal. Otherwise 1, or OLDER, for the hottest, and more
+    """JOURNALED if their namespace has a journal. Otherwise 1, or OLDER, for the hottest, and more
     for colder ones."""
     rows: Collection[SnapshotRow]
 
     @property
-    def place(self) -> tuple[int, int]:
+    def restore_order(self) -> tuple[int, int]:
         """Blocks are restored in the order of their places."""
         return KINDS.index(self.kind), self.warmth
 
 
-class Level:
+class BlockBuilder:
     """Entries that are about equally warm, until there are enough for a block."""
 
     def __init__(self, warmth: int) -> None:
@@ -122,14 +128,14 @@ class Regrouping:
     keep the order of their places. What waits here takes at most a sixty-fourth of the store's size.
     """
 
-    def __init__(self, entries: int, room: int) -> None:
-        """`entries` is the number in the snapshot, `room` the size of the store in bytes."""
-        groups = max(1, min(entries // ENTRIES_PER_GROUP, room // ROOM_PER_GROUP))
+    def __init__(self, entries: int, store_bytes: int) -> None:
+        """`entries` is the number in the snapshot, `store_bytes` the size of the store in bytes."""
+        groups = max(1, min(entries // ENTRIES_PER_GROUP, store_bytes // STORE_BYTES_PER_GROUP))
         self._bits: i64 = groups.bit_length() - 1
         """Number of leading bits that the hashes of a group have in common."""
         self._groups: list[list[SnapshotRow]] = [[] for _ in range(1 << self._bits)]
         self._sizes = [0] * len(self._groups)
-        self._warmth = KEPT
+        self._warmth = JOURNALED
 
     def add(self, block: SnapshotBlock) -> Iterator[SnapshotBlock]:
         """Takes the next block, and yields those that are complete."""
@@ -163,17 +169,17 @@ class Regrouping:
 def held_rows(store: Store, compression: Compression, keys: list[str], now: int) -> list[HeldRow]:
     """Returns the keys with their entries, without those that are dead or gone."""
     found = [store.peek(key, now) for key in keys]
-    return [(keys[place], compression.expand_later(held)) for place, held in enumerate(found) if held]
+    return [(keys[index], compression.expand_later(held)) for index, held in enumerate(found) if held]
 
 
-def note_dictionaries(rows: list[HeldRow], by_namespace: dict[str, Dictionary]) -> None:
+def collect_dictionaries(rows: list[HeldRow], by_namespace: dict[str, Dictionary]) -> None:
     """Adds the dictionaries of the entries, unless there is one with a higher rank."""
     for dictionary in {held.dictionary for _, held in rows if isinstance(held, HeldEntry)}:
         if by_namespace.get(dictionary.namespace, dictionary).rank <= dictionary.rank:
             by_namespace[dictionary.namespace] = dictionary
 
 
-def by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[HeldRow]]:
+def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[HeldRow]]:
     """Returns the rows of entries whose version is at least `since`, and the others."""
     recent: list[HeldRow] = []
     older: list[HeldRow] = []
@@ -188,26 +194,26 @@ def blocks_of(notes: Notes) -> Iterator[SnapshotBlock]:
     """Yields what has to be written down of a journal's notes."""
     of_kinds: tuple[tuple[str, Iterator[SnapshotRow]], ...] = (
         (FENCES, map(fence_row, notes.fences)),
-        (LET_GO, starmap(tombstone_row, notes.let_go.items())),
+        (DROPPED, starmap(tombstone_row, notes.let_go.items())),
         (TOMBSTONES, starmap(tombstone_row, notes.removals.items())),
         (ENTRIES, iter(notes.entries.items())),
     )
     for kind, rows in of_kinds:
-        while some := list(islice(rows, ROWS_TOGETHER)):
-            yield SnapshotBlock(kind, KEPT, some)
+        while batch := list(islice(rows, JOURNAL_BLOCK_ROWS)):
+            yield SnapshotBlock(kind, JOURNALED, batch)
 
 
 def changes_from(kind: str, rows: list[SnapshotRow], shift: int) -> list[Change]:
     """Returns the entries or deletions that the rows stand for, with all times moved by `shift`."""
-    if kind in (LET_GO, TOMBSTONES):
-        return list(map(removal_from, rows))
+    if kind in (DROPPED, TOMBSTONES):
+        return list(map(deletion_from, rows))
     if not shift:
         versions = versions_of([packed for _, packed in rows])
-        return [Change(row[0], versions[place], Packed(row[1])) for place, row in enumerate(rows)]
+        return [Change(row[0], versions[index], Packed(row[1])) for index, row in enumerate(rows)]
     return [Change(key, version_of(packed), shifted(Packed(packed), shift)) for key, packed in rows]
 
 
-def without_dead(changes: list[Change], now: int) -> list[Change]:
+def without_expired(changes: list[Change], now: int) -> list[Change]:
     """Leaves out entries that are dead."""
     dead = dead_before(now + 1)
     return [change for change in changes if (packed := change.packed) is None or packed >= dead]
@@ -217,7 +223,7 @@ def tombstone_row(key: str, version: int) -> SnapshotRow:
     return key, _VERSION.pack(version)
 
 
-def removal_from(row: SnapshotRow) -> Change:
+def deletion_from(row: SnapshotRow) -> Change:
     """Returns the deletion that the row stands for."""
     key, data = row
     return Change(key, _VERSION.unpack(data)[0], None)
@@ -232,3 +238,89 @@ def fence_from(row: SnapshotRow) -> Fence:
     pattern, data = row
     kind, version = _FENCE.unpack(data)
     return Fence(FenceKind(kind), pattern, version)
+
+
+ROUNDING_MS: Final = 2
+"""By how much two clocks may seem to differ because their readings are whole milliseconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotTime:
+    """When a snapshot was begun, by both clocks of its node, in milliseconds."""
+
+    wall_ms: int
+    now_ms: int
+
+    @staticmethod
+    def of(clock: Clock) -> SnapshotTime:
+        return SnapshotTime(clock.wall_ms(), clock.now_ms())
+
+    def shift_to(self, clock: Clock) -> int:
+        """Returns what to add to times in the snapshot to get readings of `clock.now_ms`.
+
+        The time in between is that of the wall clock. If that went back, no time has passed.
+        """
+        shift = clock.now_ms() - self.now_ms - max(0, clock.wall_ms() - self.wall_ms)
+        return shift if abs(shift) > ROUNDING_MS else 0
+
+
+JournalBlock: TypeAlias = "tuple[SnapshotTime, SnapshotBlock]"
+"""A block of a journal, with the time to which those of its entries refer."""
+
+
+NO_ROOM: Final = "there is no room for them in max_memory, or in the share of their namespace"
+TOO_LARGE: Final = "each is larger than max_memory, or than the share of its namespace"
+FUTURE_VERSION: Final = "they were written in the future, by this machine's clock"
+SUPERSEDED: Final = "other nodes may have had later values"
+UNCERTAIN: Final = "they may have been written or moved while the node served"
+
+
+class SkippedEntries:
+    """Entries that have expired, or were deleted or invalidated, do not count."""
+
+    def __init__(self, max_value_bytes: int = 0) -> None:
+        """Without `max_value_bytes`, no value counts as `oversized`."""
+        self.oversized = 0
+        """Number of restored values that are larger than `max_value_bytes`."""
+        self._max_value_bytes = max_value_bytes
+        self.by_reason: dict[str, int] = {}
+        self.read = 0
+        """Number of the snapshot's entries that were offered to the store, or had expired."""
+
+    @property
+    def total(self) -> int:
+        return sum(list(self.by_reason.values()))
+
+    def clear(self) -> None:
+        self.by_reason.clear()
+
+    def add(self, reason: str, count: int) -> None:
+        if count > 0:
+            self.by_reason[reason] = self.by_reason.get(reason, 0) + count
+
+    def add_unread(self, reason: str, entries: int) -> None:
+        """Counts the rest of a snapshot with that many entries."""
+        self.add(reason, entries - self.read - self.by_reason.get(SUPERSEDED, 0))
+
+    def add_refused(self, shard: Shard, changes: Sequence[Change], versions: Sequence[int]) -> None:
+        """Counts the changes for which the shard has returned the version 0, and oversized ones."""
+        limit = self._max_value_bytes
+        for index, change in enumerate(changes):
+            key, packed = change.key, change.packed
+            if packed is None:
+                continue
+            if versions[index]:
+                if 0 < limit < len(packed) and len(packed) - value_start(packed) > limit:
+                    self.oversized += 1
+                continue
+            if shard.fences.above(key, tags_of(packed)) >= change.version:
+                continue
+            if change.version > shard.latest_version and shard.too_far_ahead:
+                self.add(FUTURE_VERSION, 1)
+            else:
+                self.add(TOO_LARGE if len(packed) > _limit(shard, key) else NO_ROOM, 1)
+
+
+def _limit(shard: Shard, key: str) -> int:
+    parts = shard.store.parts
+    return parts.get(namespace_of(key), parts[""]).max_bytes

@@ -12,13 +12,10 @@ from functools import partial
 
 from cacheservice.clock import Clock
 from cacheservice.node.shard.journal import Journal, Notes
-from cacheservice.persistence.blocks import blocks_of
-from cacheservice.persistence.file import SnapshotWriter
-from cacheservice.persistence.folder import SnapshotFolder, VolumeFull
-from cacheservice.persistence.inventory import number_of
-from cacheservice.persistence.journal_file import JournalWriter
-from cacheservice.persistence.restoring import SnapshotTime
-from cacheservice.persistence.worker import run_in
+from cacheservice.persistence.blocks import SnapshotTime, blocks_of
+from cacheservice.persistence.files import DataFolder, VolumeFull, number_of
+from cacheservice.persistence.format import JournalWriter, SnapshotWriter
+from cacheservice.persistence.threads import run_in
 
 _log = logging.getLogger(__name__)
 
@@ -42,7 +39,7 @@ class JournalStats:
     is_failing: bool = False
 
 
-class JournalKeeper:
+class JournalFlusher:
     """Writes a file for each interval between two snapshots. If one fails, it goes on in another.
 
     Once the disk can be used again after a failure, a snapshot is needed: it has what is missing here.
@@ -51,7 +48,7 @@ class JournalKeeper:
     def __init__(
         self,
         journal: Journal,
-        folder: SnapshotFolder,
+        folder: DataFolder,
         clock: Clock,
         stats: JournalStats,
         snapshot_bytes: int,
@@ -122,38 +119,38 @@ class JournalKeeper:
         notes = self._journal.take()
         is_due = self._journal.failure and asyncio.get_running_loop().time() >= self._retry_at
         if self._journal.failure and not is_due:
-            self._give_up(notes)
+            self._drop(notes)
         elif not notes.size and not is_due:
             notes.settle()
         else:
-            putting = asyncio.create_task(self._put(notes))
-            done, _ = await asyncio.wait((putting,), timeout=STUCK_SECONDS)
+            committing = asyncio.create_task(self._commit(notes))
+            done, _ = await asyncio.wait((committing,), timeout=STUCK_SECONDS)
             while not done:
                 self._failed(TimeoutError(f"no answer within {STUCK_SECONDS:g} s"))
-                self._give_up(notes)
-                done, _ = await asyncio.wait((putting,), timeout=FLUSH_SECONDS)
+                self._drop(notes)
+                done, _ = await asyncio.wait((committing,), timeout=FLUSH_SECONDS)
                 notes = Notes() if done else self._journal.take()
-            putting.result()
+            committing.result()
 
-    async def _put(self, notes: Notes) -> None:
+    async def _commit(self, notes: Notes) -> None:
         try:
             async with self._lock:
                 await self._append(notes)
         except OSError as error:
             self._failed(error)
-            self._give_up(notes)
-            await self._note_gap()
+            self._drop(notes)
+            await self._mark_gap()
             return
         notes.settle()
         if self._journal.failure:
             self._journal.failure = ""
             self._stats.is_failing = False
-            await self._note_gap()
+            await self._mark_gap()
             self._needs_snapshot.set()
             _log.warning("the journal is written again, after %d changes were lost", self._stats.lost)
 
-    async def _note_gap(self) -> None:
-        await run_in(self._thread, partial(self._folder.note_gap, SnapshotTime.of(self._clock)))
+    async def _mark_gap(self) -> None:
+        await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
 
     async def _append(self, notes: Notes) -> None:
         if self._writer is not None:
@@ -178,7 +175,7 @@ class JournalKeeper:
         needed = self._held_bytes() + notes.size
 
         def append() -> None:
-            self._folder.leave_room(needed)
+            self._folder.reserve_space(needed)
             writer.append(blocks_of(notes))
 
         await run_in(self._thread, append)
@@ -212,6 +209,6 @@ class JournalKeeper:
         self._stats.is_failing = True
         self._retry_at = asyncio.get_running_loop().time() + RETRY_SECONDS
 
-    def _give_up(self, notes: Notes) -> None:
+    def _drop(self, notes: Notes) -> None:
         self._stats.lost += len(notes.entries) + len(notes.removals) + len(notes.fences)
         notes.settle(self._journal.failure)

@@ -14,35 +14,145 @@ from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.transfer import prefetched
-from cacheservice.persistence.companions import Companions
-from cacheservice.persistence.file import UnusableSnapshot
-from cacheservice.persistence.folder import SnapshotFolder
-from cacheservice.persistence.found import FoundFiles
-from cacheservice.persistence.inventory import UnusableFiles, reason_of, refusal
-from cacheservice.persistence.late import LateRestore
-from cacheservice.persistence.left_out import LeftOut
-from cacheservice.persistence.restoring import (
-    AHEAD_SECONDS,
-    WITH_GAP_MS,
+from cacheservice.persistence.blocks import (
+    SUPERSEDED,
+    JournalBlock,
+    SkippedEntries,
+    SnapshotBlock,
     SnapshotTime,
-    ahead_of,
-    missing_from,
-    outlived_by,
+)
+from cacheservice.persistence.config import PersistenceConfig
+from cacheservice.persistence.files import DataFolder, UnusableFiles, format_list, reason_of, startup_error
+from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
+from cacheservice.persistence.recovery import (
+    JOURNAL_GAP_MS,
+    NEWER_SNAPSHOT_WAIT_SECONDS,
+    BackgroundRestore,
+    LastKnownPeers,
+    joining_with_newer_snapshot,
+    missing_peers,
+    regrouped,
     restore,
+    should_skip,
+    superseded_by,
     wait_for,
 )
-from cacheservice.persistence.slices import regrouped
-from cacheservice.persistence.worker import in_thread
-from cacheservice.server.config import Settings
-from cacheservice.server.process.memory import growing_heap
-
-_Item = TypeVar("_Item")
+from cacheservice.persistence.threads import in_thread, prefaulting_heap
 
 _log = logging.getLogger(__name__)
 
+
+class RecoveryFiles:
+    """The latest usable files of the folder. There may be journals alone, or nothing at all."""
+
+    def __init__(self, folder: DataFolder) -> None:
+        """Raises UnusableFiles."""
+        self._folder = folder
+        self.snapshot = folder.latest()
+        try:
+            self.journals = folder.journals(self.snapshot)
+        except OSError:
+            self.close()
+            raise
+
+    @property
+    def began(self) -> SnapshotTime | None:
+        """When the latest of the files was begun; None if there is none."""
+        times = [] if self.snapshot is None else [self.snapshot.footer.taken]
+        times += [journal.header.taken for journal in self.journals]
+        return max(times, key=lambda time: time.wall_ms, default=None)
+
+    @property
+    def base_time(self) -> SnapshotTime | None:
+        """When the file was begun that the others continue; None if there is none.
+
+        They cannot show that a snapshot is out of date, although the last of them may be much later: the node
+        was away in between.
+        """
+        if self.journals and (self.snapshot is None or self.journals[0].header.starts_over):
+            return self.journals[0].header.taken
+        return None if self.snapshot is None else self.snapshot.footer.taken
+
+    @property
+    def journal_size(self) -> int:
+        """Size of all journals in bytes. Raises OSError."""
+        return sum(journal.path.stat().st_size for journal in self.journals)
+
+    def __str__(self) -> str:
+        """Names the files, for the log."""
+        snapshot = [] if self.snapshot is None else [str(self.snapshot.path)]
+        return format_list([*snapshot, *(journal.path for journal in self.journals)])
+
+    def verify(self) -> bool:
+        """Reads all files, and compares them with their checksums. Raises UnusableFiles if one is not sound.
+
+        If the node skips unusable files instead, returns False for one of which nothing can be restored.
+        """
+        inventory = self._folder.inventory
+        files: list[SnapshotReader | JournalReader] = [] if self.snapshot is None else [self.snapshot]
+        for file in [*files, *self.journals]:
+            damage = end = ""
+            try:
+                if isinstance(file, JournalReader):
+                    damage = file.damage()
+                    end = file.damaged_end()
+                else:
+                    file.verify()
+            except (InvalidFile, OSError) as error:
+                inventory.reject(file.path, error)
+                return False
+            if damage:
+                inventory.reject(file.path, InvalidFile(damage), is_partly_valid=True)
+            elif end:
+                # A power cut can do that to changes which nobody was promised, so the node starts.
+                inventory.keep(file.path, end)
+            else:
+                inventory.verified(file.path)
+        return True
+
+    def keep_snapshot(self, reason: str) -> None:
+        """Makes sure that the snapshot is not removed."""
+        if self.snapshot is not None:
+            self._folder.inventory.keep(self.snapshot.path, reason)
+
+    def close(self) -> None:
+        if self.snapshot is not None:
+            self.snapshot.close()
+
+    def blocks(
+        self, superseder: Callable[[SnapshotTime], str], left_out: SkippedEntries
+    ) -> Iterator[SnapshotBlock]:
+        """Yields the fences of the journals, and the blocks of the snapshot; see `should_skip`."""
+        for journal in self.journals:
+            yield from journal.fences()
+        if self.snapshot is None:
+            return
+        starts_over = bool(self.journals) and self.journals[0].header.starts_over
+        is_superseded = bool(superseder(self.snapshot.footer.taken))
+        for block in self.snapshot.blocks():
+            if not should_skip(block, is_superseded=is_superseded, starts_over=starts_over):
+                yield block
+            else:
+                left_out.add(SUPERSEDED, len(block.rows))
+
+    def changes(self) -> Iterator[JournalBlock]:
+        """Yields what was written and removed since the snapshot was begun."""
+        for journal in self.journals:
+            yield from journal.changes()
+            if journal.damaged_bytes:
+                lost = "are damaged, so some of the latest changes are lost"
+                _log.error("%s: %d bytes %s", journal.path, journal.damaged_bytes, lost)
+            if journal.torn_bytes:
+                lost = "are incomplete after a crash, or damaged; the changes in them are not restored"
+                _log.warning("%s: the last %d bytes %s", journal.path, journal.torn_bytes, lost)
+
+
+_Item = TypeVar("_Item")
+
+
 READ_AHEAD = 4
 """Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
-USUAL_EXPANSION = 4
+TYPICAL_COMPRESSION_RATIO = 4
 """Size of entries in memory relative to that in a file."""
 
 
@@ -53,55 +163,55 @@ class RestoreStats:
     entries: int = 0
     journal_size: int = 0
     """Size of the journals in bytes."""
-    left_out: LeftOut = field(default_factory=LeftOut)
+    left_out: SkippedEntries = field(default_factory=SkippedEntries)
 
 
-class _SkippedFile(Exception):
+class _FileSkipped(Exception):
     """A file has turned out to be unusable, and the node goes on with the others."""
 
 
 class Restorer:
     """Restores the latest snapshot and its journals: some before the node serves, the rest meanwhile."""
 
-    def __init__(self, folder: SnapshotFolder | None, clock: Clock, settings: Settings) -> None:
+    def __init__(self, folder: DataFolder | None, clock: Clock, config: PersistenceConfig) -> None:
         """Raises OSError."""
-        self.stats = RestoreStats(left_out=LeftOut(int(settings.max_value_bytes)))
+        self.stats = RestoreStats(left_out=SkippedEntries(config.max_value_bytes))
         self._clock = clock
-        self._timeout_ms = settings.restore_timeout_seconds * 1_000
-        self._wait_seconds = settings.restore_wait_seconds
+        self._timeout_ms = config.restore_timeout_seconds * 1_000
+        self._wait_seconds = config.restore_wait_seconds
         self._folder = folder
         has_gap = folder is not None and folder.has_gap()
-        self._found = FoundFiles(folder) if folder else None
+        self._found = RecoveryFiles(folder) if folder else None
         self.snapshot = None if self._found is None else self._found.snapshot
         """The latest snapshot of earlier processes, whether it is restored or not."""
-        since = None if self._found is None else self._found.whole_since
-        self.found_ms = 0 if since is None else since.wall_ms
+        since = None if self._found is None else self._found.base_time
+        self.snapshot_ms = 0 if since is None else since.wall_ms
         """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
         if since is not None and has_gap:
-            self.found_ms = WITH_GAP_MS
-        self.before = folder.companions if folder else Companions()
+            self.snapshot_ms = JOURNAL_GAP_MS
+        self.last_peers = folder.peers if folder else LastKnownPeers()
         """The companions of the last process."""
-        self._late: LateRestore | None = None
+        self._background: BackgroundRestore | None = None
         self._reading: asyncio.Task[None] | None = None
-        """Runs `_late`, and closes the files."""
+        """Runs `_background`, and closes the files."""
 
     @property
-    def serves_early(self) -> bool:
+    def is_serving_early(self) -> bool:
         """Whether this process has begun to serve before it had read all of its snapshot."""
-        return self._late is not None and self._late.has_begun
+        return self._background is not None and self._background.has_begun
 
     @property
     def has_not_served(self) -> bool:
         """Whether the rest of the snapshot was left for when the node serves, which it has not done yet."""
-        return self._late is not None and not self._late.has_begun
+        return self._background is not None and not self._background.has_begun
 
     @property
     def is_reading(self) -> bool:
-        return self._late is not None and not self._late.is_over
+        return self._background is not None and not self._background.is_over
 
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> bool:
         """Restores the latest usable files. Returns False if there are none, or if a member knows better; see
-        `outlived_by`.
+        `superseded_by`.
 
         Must be called before the node enters the ring. What there is no time for is restored after that.
         Raises UnusableFiles if a file cannot be read, or is damaged.
@@ -115,28 +225,28 @@ class Restorer:
                 async with AsyncExitStack() as files:
                     files.callback(found.close)
                     is_restored = await self._restore(node, found, members, files)
-            except _SkippedFile:
-                self._found = await in_thread(FoundFiles, self._folder)
+            except _FileSkipped:
+                self._found = await in_thread(RecoveryFiles, self._folder)
                 self.snapshot = self._found.snapshot
             except UnusableFiles:
                 raise
-            except (UnusableSnapshot, OSError) as error:
-                raise refusal({str(found): reason_of(error)}) from None
+            except (InvalidFile, OSError) as error:
+                raise startup_error({str(found): reason_of(error)}) from None
         if not is_restored:
             # Alone in the ring, it would take their keys for missing.
-            await self._let_ahead(members, lambda: "")
+            await self._wait_for_newer_snapshots(members, lambda: "")
         return is_restored
 
     async def end(self, seconds: float) -> None:
         """Goes on for `seconds` at most if the node serves, and then stops."""
-        if self._reading is not None and self.serves_early:
+        if self._reading is not None and self.is_serving_early:
             await asyncio.wait((self._reading,), timeout=seconds)
         self.stop()
 
     def stop(self) -> None:
         """Leaves out what is still unread, because the node has no more time."""
-        if self._late is not None:
-            self._late.stop("the node stops")
+        if self._background is not None:
+            self._background.stop("the node stops")
 
     async def close(self, seconds: float) -> None:
         """Closes the files, and waits for that for `seconds` at most."""
@@ -147,86 +257,95 @@ class Restorer:
             await asyncio.wait((self._reading,), timeout=seconds)
 
     async def _restore(
-        self, node: Node, found: FoundFiles, members: Callable[[], Collection[Member]], files: AsyncExitStack
+        self,
+        node: Node,
+        found: RecoveryFiles,
+        members: Callable[[], Collection[Member]],
+        files: AsyncExitStack,
     ) -> bool:
         """Takes `files` over if it goes on reading. Returns False if they are not restored."""
         if found.snapshot is not None:
             # What was read is of use even if others have later entries.
             hours = await in_thread(found.snapshot.hours)
-            shift = found.snapshot.record.taken.shift_to(self._clock)
+            shift = found.snapshot.footer.taken.shift_to(self._clock)
             node.shard.hourly_reads().put_back(hours, shift)
         latest = found.began
         if latest is None:
             return False
 
-        def outlived(since: SnapshotTime = latest) -> str:
-            return outlived_by(node.node_id, since, self.before, members(), self._clock.wall_ms())
+        def superseder(since: SnapshotTime = latest) -> str:
+            return superseded_by(node.node_id, since, self.last_peers, members(), self._clock.wall_ms())
 
         def missing() -> list[str]:
-            return missing_from(node.node_id, self.before, members())
+            return missing_peers(node.node_id, self.last_peers, members())
 
         async def wait() -> None:
-            await _wait(missing, outlived, self._wait_seconds, "start again")
-            await self._let_ahead(members, outlived)
+            await _wait(missing, superseder, self._wait_seconds, "start again")
+            await self._wait_for_newer_snapshots(members, superseder)
 
         began = self._clock.now_ms()
-        late, left_out = None, self.stats.left_out
+        background, left_out = None, self.stats.left_out
         journal_size = await in_thread(lambda: found.journal_size)
-        if not outlived():
+        if not superseder():
             if not await in_thread(found.verify):
-                raise _SkippedFile
+                raise _FileSkipped
             taken, entries, size = latest, 0, 0
             if found.snapshot is not None:
-                taken, entries = found.snapshot.record.taken, found.snapshot.record.entries
-                size = USUAL_EXPANSION * sum(block.size for block in found.snapshot.record.blocks)
+                taken, entries = found.snapshot.footer.taken, found.snapshot.footer.entries
+                size = TYPICAL_COMPRESSION_RATIO * sum(block.size for block in found.snapshot.footer.blocks)
                 node.shard.store.reserve(entries)
                 for dictionary in found.snapshot.dictionaries():
                     node.shard.compression.adopt(dictionary)
-            room = node.shard.store.max_bytes
-            files.enter_context(growing_heap(min(size, room)))
-            written = await files.enter_async_context(aclosing(_read(found.blocks(outlived, left_out))))
-            blocks = await files.enter_async_context(aclosing(regrouped(written, entries, room)))
+            store_bytes = node.shard.store.max_bytes
+            files.enter_context(prefaulting_heap(min(size, store_bytes)))
+            written = await files.enter_async_context(aclosing(_read(found.blocks(superseder, left_out))))
+            blocks = await files.enter_async_context(aclosing(regrouped(written, entries, store_bytes)))
             changes = await files.enter_async_context(aclosing(_read(found.changes())))
-            late = await restore(
-                node, self._clock, taken, blocks, outlived, self._timeout_ms, changes, wait, left_out
+            background = await restore(
+                node, self._clock, taken, blocks, superseder, self._timeout_ms, changes, wait, left_out
             )
-        if late is None and (who := outlived()):
+        if background is None and (member_id := superseder()):
             left_out.clear()
-            _log.warning("starting without %s, because %s has later entries", found, who)
+            _log.warning("starting without %s, because %s has later entries", found, member_id)
             return False
         self.stats.entries = len(node.shard.store)
         self.stats.journal_size = journal_size
-        if late is None:
-            self._tell_restored(found, began)
+        if background is None:
+            self._log_restored(found, began)
             return True
         _log.info("serving with %d entries of %s; the others follow", self.stats.entries, found)
-        self._late = late
-        self._reading = asyncio.create_task(self._restore_late(late, found, began, files.pop_all()))
+        self._background = background
+        self._reading = asyncio.create_task(
+            self._restore_in_background(background, found, began, files.pop_all())
+        )
         return True
 
-    async def _let_ahead(
-        self, members: Callable[[], Collection[Member]], outlived: Callable[[], str]
+    async def _wait_for_newer_snapshots(
+        self, members: Callable[[], Collection[Member]], superseder: Callable[[], str]
     ) -> None:
         await _wait(
-            lambda: ahead_of(self.found_ms, members()), outlived, AHEAD_SECONDS, "restore later snapshots"
+            lambda: joining_with_newer_snapshot(self.snapshot_ms, members()),
+            superseder,
+            NEWER_SNAPSHOT_WAIT_SECONDS,
+            "restore later snapshots",
         )
 
-    async def _restore_late(
-        self, late: LateRestore, found: FoundFiles, began: int, files: AsyncExitStack
+    async def _restore_in_background(
+        self, background: BackgroundRestore, found: RecoveryFiles, began: int, files: AsyncExitStack
     ) -> None:
         async with files:
             try:
-                await late.run()
-            except (UnusableSnapshot, OSError) as error:
-                late.stopped_because = reason_of(error)
-                found.keep_snapshot(late.stopped_because)
-            if late.stopped_because and found.snapshot is not None:
-                reason = f"the rest was not read, because {late.stopped_because}"
-                self.stats.left_out.add_unread(reason, found.snapshot.record.entries)
-            self.stats.entries += late.count
-            self._tell_restored(found, began)
+                await background.run()
+            except (InvalidFile, OSError) as error:
+                background.stop_reason = reason_of(error)
+                found.keep_snapshot(background.stop_reason)
+            if background.stop_reason and found.snapshot is not None:
+                reason = f"the rest was not read, because {background.stop_reason}"
+                self.stats.left_out.add_unread(reason, found.snapshot.footer.entries)
+            self.stats.entries += background.count
+            self._log_restored(found, began)
 
-    def _tell_restored(self, found: FoundFiles, began: int) -> None:
+    def _log_restored(self, found: RecoveryFiles, began: int) -> None:
         seconds = (self._clock.now_ms() - began) / 1_000
         _log.info("restored %d entries from %s in %.1f s", self.stats.entries, found, seconds)
         for reason, count in list(self.stats.left_out.by_reason.items()):
@@ -240,23 +359,23 @@ class Restorer:
 
 
 async def _wait(
-    awaited: Callable[[], list[str]], outlived: Callable[[], str], seconds: float, what: str
+    awaited: Callable[[], list[str]], superseder: Callable[[], str], seconds: float, action: str
 ) -> None:
     """Same as `wait_for`, and logs it."""
-    if awaited() and not outlived():
-        _log.info("waiting for %s to %s, for %g s at most", ", ".join(awaited()), what, seconds)
-        if others := await wait_for(awaited, outlived, seconds):
+    if awaited() and not superseder():
+        _log.info("waiting for %s to %s, for %g s at most", ", ".join(awaited()), action, seconds)
+        if others := await wait_for(awaited, superseder, seconds):
             _log.warning("serving without %s, which may have later entries", ", ".join(others))
 
 
 async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
     """Yields what the iterator does, which reads a file. A thread reads on meanwhile."""
 
-    async def several() -> AsyncGenerator[list[_Item]]:
-        while some := await in_thread(lambda: list(islice(items, READ_AHEAD))):
-            yield some
+    async def batches() -> AsyncGenerator[list[_Item]]:
+        while batch := await in_thread(lambda: list(islice(items, READ_AHEAD))):
+            yield batch
 
-    async with aclosing(prefetched(several())) as coming:
-        async for some in coming:
-            for item in some:
+    async with aclosing(prefetched(batches())) as prefetching:
+        async for batch in prefetching:
+            for item in batch:
                 yield item

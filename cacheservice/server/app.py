@@ -35,7 +35,7 @@ from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import JournalMode
 from cacheservice.node.shard.quotas import Quotas
 from cacheservice.node.shard.shard import Shard
-from cacheservice.persistence.snapshots import Snapshots
+from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.rpc.http2.dispatch import ConnectionLimit
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.protocol import names_in
@@ -54,6 +54,7 @@ from cacheservice.server.from_settings import (
     access_of,
     namespaces_of,
     node_config,
+    persistence_config,
     store_of,
 )
 from cacheservice.server.listening import bound, own_host
@@ -63,10 +64,13 @@ from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.peers.other_pods import OtherReplicas
 from cacheservice.server.peers.transport import GrpcTransport
-from cacheservice.server.process.learning import LearningThread
-from cacheservice.server.process.memory import NodeBuffers, settle_collector
-from cacheservice.server.process.supervision import supervise
-from cacheservice.server.process.upkeep import keep_memory, keep_store
+from cacheservice.server.process.background import (
+    TrainingThread,
+    enforce_memory_limit,
+    maintain_store,
+    supervise,
+)
+from cacheservice.server.process.memory import NodeBuffers, configure_gc
 from cacheservice.server.readiness import Readiness
 from cacheservice.server.reflection import FIRST, SERVICES, add_reflection
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
@@ -138,8 +142,8 @@ class NodeServer:
         self.port = 0
         self.health_port = 0
         self.http_port = 0
-        self._snapshots = Snapshots(settings, self._clock, len(siblings))
-        self._learning = LearningThread()
+        self._snapshots = Snapshots(persistence_config(settings), self._clock, len(siblings))
+        self._learning = TrainingThread()
         self.name_taken: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Address of a running process that holds this node's id. This node must then stop."""
 
@@ -163,8 +167,8 @@ class NodeServer:
             virtual_nodes=settings.vnodes,
             replication_factor=settings.replication_factor,
             protocol=PROTOCOL,
-            snapshot=self._snapshots.restorer.found_ms,
-            outlived=self._snapshots.restorer.before.outlived,
+            snapshot=self._snapshots.restorer.snapshot_ms,
+            outlived=self._snapshots.restorer.last_peers.outlived,
             candidate_since=self._started_us,
         )
         core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
@@ -230,14 +234,14 @@ class NodeServer:
             self._topics.topics,
         )
         loops: dict[str, Callable[[], Awaitable[None]]] = {
-            "store": partial(keep_store, self._node.shard, clock),
+            "store": partial(maintain_store, self._node.shard, clock),
             "catching up": self._node.run_hinted_handoff,
             "handoff": self._node.handoff.run,
             "hot copies": self._node.hot_copies.run,
             "topics": self._topics.topics.run,
             "snapshots": partial(self._snapshots.run, self._node),
-            "companions": self._snapshots.note_companions,
-            "journal": self._snapshots.keep_journal,
+            "companions": self._snapshots.save_peers,
+            "journal": self._snapshots.run_journal,
         }
         if self._access.is_limited:
             loops["access"] = partial(self._access.run, self._server.end_calls, self._channels.end_refused)
@@ -294,9 +298,9 @@ class NodeServer:
 
     def own_process(self) -> None:
         """Treats all memory of the process as this node's, and keeps it within its limit."""
-        settle_collector()
+        configure_gc()
         store = self._node.shard.store
-        keeping = supervise("memory", partial(keep_memory, store, self._buffers))
+        keeping = supervise("memory", partial(enforce_memory_limit, store, self._buffers))
         self._loops.append(asyncio.create_task(keeping))
 
     async def drain(self, seconds: float) -> Drained:
@@ -443,7 +447,7 @@ class NodeServer:
         await self._hand_over()
         if not self.name_taken.done():
             was_complete = handoff.is_complete
-            await self._snapshots.write_last(self._node, self._drains_until)
+            await self._snapshots.write_final(self._node, self._drains_until)
             if was_complete and not handoff.is_complete:
                 # Other nodes have started meanwhile.
                 await self._hand_over()
@@ -472,7 +476,7 @@ class NodeServer:
 
     def _lacks_entries(self) -> str:
         # After the loss of all nodes, the others hand over only once they have read their snapshots, too.
-        awaited = [] if self._snapshots.restorer.serves_early else self._node.awaited()
+        awaited = [] if self._snapshots.restorer.is_serving_early else self._node.awaited()
         return f"{', '.join(awaited)} may have entries for this node" if awaited else ""
 
     def _give_way(self, address: str) -> None:

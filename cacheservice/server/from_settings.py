@@ -8,6 +8,7 @@ from functools import partial
 
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile
 from cacheservice.server.config import Compressing, Journaling, NamespaceSettings, Replication, Settings
@@ -37,6 +38,22 @@ def node_config(settings: Settings) -> NodeConfig:
         forward_timeout_ms=round(settings.forward_timeout_seconds * 1_000),
         handoff_bytes_per_second=settings.handoff_rate,
         most_waiting=settings.max_in_flight // 2,
+    )
+
+
+def persistence_config(settings: Settings) -> PersistenceConfig:
+    return PersistenceConfig(
+        cluster_id=settings.cluster_id,
+        node_id=settings.node_id,
+        data_dir=settings.data_dir,
+        snapshot_seconds=settings.snapshot_seconds,
+        snapshots_kept=settings.snapshots_kept,
+        snapshot_share=settings.snapshot_share,
+        skip_unusable_files=settings.skip_unusable_files,
+        restore_timeout_seconds=settings.restore_timeout_seconds,
+        restore_wait_seconds=settings.restore_wait_seconds,
+        max_memory=int(settings.max_memory),
+        max_value_bytes=int(settings.max_value_bytes),
     )
 
 

@@ -16,27 +16,27 @@ from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.persistence.blocks import (
     FENCES,
-    KEPT,
+    JOURNALED,
     OLDER,
+    JournalBlock,
     SnapshotBlock,
+    SnapshotTime,
     blocks_of,
 )
-from cacheservice.persistence.capture import capture
-from cacheservice.persistence.companions import Companions, CompanionWatch
-from cacheservice.persistence.late import LateRestore
-from cacheservice.persistence.restoring import (
-    AHEAD_SECONDS,
-    WITH_GAP_MS,
-    JournalBlock,
-    SnapshotTime,
-    ahead_of,
-    is_left_out,
-    missing_from,
-    outlived_by,
+from cacheservice.persistence.recovery import (
+    JOURNAL_GAP_MS,
+    NEWER_SNAPSHOT_WAIT_SECONDS,
+    BackgroundRestore,
+    LastKnownPeers,
+    PeerTracker,
+    joining_with_newer_snapshot,
+    missing_peers,
     restore,
+    should_skip,
+    superseded_by,
     wait_for,
 )
-from cacheservice.persistence.snapshots import LOOK_SECONDS
+from cacheservice.persistence.snapshot import PEER_CHECK_SECONDS, capture
 from cacheservice.server.config import Settings
 from cacheservice.store import Dictionary
 
@@ -78,13 +78,13 @@ class Disks:
         """The same for all other blocks."""
         self.full: set[str] = set()
         """Nodes whose disk takes nothing more."""
-        self.late: dict[str, LateRestore] = {}
+        self.late: dict[str, BackgroundRestore] = {}
         """Of the last process of each node, if it serves before it has read everything."""
         self.snapshots: dict[str, SavedSnapshot] = {}
         self.journals: dict[str, list[SavedJournal]] = {}
         """Those that continue the snapshot."""
-        self._companions: dict[str, Companions] = {}
-        self._watches: dict[Node, tuple[CompanionWatch, Callable[[], Collection[Member]]]] = {}
+        self._peers: dict[str, LastKnownPeers] = {}
+        self._watches: dict[Node, tuple[PeerTracker, Callable[[], Collection[Member]]]] = {}
         self._needed: set[Node] = set()
         """Nodes whose next snapshot must not wait."""
         self._gaps: dict[str, object] = {}
@@ -93,12 +93,12 @@ class Disks:
 
     def lose(self, node_id: str) -> None:
         """As a volume that is gone."""
-        for files in (self.snapshots, self.journals, self._companions, self._gaps):
+        for files in (self.snapshots, self.journals, self._peers, self._gaps):
             files.pop(node_id, None)
 
-    def found_ms(self, node_id: str) -> int:
+    def snapshot_ms(self, node_id: str) -> int:
         if node_id in self._gaps:
-            return WITH_GAP_MS
+            return JOURNAL_GAP_MS
         snapshot, journals = self.snapshots.get(node_id), self._current(node_id)
         if journals and (snapshot is None or journals[0].starts_over):
             return journals[0].taken.wall_ms
@@ -109,23 +109,23 @@ class Disks:
         times = [] if snapshot is None else [snapshot.taken]
         return [*times, *(journal.taken for journal in self.journals.get(node_id, ()))]
 
-    def companions(self, node_id: str) -> Companions:
-        return self._companions.get(node_id, Companions())
+    def companions(self, node_id: str) -> LastKnownPeers:
+        return self._peers.get(node_id, LastKnownPeers())
 
     def look(self, node: Node) -> None:
         """Notes who serves beside the node."""
         watch, members = self._watches[node]
-        if watch.look(members()):
+        if watch.update(members()):
             self._needed.add(node)
         if node.node_id not in self.full:
-            self._companions[node.node_id] = watch.companions
+            self._peers[node.node_id] = watch.peers
 
     async def keep(self, node: Node, clock: Clock) -> None:
         """Keeps the node's files up to date, if it has any."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_journal(node))
             while self.are_there or node.shard.journal is not None:
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(PEER_CHECK_SECONDS)
                 self.look(node)
                 if node in self._needed:
                     await self.write(node, clock)
@@ -143,7 +143,7 @@ class Disks:
         blocks = []
         dictionaries: dict[str, Dictionary] = {}
         async for block in capture(node.shard, clock, dictionaries):
-            blocks.append((block.place, block.kind, block.warmth, pack_rows(block.rows)))
+            blocks.append((block.restore_order, block.kind, block.warmth, pack_rows(block.rows)))
             await asyncio.sleep(BLOCK_SECONDS)
         if node.node_id in self.full:
             return
@@ -151,8 +151,8 @@ class Disks:
         del journals[: max(0, begun - 1)]
         if self._gaps.get(node.node_id) is gap:
             self._gaps.pop(node.node_id, None)
-        watch.has_written(outlived)
-        self._companions[node.node_id] = watch.companions
+        watch.snapshot_written(outlived)
+        self._peers[node.node_id] = watch.peers
 
     async def _keep_journal(self, node: Node) -> None:
         """Puts on the disk what the node notes; what it has noted since is lost when it crashes."""
@@ -183,12 +183,14 @@ class Disks:
             latest = max(times, key=lambda time: time.wall_ms)
 
             def outlived(since: SnapshotTime = latest) -> str:
-                return outlived_by(node.node_id, since, before, members(), clock.wall_ms())
+                return superseded_by(node.node_id, since, before, members(), clock.wall_ms())
 
             async def wait() -> None:
-                await wait_for(lambda: missing_from(node.node_id, before, members()), outlived, WAIT_SECONDS)
+                await wait_for(lambda: missing_peers(node.node_id, before, members()), outlived, WAIT_SECONDS)
                 await wait_for(
-                    lambda: ahead_of(self.found_ms(node.node_id), members()), outlived, AHEAD_SECONDS
+                    lambda: joining_with_newer_snapshot(self.snapshot_ms(node.node_id), members()),
+                    outlived,
+                    NEWER_SNAPSHOT_WAIT_SECONDS,
                 )
 
             if who := outlived():
@@ -206,9 +208,11 @@ class Disks:
                 restored = not outlived()
         if not restored:
             await wait_for(
-                lambda: ahead_of(self.found_ms(node.node_id), members()), lambda: "", AHEAD_SECONDS
+                lambda: joining_with_newer_snapshot(self.snapshot_ms(node.node_id), members()),
+                lambda: "",
+                NEWER_SNAPSHOT_WAIT_SECONDS,
             )
-        self._watches[node] = CompanionWatch(node, clock, before), members
+        self._watches[node] = PeerTracker(node, clock, before), members
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node.node_id, node.shard.namespaces)
             begun = SavedJournal(SnapshotTime.of(clock), starts_over=not restored)
@@ -228,19 +232,19 @@ class Disks:
         for journal in journals:
             for kind, rows in journal.blocks:
                 if kind == FENCES:
-                    yield SnapshotBlock(kind, KEPT, unpack_rows(rows))
+                    yield SnapshotBlock(kind, JOURNALED, unpack_rows(rows))
         snapshot = self.snapshots.get(node_id)
         if snapshot is None:
             return
         starts_over = bool(journals) and journals[0].starts_over
-        is_outlived = bool(outlived(snapshot.taken))
+        is_superseded = bool(outlived(snapshot.taken))
         for _, kind, warmth, rows in snapshot.blocks:
             await asyncio.sleep(self.read_seconds if warmth >= OLDER else self.recent_seconds)
             block = SnapshotBlock(kind, warmth, unpack_rows(rows))
-            if not is_left_out(block, is_outlived=is_outlived, starts_over=starts_over):
+            if not should_skip(block, is_superseded=is_superseded, starts_over=starts_over):
                 yield block
 
     async def _changes(self, node_id: str) -> AsyncIterator[JournalBlock]:
         for journal in self._current(node_id):
             for kind, rows in journal.blocks:
-                yield journal.taken, SnapshotBlock(kind, KEPT, unpack_rows(rows))
+                yield journal.taken, SnapshotBlock(kind, JOURNALED, unpack_rows(rows))

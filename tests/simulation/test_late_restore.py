@@ -11,7 +11,6 @@ import pytest
 from cacheservice.node.operations import Delete, Increment, Operation, Set, Touch
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.tombstones import FenceKind
-from cacheservice.persistence import capture
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
 from tests.simulation.test_snapshots import (
@@ -36,7 +35,7 @@ RECENT_SECONDS = 10
 @pytest.fixture(autouse=True)
 def soon_older(monkeypatch: pytest.MonkeyPatch) -> None:
     """Spares each story ten minutes."""
-    monkeypatch.setattr(capture, "RECENT_MS", RECENT_SECONDS * 1_000)
+    monkeypatch.setattr("cacheservice.persistence.snapshot.RECENT_MS", RECENT_SECONDS * 1_000)
 
 
 async def write_long_ago(world: World) -> None:

@@ -42,7 +42,7 @@ from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence
-from cacheservice.persistence.late import LateRestore
+from cacheservice.persistence.recovery import BackgroundRestore
 from cacheservice.ring import Ring
 from cacheservice.store import Store
 from tests.simulation.disks import Disks
@@ -86,7 +86,7 @@ class SimNode:
             failure_domain=host,
             virtual_nodes=world.virtual_nodes,
             replication_factor=world.replication_factor,
-            snapshot=world.disks.found_ms(node_id),
+            snapshot=world.disks.snapshot_ms(node_id),
             outlived=world.disks.companions(node_id).outlived,
         )
         self.core = Membership(local, config, Random(world.rng.random()), clock.now_ms())
@@ -113,7 +113,7 @@ class SimNode:
         self.is_open = False
         """Whether it serves clients."""
         self.tasks: set[asyncio.Task[Any]] = set()
-        self._reading: tuple[LateRestore, asyncio.Task[None]] | None = None
+        self._reading: tuple[BackgroundRestore, asyncio.Task[None]] | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self._alarm_at = 0
         world.network.hosts[address] = self

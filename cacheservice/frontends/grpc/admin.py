@@ -11,7 +11,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import NamespaceSize
 from cacheservice.node.shard.tombstones import FenceKind
-from cacheservice.persistence.snapshots import Snapshots
+from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.rpc.context import Context, time_left_ms
 from cacheservice.rpc.requests import Admission
 from cacheservice.server.codecs import decode

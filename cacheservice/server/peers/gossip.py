@@ -41,7 +41,7 @@ from cacheservice.rpc.http2.channel import Channel
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.seeds import Seeds
-from cacheservice.server.process.supervision import supervise
+from cacheservice.server.process.background import supervise
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import from_call, lacks_tls
 

@@ -12,11 +12,10 @@ import gc
 import logging
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import cache
 from itertools import chain
 from pathlib import Path
-from threading import Event, Thread
 
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -40,13 +39,6 @@ happen each time that the queues of an overloaded node fill again."""
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _M_TRIM_THRESHOLD = -1
-_M_TOP_PAD = -2
-_USUAL_TOP_PAD = 128 << 10
-_MOST_AHEAD = 64 << 20
-_MADV_POPULATE_WRITE = 23
-_PROVIDED_AT_A_TIME = 2 << 20
-"""Meanwhile, no other thread can map memory."""
-_HEAP_LOOK_SECONDS = 0.005
 _DONE = object()
 _MMAP_THRESHOLD = 256 << 10
 _TRIM_THRESHOLD = 16 << 20
@@ -54,7 +46,7 @@ _STATM = Path("/proc/self/statm")
 _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 
 
-def settle_allocator() -> None:
+def configure_allocator() -> None:
     """Configures glibc to return memory that large values leave behind. Must be called before threads start.
 
     By default, each thread that stores something may get a heap of its own, with its own fragmentation. And
@@ -72,7 +64,7 @@ def settle_allocator() -> None:
         mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD)
 
 
-def settle_collector() -> None:
+def configure_gc() -> None:
     """Excludes all existing objects from garbage collection.
 
     Modules and servicers live until the end, and scanning them is most of a full collection. The collector
@@ -92,52 +84,6 @@ def return_free_memory() -> None:
     with suppress(OSError, AttributeError):
         # By its name, because the container image replaces the function for all others; see no_trim.c.
         ctypes.CDLL("libc.so.6").malloc_trim(0)
-
-
-@contextmanager
-def growing_heap(size: int) -> Iterator[None]:
-    """For a time in which the heap grows by about `size` bytes: a thread has the system provide the pages
-    that are used next.
-
-    The system clears each new page when it is first written to, which is a third of the time of a restore.
-    The process is larger by a sixty-fourth of `size` meanwhile, and by 64 MiB at most. Large values go into
-    that room, too, and are not mapped separately. Without glibc, or before Linux 5.14, nothing is provided.
-    """
-    libc = ctypes.CDLL(None)
-    ahead = min(size >> 6, _MOST_AHEAD) // _PAGE_BYTES * _PAGE_BYTES
-    if ahead < _USUAL_TOP_PAD or not hasattr(libc, "mallopt"):
-        yield
-        return
-    libc.sbrk.restype = ctypes.c_size_t
-    libc.sbrk.argtypes = (ctypes.c_ssize_t,)
-    libc.madvise.argtypes = (ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int)
-    is_over = Event()
-    # The heap may well have grown before the thread first runs, so it is told where to begin.
-    provider = Thread(target=_provide_pages, args=(libc, _heap_end(libc), is_over), name="pages", daemon=True)
-    provider.start()
-    libc.mallopt(_M_TOP_PAD, ahead)
-    try:
-        yield
-    finally:
-        libc.mallopt(_M_TOP_PAD, _USUAL_TOP_PAD)
-        is_over.set()
-        provider.join()
-
-
-def _heap_end(libc: ctypes.CDLL) -> int:
-    return int(libc.sbrk(0)) // _PAGE_BYTES * _PAGE_BYTES
-
-
-def _provide_pages(libc: ctypes.CDLL, provided: int, is_over: Event) -> None:
-    """Has the system provide the pages by which the heap grows beyond an address, until the event is set."""
-    while not is_over.is_set():
-        end = min(provided + _PROVIDED_AT_A_TIME, _heap_end(libc))
-        if end > provided:
-            # This changes no content, and only fails if the heap has shrunk since.
-            libc.madvise(provided, end - provided, _MADV_POPULATE_WRITE)
-        else:
-            is_over.wait(_HEAP_LOOK_SECONDS)
-        provided = end
 
 
 def resident_bytes() -> int:
@@ -177,7 +123,7 @@ class NodeBuffers:
         return sum(budget.total + budget.of_calls for budget in (self.of_clients, self.of_peers))
 
 
-class MemoryKeeper:
+class MemoryLimiter:
     """Reduces the store's limit while the process uses more memory than it may.
 
     The allocator cannot always reuse the holes that evicted entries leave, especially after the typical size

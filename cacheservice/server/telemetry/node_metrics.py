@@ -19,7 +19,7 @@ from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import COUNTS_ONE_IN, NamespaceSize
 from cacheservice.otel import Labels
-from cacheservice.persistence.snapshots import SnapshotStats
+from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.requests import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings

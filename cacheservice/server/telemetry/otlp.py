@@ -23,7 +23,7 @@ from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from cacheservice.otel import SCOPE
-from cacheservice.server.process.supervision import supervise
+from cacheservice.server.process.background import supervise
 
 _log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from cacheservice.frontends.grpc.health import Health
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.otel import SCOPE
-from cacheservice.persistence.snapshots import SnapshotStats
+from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.methods import Methods
 from cacheservice.rpc.requests import Admission, MaybePending
 from cacheservice.server.auth.access import Access

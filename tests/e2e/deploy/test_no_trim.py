@@ -11,10 +11,10 @@ import pytest
 from tests.e2e.deploy.rendering import DEPLOY
 
 PROGRAM = """
-from cacheservice.server.process.memory import resident_bytes, return_free_memory, settle_allocator
+from cacheservice.server.process.memory import resident_bytes, return_free_memory, configure_allocator
 from cacheservice.v1.cache_pb2 import GetRequest
 
-settle_allocator()
+configure_allocator()
 objects = [bytes(20_000) for _ in range(10_000)]
 del objects[::2]
 full = resident_bytes()

@@ -36,9 +36,9 @@ from cacheservice.node.shard.journal import MAX_NOTED_BYTES, Journal, Notes
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.persistence.blocks import FENCES, SnapshotBlock, blocks_of
-from cacheservice.persistence.capture import capture
-from cacheservice.persistence.restoring import JournalBlock, SnapshotTime, restore
+from cacheservice.persistence.blocks import FENCES, JournalBlock, SnapshotBlock, SnapshotTime, blocks_of
+from cacheservice.persistence.recovery import restore
+from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store
 from tests.unit.node.no_transport import NoTransport
@@ -123,7 +123,7 @@ class Disk:
     async def write(self, node: Node, clock: ManualClock, held: Photograph) -> None:
         self.taken = SnapshotTime.of(clock)
         blocks = [block async for block in capture(node.shard, clock)]
-        self.snapshot = sorted(blocks, key=lambda block: block.place)
+        self.snapshot = sorted(blocks, key=lambda block: block.restore_order)
         self.journal = []
         self.expected = held
 

@@ -15,11 +15,11 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.shard import Shard
-from cacheservice.persistence.companions import Companions
-from cacheservice.persistence.snapshots import Snapshots
+from cacheservice.persistence.recovery import LastKnownPeers
+from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.config import Settings
-from cacheservice.server.from_settings import namespaces_of
+from cacheservice.server.from_settings import namespaces_of, persistence_config
 from cacheservice.store import Entry, Store, pack
 from tests.unit.node.no_transport import NoTransport
 
@@ -43,9 +43,9 @@ class Life:
     async def snapshot(self) -> Path:
         return (await self.snapshots.write(self.node)).path
 
-    def note_companions(self) -> None:
+    def save_peers(self) -> None:
         assert self.snapshots._folder is not None
-        self.snapshots._folder.note_companions(Companions({"n1": 1}))
+        self.snapshots._folder.save_peers(LastKnownPeers({"n1": 1}))
 
     def held(self, keys: Iterable[str] = KEYS) -> list[str]:
         return [key for key in keys if self.node.shard.holds(key)]
@@ -59,7 +59,7 @@ async def life(data_dir: Path, *, workers: int = 0, **changed: Any) -> AsyncIter
     shard = Shard(name, Store(int(settings.max_memory)), clock, namespaces_of(settings), Random(1))
     view = ClusterView(Ring([RingMember(name)]), stays={name: 1})
     node = Node(NodeConfig(name), shard, clock, NoTransport(), view)
-    snapshots = Snapshots(settings, clock, workers)
+    snapshots = Snapshots(persistence_config(settings), clock, workers)
     try:
         await snapshots.restore(node, lambda: [Member(name, "127.0.0.1:1")])
         snapshots.settled()
@@ -71,7 +71,7 @@ async def life(data_dir: Path, *, workers: int = 0, **changed: Any) -> AsyncIter
 async def fill(data_dir: Path, **changed: Any) -> None:
     """Leaves two snapshots with their journals. The last three KEYS are only in the last journal."""
     async with life(data_dir, **changed) as node:
-        node.note_companions()
+        node.save_peers()
         for number, key in enumerate(KEYS):
             await node.set(key)
             if number < 2:

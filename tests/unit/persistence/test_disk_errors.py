@@ -17,7 +17,7 @@ import pytest
 
 from cacheservice import files
 from cacheservice.errors import ResourceExhausted
-from cacheservice.persistence.inventory import UnusableFiles
+from cacheservice.persistence.files import UnusableFiles
 from tests.resource_limits import limited
 from tests.unit.persistence.lives import KEYS, contents, fill, life
 from tests.waiting import until
@@ -94,7 +94,7 @@ async def live_on(disk: Disk, original: Path, data: Path) -> None:
             async with life(data) as node:
                 assert node.held() == KEYS
                 with suppress(OSError):
-                    node.note_companions()
+                    node.save_peers()
                 for key in ("new", "newer"):
                     await node.set(key)
                     if not node.snapshots.stats.journal.lost:

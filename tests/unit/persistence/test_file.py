@@ -16,17 +16,17 @@ from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence.blocks import (
     KINDS,
     SnapshotBlock,
+    SnapshotTime,
+    deletion_from,
     fence_from,
-    removal_from,
 )
-from cacheservice.persistence.file import (
+from cacheservice.persistence.format import (
     FIRST_LINE,
     STEP_BYTES,
+    InvalidFile,
     SnapshotReader,
     SnapshotWriter,
-    UnusableSnapshot,
 )
-from cacheservice.persistence.restoring import SnapshotTime
 from cacheservice.store import Dictionary, Entry, Packed, unpack
 
 TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
@@ -113,7 +113,7 @@ def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
     """If this fails because entries are packed differently now, the format needs a new number."""
     fences, tombstones, entries = read(Path(__file__).with_name("format_1.snapshot"))
     assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
-    [removal] = map(removal_from, tombstones.rows)
+    [removal] = map(deletion_from, tombstones.rows)
     assert (removal.key, removal.version, removal.packed) == ("user:2", 9, None)
     ada = Entry(b"Ada", 7, 1_000, 9_000, stale_ms=500, load_ms=3, tags=("users",), stale_if_error_ms=900)
     assert {key: unpack(Packed(packed)) for key, packed in entries.rows} == {
@@ -127,7 +127,7 @@ def test_a_file_cut_off_anywhere_is_not_read(tmp_path: Path) -> None:
     part = tmp_path / "part"
     for size in range(len(whole)):
         part.write_bytes(whole[:size])
-        with pytest.raises(UnusableSnapshot):
+        with pytest.raises(InvalidFile):
             read(part)
 
 
@@ -138,7 +138,7 @@ def test_a_file_with_any_byte_changed_is_not_read(tmp_path: Path) -> None:
         changed = bytearray(whole)
         changed[position] ^= random.randrange(1, 256)
         other.write_bytes(changed)
-        with pytest.raises(UnusableSnapshot):
+        with pytest.raises(InvalidFile):
             read(other)
 
 
@@ -146,7 +146,7 @@ def test_a_file_with_any_byte_changed_is_not_read(tmp_path: Path) -> None:
 def test_a_file_with_more_at_its_end_is_not_read(tmp_path: Path, more: bytes) -> None:
     path = written(tmp_path / "whole", SMALL)
     path.write_bytes(path.read_bytes() + more)
-    with pytest.raises(UnusableSnapshot):
+    with pytest.raises(InvalidFile):
         read(path)
 
 
@@ -162,5 +162,5 @@ def test_a_file_with_more_at_its_end_is_not_read(tmp_path: Path, more: bytes) ->
 def test_other_files_are_told_apart(tmp_path: Path, content: bytes, reason: str) -> None:
     path = tmp_path / "other"
     path.write_bytes(content)
-    with pytest.raises(UnusableSnapshot, match=reason):
+    with pytest.raises(InvalidFile, match=reason):
         SnapshotReader(path)

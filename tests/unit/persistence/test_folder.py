@@ -16,9 +16,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from cacheservice.persistence.blocks import SnapshotBlock
-from cacheservice.persistence.folder import SnapshotFolder
-from cacheservice.persistence.restoring import SnapshotTime
+from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
+from cacheservice.persistence.files import DataFolder
 
 _RANDOM = Random(1)
 ROWS = [(f"key:{number}", _RANDOM.randbytes(1_000)) for number in range(1_000)]
@@ -26,15 +25,15 @@ NOBODY = 65_534
 BLOCKS = [SnapshotBlock("entries", warmth, ROWS) for warmth in range(4)]
 
 
-def folder_at(path: Path, kept: int = 2, share: float = 1.0) -> SnapshotFolder:
-    return SnapshotFolder(path, "cluster", "n1", kept, share)
+def folder_at(path: Path, kept: int = 2, share: float = 1.0) -> DataFolder:
+    return DataFolder(path, "cluster", "n1", kept, share)
 
 
 def suffixes(path: Path) -> list[str]:
     return [file.suffix for file in path.iterdir() if file.suffix]
 
 
-def write(folder: SnapshotFolder, wall_ms: int) -> Path:
+def write(folder: DataFolder, wall_ms: int) -> Path:
     taken = SnapshotTime(wall_ms, 0)
     writer = folder.begin(taken)
     try:
@@ -47,7 +46,7 @@ def write(folder: SnapshotFolder, wall_ms: int) -> Path:
     return path
 
 
-def latest(folder: SnapshotFolder) -> int | None:
+def latest(folder: DataFolder) -> int | None:
     """When the latest usable snapshot was begun. Everything in it can be read."""
     found = folder.latest()
     if found is None:
@@ -56,7 +55,7 @@ def latest(folder: SnapshotFolder) -> int | None:
     blocks = [block._replace(rows=list(block.rows)) for block in found.blocks()]
     assert sorted(blocks, key=lambda block: block.warmth) == BLOCKS
     found.close()
-    return found.record.wall_ms
+    return found.footer.wall_ms
 
 
 def test_the_latest_are_kept_even_if_the_clock_goes_back(tmp_path: Path) -> None:

@@ -15,11 +15,9 @@ from typing import Any
 import pytest
 from zstandard import FRAME_HEADER
 
-from cacheservice.persistence import capture
-from cacheservice.persistence.file import SnapshotReader
-from cacheservice.persistence.inventory import UnusableFiles
-from cacheservice.persistence.journal_file import JOURNAL_FIRST_LINE
-from cacheservice.persistence.left_out import NO_ROOM, TOO_LARGE
+from cacheservice.persistence.blocks import NO_ROOM, TOO_LARGE
+from cacheservice.persistence.files import UnusableFiles
+from cacheservice.persistence.format import JOURNAL_FIRST_LINE, SnapshotReader
 from tests.unit.persistence.lives import KEYS, contents, fill, life
 from tests.waiting import until
 
@@ -271,7 +269,7 @@ async def test_a_snapshot_that_fails_while_the_node_serves_stays_and_its_rest_is
         yield next(blocks(reader))
         raise OSError("the volume is gone")
 
-    monkeypatch.setattr(capture, "RECENT_MS", -1_000)
+    monkeypatch.setattr("cacheservice.persistence.snapshot.RECENT_MS", -1_000)
     monkeypatch.setattr("cacheservice.persistence.restorer.READ_AHEAD", 1)
     async with life(tmp_path, journal="none") as node:
         for key in keys:
@@ -320,7 +318,7 @@ async def test_a_copy_stays_in_a_folder_whose_node_was_killed_before_its_first_s
 ) -> None:
     source, new = last(folder, "*.snapshot"), tmp_path / "new" / "n1"
     async with life(new.parent, journal="none") as node:
-        node.note_companions()
+        node.save_peers()
     shutil.copy(source, new)
     assert await go_on(new, journal="none") == KEYS[:2]
     assert contents(new)[source.name] == source.read_bytes()

@@ -19,12 +19,12 @@ from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.errors import NotOnDisk, ResourceExhausted
 from cacheservice.node.shard import tombstones
-from cacheservice.persistence.folder import SnapshotFolder
-from cacheservice.persistence.inventory import UnusableFiles
+from cacheservice.persistence.files import DataFolder, UnusableFiles
+from cacheservice.persistence.recovery import JOURNAL_GAP_MS
 from cacheservice.persistence.restorer import Restorer
-from cacheservice.persistence.restoring import WITH_GAP_MS
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.server.from_settings import persistence_config
 from tests.resource_limits import limited
 from tests.unit.persistence.test_snapshots import snapshot
 from tests.unit.server.serving import OF_TESTS, address_of, started
@@ -201,7 +201,7 @@ async def test_whoever_has_mistyped_the_cluster_only_has_to_correct_it(folder: P
 async def test_a_node_that_stops_while_a_file_is_begun_does_not_leave_it_open(
     folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    begin, begun, let_go = getattr(SnapshotFolder, name), threading.Event(), threading.Event()
+    begin, begun, let_go = getattr(DataFolder, name), threading.Event(), threading.Event()
 
     def begin_late(*args: Any, **options: Any) -> Any:
         begun.set()
@@ -210,7 +210,7 @@ async def test_a_node_that_stops_while_a_file_is_begun_does_not_leave_it_open(
 
     async with AsyncExitStack() as stack:
         server, client = await serving(stack, folder)
-        monkeypatch.setattr(SnapshotFolder, name, begin_late)
+        monkeypatch.setattr(DataFolder, name, begin_late)
         writing = asyncio.create_task(snapshot(server, client))
         await until(begun.is_set)
         stopping = asyncio.create_task(server.drain(0))
@@ -253,12 +253,12 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
 
 
 async def test_a_node_whose_journal_has_a_gap_lets_others_ahead_until_it_has_a_snapshot(folder: Path) -> None:
-    def found_ms() -> int:
-        files = SnapshotFolder(folder / "n1", settings.cluster_id, "n1", 2, 1)
-        restorer = Restorer(files, SystemClock(), settings)
+    def snapshot_ms() -> int:
+        files = DataFolder(folder / "n1", settings.cluster_id, "n1", 2, 1)
+        restorer = Restorer(files, SystemClock(), persistence_config(settings))
         assert restorer._found is not None
         restorer._found.close()
-        return restorer.found_ms
+        return restorer.snapshot_ms
 
     settings = Settings(**OF_TESTS)
     async with AsyncExitStack() as stack:
@@ -267,9 +267,9 @@ async def test_a_node_whose_journal_has_a_gap_lets_others_ahead_until_it_has_a_s
             with pytest.raises(NotOnDisk):
                 await client.set("cart:1", b"1")
             await until(lambda: any(folder.rglob("*.gap")))
-            assert found_ms() == WITH_GAP_MS
+            assert snapshot_ms() == JOURNAL_GAP_MS
         await until(lambda: not any(folder.rglob("*.gap")))
-    assert found_ms() > WITH_GAP_MS
+    assert snapshot_ms() > JOURNAL_GAP_MS
 
 
 async def test_a_snapshot_counts_although_the_disk_was_full_when_the_node_started(folder: Path) -> None:

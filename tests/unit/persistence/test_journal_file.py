@@ -13,36 +13,36 @@ from hypothesis import strategies as st
 
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence.blocks import (
+    DROPPED,
     ENTRIES,
     FENCES,
-    KEPT,
+    JOURNALED,
     KINDS,
-    LET_GO,
     TOMBSTONES,
     SnapshotBlock,
+    SnapshotTime,
+    deletion_from,
     fence_from,
-    removal_from,
 )
-from cacheservice.persistence.file import UnusableSnapshot
-from cacheservice.persistence.folder import SnapshotFolder
-from cacheservice.persistence.found import FoundFiles
-from cacheservice.persistence.journal_file import (
+from cacheservice.persistence.files import DataFolder
+from cacheservice.persistence.format import (
     JOURNAL_FIRST_LINE,
+    InvalidFile,
+    JournalHeader,
     JournalReader,
     JournalWriter,
-    OpeningRecord,
 )
-from cacheservice.persistence.restoring import SnapshotTime
+from cacheservice.persistence.restorer import RecoveryFiles
 from cacheservice.store import Entry, Packed, unpack
 from tests.resource_limits import limited
 
-OPENING = OpeningRecord(
+OPENING = JournalHeader(
     cluster_id="cluster", node_id="n1", wall_ms=1_700_000_000_000, now_ms=5_000, starts_over=False
 )
 TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
 
 rows = st.lists(st.tuples(st.text(max_size=20), st.binary(max_size=50)), min_size=1, max_size=9)
-blocks = st.builds(SnapshotBlock, st.sampled_from(KINDS), st.just(KEPT), rows)
+blocks = st.builds(SnapshotBlock, st.sampled_from(KINDS), st.just(JOURNALED), rows)
 
 
 def written(path: Path, appended: list[list[SnapshotBlock]]) -> list[int]:
@@ -80,9 +80,9 @@ def test_what_was_appended_is_read(
 
 
 SMALL = [
-    [SnapshotBlock(ENTRIES, KEPT, [("cart:1", b"1" * 40), ("grün", b"")])],
-    [SnapshotBlock(TOMBSTONES, KEPT, [("cart:1", bytes(8))])],
-    [SnapshotBlock(ENTRIES, KEPT, [("cart:2", b"2")])],
+    [SnapshotBlock(ENTRIES, JOURNALED, [("cart:1", b"1" * 40), ("grün", b"")])],
+    [SnapshotBlock(TOMBSTONES, JOURNALED, [("cart:1", bytes(8))])],
+    [SnapshotBlock(ENTRIES, JOURNALED, [("cart:2", b"2")])],
 ]
 
 
@@ -101,7 +101,7 @@ def test_a_torn_end_is_cut_off_wherever_it_is(tmp_path: Path) -> None:
             part.write_bytes(content)
             sound = next(at for at in range(len(content), -1, -1) if whole.startswith(content[:at]))
             if sound < sizes[0]:
-                with pytest.raises(UnusableSnapshot):
+                with pytest.raises(InvalidFile):
                     read(part)
             else:
                 assert read(part) == complete(sound, sizes)
@@ -175,17 +175,17 @@ def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None
         writer = JournalWriter(tmp_path / f"{number:015}.journal", OPENING)
         writer.append(SMALL[0])
         writer.close()
-    folder = SnapshotFolder(tmp_path, OPENING.cluster_id, OPENING.node_id, 2, 1)
+    folder = DataFolder(tmp_path, OPENING.cluster_id, OPENING.node_id, 2, 1)
     with limited(resource.RLIMIT_NOFILE, count):
-        assert len(list(FoundFiles(folder).changes())) == count * len(SMALL[0])
+        assert len(list(RecoveryFiles(folder).changes())) == count * len(SMALL[0])
 
 
 def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
     """If this fails because something is written differently now, the format needs a new number."""
     fences, let_go, tombstones, entries = read(Path(__file__).with_name("format_1.journal"))
     assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
-    assert (let_go.kind, [removal_from(row).version for row in let_go.rows]) == (LET_GO, [8])
-    assert (tombstones.kind, [removal_from(row).version for row in tombstones.rows]) == (TOMBSTONES, [9])
+    assert (let_go.kind, [deletion_from(row).version for row in let_go.rows]) == (DROPPED, [8])
+    assert (tombstones.kind, [deletion_from(row).version for row in tombstones.rows]) == (TOMBSTONES, [9])
     ada = Entry(b"Ada", 7, 1_000, 9_000, stale_ms=500, load_ms=3, tags=("users",), stale_if_error_ms=900)
     assert {key: unpack(Packed(packed)) for key, packed in entries.rows} == {
         "user:1": ada,
@@ -205,5 +205,5 @@ def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
 def test_other_files_are_told_apart(tmp_path: Path, content: bytes, reason: str) -> None:
     path = tmp_path / "other"
     path.write_bytes(content)
-    with pytest.raises(UnusableSnapshot, match=reason):
+    with pytest.raises(InvalidFile, match=reason):
         JournalReader(path)

@@ -15,10 +15,10 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError, NotReady, ResourceExhausted
-from cacheservice.persistence import capture, restorer, snapshots
+from cacheservice.persistence import restorer
 from cacheservice.persistence.blocks import SnapshotBlock
-from cacheservice.persistence.file import SnapshotReader
-from cacheservice.persistence.folder import SnapshotFolder
+from cacheservice.persistence.files import DataFolder
+from cacheservice.persistence.format import SnapshotReader
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
@@ -95,7 +95,7 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
         finally:
             go_on.set()
 
-    monkeypatch.setattr(capture, "RECENT_MS", -1_000)
+    monkeypatch.setattr("cacheservice.persistence.snapshot.RECENT_MS", -1_000)
     monkeypatch.setattr(restorer, "READ_AHEAD", 1)
     early: dict[str, Any] = {"data_dir": tmp_path, "restore_timeout_seconds": 0}
     await use(tmp_path, fill)
@@ -163,7 +163,7 @@ async def test_the_keys_that_were_read_most_come_from_a_snapshot_that_is_not_res
         assert KEYS[0] in await most_read(server, 1)
 
     await use(tmp_path, fill)
-    monkeypatch.setattr(restorer, "outlived_by", lambda *_: "n2")
+    monkeypatch.setattr(restorer, "superseded_by", lambda *_: "n2")
     assert await use(tmp_path, look) == {}
 
 
@@ -231,7 +231,7 @@ async def test_a_snapshot_has_what_was_written_before_it_was_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even if another one, which has passed these entries, is being written. Those who wait share one."""
-    begun, let_go, complete = threading.Event(), threading.Event(), SnapshotFolder.complete
+    begun, let_go, complete = threading.Event(), threading.Event(), DataFolder.complete
 
     def later(*arguments: Any) -> Any:
         begun.set()
@@ -251,7 +251,7 @@ async def test_a_snapshot_has_what_was_written_before_it_was_asked_for(
         assert (first.entries, second.entries) == (0, len(KEYS))
         assert third is second
 
-    monkeypatch.setattr(SnapshotFolder, "complete", later)
+    monkeypatch.setattr(DataFolder, "complete", later)
     await use(tmp_path, ask_meanwhile)
 
 
@@ -264,11 +264,9 @@ async def test_a_node_that_went_before_the_others_does_not_bring_back_what_they_
         client = await stack.enter_async_context(Client(address_of(staying), timeout=20))
         async with AsyncExitStack() as first:
             going = await started(first, data_dir=tmp_path, seeds=(address_of(staying),))
-            await until(
-                lambda: all(len(each._snapshots._companions.epochs) == 2 for each in (going, staying))
-            )
+            await until(lambda: all(len(each._snapshots._peers.epochs) == 2 for each in (going, staying)))
             await fill(going, client)
-        await until(lambda: len(staying._snapshots._companions.epochs) == 1)
+        await until(lambda: len(staying._snapshots._peers.epochs) == 1)
         await client.set(KEYS[0], b"brief", ttl=0.001)
         await until(lambda: not staying._node.shard.holds(KEYS[0]))
     async with AsyncExitStack() as stack:
@@ -288,7 +286,7 @@ async def test_companions_are_noted_once_the_disk_works_again(
         monkeypatch.undo()
         await until((tmp_path / "n1" / "companions.json").exists)
 
-    monkeypatch.setattr(SnapshotFolder, "note_companions", fail)
+    monkeypatch.setattr(DataFolder, "save_peers", fail)
     await use(tmp_path, repair)
 
 
@@ -314,7 +312,7 @@ async def test_a_change_of_the_cluster_does_not_cost_a_stopping_node_its_last_sn
     async def stop_with_others(server: NodeServer, client: Client) -> None:
         await snapshot(server, client)
         await fill(server, client)
-        stopping = asyncio.create_task(server._snapshots.write_last(server._node, 0))
+        stopping = asyncio.create_task(server._snapshots.write_final(server._node, 0))
         await asyncio.sleep(0)
         server._snapshots.settled()
         await stopping
@@ -326,7 +324,7 @@ async def test_a_change_of_the_cluster_does_not_cost_a_stopping_node_its_last_sn
 async def test_a_volume_that_hangs_does_not_keep_a_node_from_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "LAST_SECONDS", 0.1)
+    monkeypatch.setattr("cacheservice.persistence.snapshot.FINAL_SNAPSHOT_SECONDS", 0.1)
     begun, let_go = threading.Event(), threading.Event()
 
     def hang(*_: object) -> None:
@@ -334,7 +332,7 @@ async def test_a_volume_that_hangs_does_not_keep_a_node_from_stopping(
         let_go.wait()
 
     async def stop_while_it_hangs(server: NodeServer, client: Client) -> None:
-        monkeypatch.setattr(SnapshotFolder, "add", hang)
+        monkeypatch.setattr(DataFolder, "add", hang)
         writing = asyncio.create_task(snapshot(server, client))
         try:
             await until(begun.is_set)

@@ -12,7 +12,7 @@ from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard.compression import MAX_NAMESPACES, Learning
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.persistence.capture import capture
+from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Dictionary
 from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.store.books import check_books

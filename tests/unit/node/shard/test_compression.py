@@ -32,7 +32,7 @@ from cacheservice.node.shard.compression import (
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.persistence.capture import capture
+from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Entry, Packed, Store, is_compressed, value_of
 from tests.unit.store.books import check_books
 

@@ -13,7 +13,7 @@ from cacheservice.clock import ManualClock
 from cacheservice.node.operations import Lease
 from cacheservice.node.shard import leases as leases_module
 from cacheservice.node.shard.leases import DROPPED_AT_A_TIME, LATE_MS, Leases
-from cacheservice.server.process.upkeep import keep_store
+from cacheservice.server.process.background import maintain_store
 from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
 from tests.waiting import until
 
@@ -71,6 +71,6 @@ async def test_upkeep_drops_long_expired_leases_in_short_steps() -> None:
     at.clock.advance(LEASE_MS + LATE_MS)
     assert leases.upkeep()
     assert leases.held == 2 * DROPPED_AT_A_TIME
-    keeping = asyncio.create_task(keep_store(at.shard, at.clock))
+    keeping = asyncio.create_task(maintain_store(at.shard, at.clock))
     await until(lambda: not leases.held)
     keeping.cancel()

@@ -9,19 +9,19 @@ from threading import get_ident
 
 import pytest
 
-from cacheservice.server.process.learning import LearningThread
+from cacheservice.server.process.background import TrainingThread
 from tests.unit.node.shard.test_compression import Fixture
 from tests.waiting import until
 
 
 @pytest.fixture
-def thread() -> Iterator[LearningThread]:
-    with closing(LearningThread()) as thread:
+def thread() -> Iterator[TrainingThread]:
+    with closing(TrainingThread()) as thread:
         yield thread
 
 
 async def test_it_learns_in_another_thread_and_tells_the_result_in_that_of_the_loop(
-    thread: LearningThread,
+    thread: TrainingThread,
 ) -> None:
     told: asyncio.Future[tuple[bytes | None, int]] = asyncio.get_running_loop().create_future()
     thread.learn(lambda: b"%d" % get_ident(), lambda data: told.set_result((data, get_ident())))
@@ -31,7 +31,7 @@ async def test_it_learns_in_another_thread_and_tells_the_result_in_that_of_the_l
 
 
 async def test_a_namespace_learns_again_after_a_failure(
-    thread: LearningThread, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    thread: TrainingThread, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
         raise MemoryError

@@ -15,16 +15,16 @@ from random import Random
 
 import pytest
 
+from cacheservice.server.process.background import enforce_memory_limit
 from cacheservice.server.process.memory import (
     MAX_GROWTH,
     SLACK_BYTES,
     SMALLEST_SHARE,
-    MemoryKeeper,
+    MemoryLimiter,
     NodeBuffers,
+    configure_gc,
     resident_bytes,
-    settle_collector,
 )
-from cacheservice.server.process.upkeep import keep_memory
 from cacheservice.store import Entry, Store, pack
 
 MiB = 1 << 20
@@ -37,7 +37,7 @@ class Filled:
 
     def __init__(self) -> None:
         self.store = Store(MAX_BYTES)
-        self.keeper = MemoryKeeper(self.store)
+        self.keeper = MemoryLimiter(self.store)
         self._number = 0
 
     def write(self, size: int = MAX_BYTES // 50) -> None:
@@ -76,10 +76,12 @@ def test_what_the_process_has_too_much_the_entries_give_back(filled: Filled) -> 
 async def test_no_entry_goes_for_memory_that_buffers_take(
     filled: Filled, monkeypatch: pytest.MonkeyPatch, in_buffers: bool
 ) -> None:
-    monkeypatch.setattr("cacheservice.server.process.upkeep.resident_bytes", lambda: int(TARGET) + 3 * MiB)
+    monkeypatch.setattr(
+        "cacheservice.server.process.background.resident_bytes", lambda: int(TARGET) + 3 * MiB
+    )
     buffers = NodeBuffers(64 * MiB, 32 * MiB)
     buffers.of_clients.used = buffers.of_peers.used = 2 * MiB if in_buffers else 0
-    keeping = asyncio.create_task(keep_memory(filled.store, buffers))
+    keeping = asyncio.create_task(enforce_memory_limit(filled.store, buffers))
     await asyncio.sleep(0)
     keeping.cancel()
     assert (filled.store.limit == MAX_BYTES) is in_buffers
@@ -157,7 +159,7 @@ def test_the_collector_no_longer_sees_what_was_made_before() -> None:
     before = gc.get_freeze_count()
     kept = [[] for _ in range(1_000)]  # type: ignore[var-annotated]
     try:
-        settle_collector()
+        configure_gc()
         assert gc.get_freeze_count() >= before + len(kept)
     finally:
         gc.unfreeze()
@@ -166,7 +168,9 @@ def test_the_collector_no_longer_sees_what_was_made_before() -> None:
 KERNEL = [int(number) for number in re.findall(r"\d+", platform.release())[:2]]
 GROWS = """
 import ctypes, resource, time
-from cacheservice.server.process.memory import growing_heap, resident_bytes, settle_allocator
+from cacheservice.persistence.threads import prefaulting_heap
+from cacheservice.server.process.memory import resident_bytes
+from cacheservice.server.process.memory import configure_allocator
 
 def faults():
     return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
@@ -176,10 +180,10 @@ def without_pages():
 
 libc = ctypes.CDLL(None)
 libc.sbrk.restype = ctypes.c_size_t
-settle_allocator()
+configure_allocator()
 before, usual, held, taken = resident_bytes(), without_pages(), [], 0
 deadline = time.monotonic() + 60
-with growing_heap({size}):
+with prefaulting_heap({size}):
     for number in range(1, 256):
         while {size} and without_pages() > usual + 500_000:
             assert time.monotonic() < deadline, "the pages were not provided"

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.server.process.supervision import supervise
+from cacheservice.server.process.background import supervise
 from tests.simulation.virtual_time import run
 
 

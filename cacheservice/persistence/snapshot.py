@@ -1,45 +1,62 @@
-"""Decides when a node writes snapshots, and writes them while it serves."""
+"""Writes snapshots while the node serves."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from itertools import chain, compress
+from operator import not_
 from pathlib import Path
 
-from cacheservice.clock import Clock
+from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
-from cacheservice.persistence.capture import capture
-from cacheservice.persistence.companions import CompanionWatch
-from cacheservice.persistence.file import SnapshotWriter
-from cacheservice.persistence.folder import SnapshotFolder, lock_folder
-from cacheservice.persistence.inventory import UnusableFiles, warn_of_other_folders
-from cacheservice.persistence.journal import JournalKeeper, JournalStats
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import TOMBSTONE_MS
+from cacheservice.persistence.blocks import (
+    FENCES,
+    JOURNALED,
+    LEVELS,
+    OLDER,
+    TOMBSTONES,
+    BlockBuilder,
+    SnapshotBlock,
+    SnapshotTime,
+    collect_dictionaries,
+    fence_row,
+    held_rows,
+    split_by_age,
+    tombstone_row,
+)
+from cacheservice.persistence.config import PersistenceConfig
+from cacheservice.persistence.files import DataFolder, UnusableFiles, lock_folder, warn_of_other_folders
+from cacheservice.persistence.format import SnapshotWriter
+from cacheservice.persistence.journal import JournalFlusher, JournalStats
+from cacheservice.persistence.recovery import PeerTracker
 from cacheservice.persistence.restorer import Restorer, RestoreStats
-from cacheservice.persistence.restoring import SnapshotTime
-from cacheservice.persistence.worker import in_thread, step_aside
-from cacheservice.server.config import Settings
-from cacheservice.store import Dictionary
+from cacheservice.persistence.threads import in_thread, yield_cpu
+from cacheservice.store import Dictionary, Store
 
 _log = logging.getLogger(__name__)
 
-LAST_SECONDS = 20.0
+
+FINAL_SNAPSHOT_SECONDS = 20.0
 """Time that a stopping node has for its last snapshot, beside what is left of drain_seconds."""
-GIVE_UP_SECONDS = 1.0
+CANCEL_SECONDS = 1.0
 """Time that a snapshot has to end after it was cancelled for lack of time."""
 UNSETTLED_PAUSE_SECONDS = 1.0
-LOOK_SECONDS = 1.0
+PEER_CHECK_SECONDS = 1.0
 """Time between two looks at who serves beside the node."""
 
 
 @dataclass(frozen=True, slots=True)
-class WrittenSnapshot:
+class SnapshotInfo:
     """A snapshot in a file."""
 
     path: Path
@@ -59,7 +76,7 @@ class SnapshotStats:
     failed: int = 0
     is_failing: bool = False
     """Whether the last attempt to write a snapshot has failed."""
-    latest: WrittenSnapshot | None = None
+    latest: SnapshotInfo | None = None
     """The latest snapshot, which may be of an earlier process."""
     passed_over: int = 0
     """Number of files and folders in data_dir that the node did not write or cannot use, and leaves alone."""
@@ -69,56 +86,56 @@ class SnapshotStats:
 class Snapshots:
     """The snapshots of one node. Without the setting data_dir there are none."""
 
-    def __init__(self, settings: Settings, clock: Clock, workers: int = 0) -> None:
+    def __init__(self, config: PersistenceConfig, clock: Clock, workers: int = 0) -> None:
         """`workers` is the number of workers of the parent process, if this node is one of them.
 
         Raises UnusableFiles if the folder or a file in it cannot be used, or another process uses it.
         """
         self._clock = clock
-        self._node_id = settings.node_id
-        self._seconds = settings.snapshot_seconds
-        self._data_dir = settings.data_dir
-        self._workers = [f"{settings.node_id.rpartition('-w')[0]}-w{number}" for number in range(workers)]
-        self._folder: SnapshotFolder | None = None
+        self._node_id = config.node_id
+        self._seconds = config.snapshot_seconds
+        self._data_dir = config.data_dir
+        self._workers = [f"{config.node_id.rpartition('-w')[0]}-w{number}" for number in range(workers)]
+        self._folder: DataFolder | None = None
         self._lock: int | None = None
-        self.restorer = self._open(settings)
+        self.restorer = self._open(config)
         self.stats = SnapshotStats(self.restorer.stats)
-        self._note_found()
-        self._watch: CompanionWatch | None = None
+        self._update_latest()
+        self._tracker: PeerTracker | None = None
         """Exists once the node has restored its files."""
-        self._is_in_use = False
+        self._is_member = False
         """Whether the node takes part in the cluster, and knows what happens."""
         self._members: Callable[[], Collection[Member]] = tuple
-        self._companions = self.restorer.before
-        self._has_news = asyncio.Event()
-        self._is_noted = asyncio.Event()
+        self._peers = self.restorer.last_peers
+        self._peers_changed = asyncio.Event()
+        self._peers_saved = asyncio.Event()
         """Set unless the companions have changed since the last attempt to write them."""
-        self._is_noted.set()
-        self._is_whole = False
+        self._peers_saved.set()
+        self._is_complete = False
         """Whether the node has held everything that it owns, so that a snapshot may replace earlier ones."""
-        self._writing: asyncio.Task[WrittenSnapshot] | None = None
-        self._is_needed = asyncio.Event()
+        self._writing: asyncio.Task[SnapshotInfo] | None = None
+        self._snapshot_requested = asyncio.Event()
         """Set if the next snapshot must not wait for its time."""
-        self._most_bytes = int(settings.max_memory)
-        self._journal: JournalKeeper | None = None
+        self._max_journal_bytes = config.max_memory
+        self._journal: JournalFlusher | None = None
         """Exists once the node has restored its files, if any namespace has a journal."""
         self._has_journal = asyncio.Event()
 
-    def _open(self, settings: Settings) -> Restorer:
-        if settings.data_dir is None:
-            return Restorer(None, self._clock, settings)
-        path = settings.data_dir / settings.node_id
+    def _open(self, config: PersistenceConfig) -> Restorer:
+        if config.data_dir is None:
+            return Restorer(None, self._clock, config)
+        path = config.data_dir / config.node_id
         try:
             self._lock = lock_folder(path)
-            self._folder = SnapshotFolder(
+            self._folder = DataFolder(
                 path,
-                settings.cluster_id,
-                settings.node_id,
-                settings.snapshots_kept,
-                settings.snapshot_share,
-                skips_unusable=settings.skip_unusable_files,
+                config.cluster_id,
+                config.node_id,
+                config.snapshots_kept,
+                config.snapshot_share,
+                skips_unusable=config.skip_unusable_files,
             )
-            return Restorer(self._folder, self._clock, settings)
+            return Restorer(self._folder, self._clock, config)
         except OSError as error:
             self._unlock()
             if isinstance(error, UnusableFiles):
@@ -133,12 +150,12 @@ class Snapshots:
             os.close(self._lock)
             self._lock = None
 
-    def _note_found(self) -> None:
+    def _update_latest(self) -> None:
         found = self.restorer.snapshot
         self.stats.latest = None
         if found is not None:
-            self.stats.latest = WrittenSnapshot(
-                found.path, found.record.entries, found.size, found.record.wall_ms
+            self.stats.latest = SnapshotInfo(
+                found.path, found.footer.entries, found.size, found.footer.wall_ms
             )
 
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> None:
@@ -147,8 +164,8 @@ class Snapshots:
         Without a schedule, the snapshot of the last stop is removed; what is unread comes from the open file.
         After a crash, it would bring back values from the time of that stop.
         """
-        self._is_whole = await self.restorer.restore(node, members)
-        self._note_found()
+        self._is_complete = await self.restorer.restore(node, members)
+        self._update_latest()
         if self._folder is not None and self._data_dir is not None:
             in_use = {
                 self._node_id,
@@ -163,24 +180,24 @@ class Snapshots:
             except OSError as error:
                 _log.error("the snapshot cannot be removed, and will be out of date after a crash: %s", error)
         self.stats.journal.size = self.restorer.stats.journal_size
-        self._watch, self._members = CompanionWatch(node, self._clock, self._companions), members
-        self._is_in_use = True
+        self._tracker, self._members = PeerTracker(node, self._clock, self._peers), members
+        self._is_member = True
         namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():
             node.shard.journal = Journal(self._node_id, namespaces)
-            self._journal = JournalKeeper(
+            self._journal = JournalFlusher(
                 node.shard.journal,
                 self._folder,
                 self._clock,
                 self.stats.journal,
-                self._most_bytes,
-                self._is_needed,
+                self._max_journal_bytes,
+                self._snapshot_requested,
                 lambda: sum(part.bytes for part in node.shard.store.parts.values()),
             )
-            await self._journal.begin(starts_over=not self._is_whole)
+            await self._journal.begin(starts_over=not self._is_complete)
             self._has_journal.set()
 
-    async def keep_journal(self) -> None:
+    async def run_journal(self) -> None:
         """Puts what is in the journal on the disk; never returns."""
         await self._has_journal.wait()
         if self._journal is not None:
@@ -191,41 +208,41 @@ class Snapshots:
         that it is handed over and in the last snapshot."""
         if self.restorer.has_not_served:
             # So its snapshot lacks nothing.
-            self._is_whole = False
+            self._is_complete = False
         await self.restorer.end(seconds)
 
     async def close(self) -> None:
         """Must be called when the node has stopped."""
-        await self.restorer.close(GIVE_UP_SECONDS)
+        await self.restorer.close(CANCEL_SECONDS)
         if self._journal is not None:
             await self._journal.close()
         self._unlock()
 
     def settled(self) -> None:
         """Must be called when the node has received everything that it owns, after each ring change."""
-        if self._is_in_use:
-            self._is_whole = True
-            self._look()
+        if self._is_member:
+            self._is_complete = True
+            self._update_peers()
 
-    async def note_companions(self) -> None:
+    async def save_peers(self) -> None:
         """Keeps the files with the companions up to date; never returns."""
         has_failed = False
         while self._folder is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
-                    await self._has_news.wait()
-            self._look()
-            if self._has_news.is_set() or has_failed:
-                self._has_news.clear()
+                async with asyncio.timeout(PEER_CHECK_SECONDS):
+                    await self._peers_changed.wait()
+            self._update_peers()
+            if self._peers_changed.is_set() or has_failed:
+                self._peers_changed.clear()
                 try:
-                    await in_thread(self._folder.note_companions, self._companions)
+                    await in_thread(self._folder.save_peers, self._peers)
                     has_failed = False
                 except OSError as error:
                     if not has_failed:
                         _log.error("cannot note which nodes serve beside this one: %s", error)
                     has_failed = True
-                if not self._has_news.is_set():
-                    self._is_noted.set()
+                if not self._peers_changed.is_set():
+                    self._peers_saved.set()
         await asyncio.Event().wait()
 
     async def run(self, node: Node) -> None:
@@ -234,15 +251,15 @@ class Snapshots:
         while self._folder is not None and self._seconds:
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await self._is_needed.wait()
-            self._is_needed.clear()
-            is_due = self._is_whole and node.is_settled and not self.restorer.is_reading
+                    await self._snapshot_requested.wait()
+            self._snapshot_requested.clear()
+            is_due = self._is_complete and node.is_settled and not self.restorer.is_reading
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
             if is_due:
-                await self._try(node)
+                await self._write_or_log(node)
         await asyncio.Event().wait()
 
-    async def write(self, node: Node) -> WrittenSnapshot:
+    async def write(self, node: Node) -> SnapshotInfo:
         """Writes a snapshot that has all earlier writes: one that is being written already has to end first.
 
         Raises FailedPrecondition without data_dir, NotReady if the node has yet to receive entries, and
@@ -253,7 +270,7 @@ class Snapshots:
         earlier = self._writing
         if earlier is not None and not earlier.done():
             await asyncio.wait((earlier,))
-        if not self._is_whole or self.restorer.is_reading:
+        if not self._is_complete or self.restorer.is_reading:
             raise NotReady("this node has yet to receive entries; its earlier snapshot has more")
         if self._writing is None or self._writing is earlier:
             self._writing = asyncio.create_task(self._write(node, self._folder))
@@ -262,38 +279,38 @@ class Snapshots:
         except OSError as error:
             raise ResourceExhausted(f"the snapshot could not be written: {error}") from error
 
-    async def write_last(self, node: Node, until: float) -> None:
+    async def write_final(self, node: Node, until: float) -> None:
         """Writes a snapshot of a node that is about to stop, until that time of the loop or a bit longer."""
-        self._look()
-        self._is_in_use = False
-        if self._folder is None or not self._is_whole:
+        self._update_peers()
+        self._is_member = False
+        if self._folder is None or not self._is_complete:
             return
-        until = max(until, asyncio.get_running_loop().time() + LAST_SECONDS)
+        until = max(until, asyncio.get_running_loop().time() + FINAL_SNAPSHOT_SECONDS)
         try:
             async with asyncio.timeout_at(until):
                 # One that is being written lacks what was written since it was begun.
-                await self._give_up()
-                await self._try(node)
-                await self._is_noted.wait()
+                await self._cancel_write()
+                await self._write_or_log(node)
+                await self._peers_saved.wait()
         except TimeoutError:
             _log.error("there was not enough time for a last snapshot; the one before is kept")
             # If the volume hangs, this one never ends.
             with suppress(TimeoutError):
-                async with asyncio.timeout(GIVE_UP_SECONDS):
-                    await self._give_up()
-        self._is_whole = False
+                async with asyncio.timeout(CANCEL_SECONDS):
+                    await self._cancel_write()
+        self._is_complete = False
 
-    def _look(self) -> None:
-        if self._watch is None or self._folder is None:
+    def _update_peers(self) -> None:
+        if self._tracker is None or self._folder is None:
             return
-        if self._is_in_use and self._watch.look(self._members()):
-            self._is_needed.set()
-        if self._watch.companions != self._companions:
-            self._companions = self._watch.companions
-            self._is_noted.clear()
-            self._has_news.set()
+        if self._is_member and self._tracker.update(self._members()):
+            self._snapshot_requested.set()
+        if self._tracker.peers != self._peers:
+            self._peers = self._tracker.peers
+            self._peers_saved.clear()
+            self._peers_changed.set()
 
-    async def _give_up(self) -> None:
+    async def _cancel_write(self) -> None:
         """Ends the snapshot that is being written, if any."""
         if self._writing is not None:
             if not self._writing.cancelling():
@@ -301,17 +318,17 @@ class Snapshots:
                 self._writing.cancel()
             await asyncio.wait((self._writing,))
 
-    async def _try(self, node: Node) -> None:
+    async def _write_or_log(self, node: Node) -> None:
         try:
             await self.write(node)
         except ResourceExhausted as error:
             _log.error("%s", error)
 
-    async def _write(self, node: Node, folder: SnapshotFolder) -> WrittenSnapshot:
+    async def _write(self, node: Node, folder: DataFolder) -> SnapshotInfo:
         began = self._clock.now_ms()
         taken = SnapshotTime.of(self._clock)
-        self._look()
-        outlived = self._watch.outlived() if self._watch else []
+        self._update_peers()
+        outlived = self._tracker.outlived() if self._tracker else []
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
         try:
@@ -321,11 +338,11 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
-                async with aclosing(capture(node.shard, self._clock, dictionaries, step_aside)) as blocks:
+                async with aclosing(capture(node.shard, self._clock, dictionaries, yield_cpu)) as blocks:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
-                path, record = await in_thread(folder.complete, writer, taken, hours, dictionaries.values())
+                path, footer = await in_thread(folder.complete, writer, taken, hours, dictionaries.values())
             except BaseException:
                 for writer in begun:
                     folder.discard(writer)
@@ -334,14 +351,79 @@ class Snapshots:
             self.stats.failed += 1
             self.stats.is_failing = True
             raise
-        if self._watch is not None:
-            self._watch.has_written(outlived)
-            self._look()
+        if self._tracker is not None:
+            self._tracker.snapshot_written(outlived)
+            self._update_peers()
         self.stats.written += 1
         self.stats.is_failing = False
-        self.stats.latest = WrittenSnapshot(path, record.entries, writer.size, record.wall_ms)
+        self.stats.latest = SnapshotInfo(path, footer.entries, writer.size, footer.wall_ms)
         seconds = (self._clock.now_ms() - began) / 1_000
         _log.info(
-            "wrote %d entries to %s, %d MiB in %.1f s", record.entries, path, writer.size >> 20, seconds
+            "wrote %d entries to %s, %d MiB in %.1f s", footer.entries, path, writer.size >> 20, seconds
         )
         return self.stats.latest
+
+
+RECENT_MS = TOMBSTONE_MS
+"""Age up to which an entry is recent. Snapshots that are further apart are not restored together."""
+DELETIONS_PER_BLOCK = 1_000
+"""Number of tombstones or fences in a block."""
+
+
+async def capture(
+    shard: Shard,
+    clock: Clock,
+    dictionaries: dict[str, Dictionary] | None = None,
+    pause: Callable[[], None] = lambda: None,
+) -> AsyncGenerator[SnapshotBlock]:
+    """Yields the entries, then the tombstones and fences. Notes in `dictionaries`, by namespace, the one with
+    the highest rank that any of these entries was compressed with. Calls `pause` after every second step.
+
+    The keys of each segment are listed once, so that every entry that exists all the time is in exactly one
+    block. Removals come last: of an entry that is removed meanwhile, at least the tombstone is found.
+    Not more than a block of each level waits for its remaining rows, and only the keys of one segment are
+    referred to besides.
+    """
+    levels = [BlockBuilder(warmth) for warmth in range(OLDER + LEVELS)]
+    since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
+    namespaces = shard.namespaces
+    has_journal = bool(namespaces.strictest_journal())
+    for store, level, keys in _keys_by_level(shard):
+        alive = held_rows(store, shard.compression, keys, clock.now_ms())
+        if dictionaries is not None and shard.compression.is_on:
+            collect_dictionaries(alive, dictionaries)
+        if has_journal:
+            is_journaled = [bool(namespaces.of(key).journal) for key, _ in alive]
+            for block in levels[JOURNALED].add(list(compress(alive, is_journaled))):
+                yield block
+            alive = list(compress(alive, map(not_, is_journaled)))
+        recent, older = split_by_age(alive, since)
+        for block in chain(levels[JOURNALED + 1 + level].add(recent), levels[OLDER + level].add(older)):
+            yield block
+        if level % 2:
+            pause()
+        await asyncio.sleep(0)
+    for block in map(BlockBuilder.take, levels):
+        if block.rows:
+            yield block
+    removed = shard.tombstones.keys()
+    for start in range(0, len(removed), DELETIONS_PER_BLOCK):
+        versions = [
+            (key, shard.tombstones.version(key)) for key in removed[start : start + DELETIONS_PER_BLOCK]
+        ]
+        rows = [tombstone_row(key, version) for key, version in versions if version]
+        yield SnapshotBlock(TOMBSTONES, 0, rows)
+        await asyncio.sleep(0)
+    fences = list(shard.fences)
+    for start in range(0, len(fences), DELETIONS_PER_BLOCK):
+        yield SnapshotBlock(FENCES, 0, list(map(fence_row, fences[start : start + DELETIONS_PER_BLOCK])))
+        await asyncio.sleep(0)
+
+
+def _keys_by_level(shard: Shard) -> Iterator[tuple[Store, int, list[str]]]:
+    """Yields the keys of each segment in LEVELS parts, the hottest first, each with its store and level."""
+    for store in shard.store.parts.values():
+        for keys in store.ranked_keys():
+            for level in range(LEVELS):
+                if batch := keys[len(keys) * level // LEVELS : len(keys) * (level + 1) // LEVELS]:
+                    yield store, level, batch

@@ -25,15 +25,21 @@ from cacheservice.persistence.blocks import (
     ENTRIES_PER_GROUP,
     GROUP_BYTES,
     GROUP_ROWS,
-    ROOM_PER_GROUP,
+    STORE_BYTES_PER_GROUP,
     TOMBSTONES,
     Regrouping,
     SnapshotBlock,
+    SnapshotTime,
 )
-from cacheservice.persistence.capture import capture
-from cacheservice.persistence.companions import Companions, process_of
-from cacheservice.persistence.restoring import SnapshotTime, missing_from, outlived_by, restore
-from cacheservice.persistence.slices import regrouped
+from cacheservice.persistence.recovery import (
+    LastKnownPeers,
+    missing_peers,
+    process_id,
+    regrouped,
+    restore,
+    superseded_by,
+)
+from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring
 from cacheservice.store import Entry, Store
 from tests.unit.node.cluster import NO_NAMESPACES
@@ -69,7 +75,7 @@ async def blocks_of(node: Node, clock: ManualClock) -> list[SnapshotBlock]:
     blocks = [block async for block in capture(node.shard, clock)]
     return [
         SnapshotBlock(block.kind, block.warmth, unpack_rows(pack_rows(block.rows)))
-        for block in sorted(blocks, key=lambda block: block.place)
+        for block in sorted(blocks, key=lambda block: block.restore_order)
     ]
 
 
@@ -146,9 +152,9 @@ async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_within_their_p
     assert await regrouped_from(written, 2 * ENTRIES_PER_GROUP - 1) == written
     blocks = await regrouped_from(written, 4 * ENTRIES_PER_GROUP)
     assert blocks[0] == written[0]
-    assert [block.place for block in blocks] == sorted(block.place for block in blocks)
+    assert [block.restore_order for block in blocks] == sorted(block.restore_order for block in blocks)
     before, after = (
-        sorted((one.place, row) for one in some for row in one.rows) for some in (written, blocks)
+        sorted((one.restore_order, row) for one in some for row in one.rows) for some in (written, blocks)
     )
     assert after == before
     for block in blocks[1:]:
@@ -158,8 +164,8 @@ async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_within_their_p
 
 @pytest.mark.parametrize("size", [GROUP_BYTES // 10, 4 * GROUP_BYTES])
 def test_what_waits_to_be_regrouped_is_a_small_part_of_the_store_however_large_the_entries(size: int) -> None:
-    room, packed = 4 * ROOM_PER_GROUP, bytes(size)
-    regrouping = Regrouping(entries=10**12, room=room)
+    room, packed = 4 * STORE_BYTES_PER_GROUP, bytes(size)
+    regrouping = Regrouping(entries=10**12, store_bytes=room)
     waiting = 0
     for number in range(300):
         blocks = list(regrouping.add(SnapshotBlock(ENTRIES_KIND, 1, [(str(number), packed)])))
@@ -194,7 +200,9 @@ async def test_what_is_written_and_removed_meanwhile_does_no_harm() -> None:
             node.shard.merge(Change("7", 2, None))
             for number in range(5_000, 9_000):
                 node.shard.merge(Change.of(f"{number}", Entry(b"new", 1, NOW)))
-    again = await restored(sorted(blocks, key=lambda block: block.place), SnapshotTime.of(clock), clock)
+    again = await restored(
+        sorted(blocks, key=lambda block: block.restore_order), SnapshotTime.of(clock), clock
+    )
     assert not again.shard.holds("7")
     assert all(again.shard.holds(f"{number}") for number in range(5_000) if number != 7)
 
@@ -212,9 +220,9 @@ OTHER = Member("n2", "h:1", epoch=START)
         (replace(OTHER, epoch=5, phase=Phase.LEAVING), 0, False),
         (replace(OTHER, epoch=5, state=State.DEAD), 0, False),
         (replace(OTHER, epoch=5, phase=Phase.LEAVING), TOMBSTONE_MS, True),
-        (replace(OTHER, outlived=(process_of("n1", 4),), phase=Phase.JOINING), 0, True),
-        (replace(OTHER, outlived=(process_of("n1", 3), process_of("n3", 4))), 0, False),
-        (replace(OTHER, outlived=(process_of("n1", 4),), epoch=5, phase=Phase.LEAVING), 0, False),
+        (replace(OTHER, outlived=(process_id("n1", 4),), phase=Phase.JOINING), 0, True),
+        (replace(OTHER, outlived=(process_id("n1", 3), process_id("n3", 4))), 0, False),
+        (replace(OTHER, outlived=(process_id("n1", 4),), epoch=5, phase=Phase.LEAVING), 0, False),
         (OTHER, 2 * TOMBSTONE_MS, True),
         (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS), 0, False),
         (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS + 1), 0, True),
@@ -224,7 +232,7 @@ OTHER = Member("n2", "h:1", epoch=START)
 def test_who_knows_better_than_a_snapshot(other: Member, later_ms: int, knows_better: bool) -> None:
     """The process of n2 that had started at 5 served beside that of n1 that had started at 4."""
     own = Member("n1", "h:2", phase=Phase.JOINING, epoch=START)
-    found = outlived_by("n1", TAKEN, Companions({"n1": 4, "n2": 5}), [own, other], START + later_ms)
+    found = superseded_by("n1", TAKEN, LastKnownPeers({"n1": 4, "n2": 5}), [own, other], START + later_ms)
     assert found == ("n2" if knows_better else "")
 
 
@@ -236,7 +244,7 @@ def test_a_node_waits_for_a_companion_and_for_one_owner_of_each_key(
     before: str, back: str, awaited: str
 ) -> None:
     members = [Member(node_id, "h:1", replication_factor=2) for node_id in f"a{back}"]
-    assert missing_from("a", Companions(dict.fromkeys(f"a{before}", 1)), members) == list(awaited)
+    assert missing_peers("a", LastKnownPeers(dict.fromkeys(f"a{before}", 1)), members) == list(awaited)
 
 
 @pytest.mark.parametrize(("back", "awaited"), [("aA", "BCbc"), ("aAb", "BCc"), ("aAbB", "")])
@@ -244,4 +252,4 @@ def test_the_nodes_of_a_host_count_as_one_owner(back: str, awaited: str) -> None
     members = [
         Member(node_id, "h:1", failure_domain=node_id.lower(), replication_factor=2) for node_id in back
     ]
-    assert missing_from("a", Companions(dict.fromkeys("aAbBcC", 1)), members) == list(awaited)
+    assert missing_peers("a", LastKnownPeers(dict.fromkeys("aAbBcC", 1)), members) == list(awaited)

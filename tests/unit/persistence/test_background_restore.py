@@ -16,9 +16,17 @@ from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
-from cacheservice.persistence.blocks import ENTRIES, KEPT, OLDER, TOMBSTONES, SnapshotBlock, tombstone_row
-from cacheservice.persistence.late import LONGEST_MS, LateRestore
-from cacheservice.persistence.restoring import JournalBlock, SnapshotTime, restore
+from cacheservice.persistence.blocks import (
+    ENTRIES,
+    JOURNALED,
+    OLDER,
+    TOMBSTONES,
+    JournalBlock,
+    SnapshotBlock,
+    SnapshotTime,
+    tombstone_row,
+)
+from cacheservice.persistence.recovery import MAX_BACKGROUND_MS, BackgroundRestore, restore
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store, pack
 from tests.unit.node.no_transport import NoTransport
@@ -43,13 +51,13 @@ class Starting:
         self.version = (clock.wall_ms() - 1_000) << LOGICAL_BITS
         self.blocks = [self.block(KEYS, self.version)]
         self.journal: list[SnapshotBlock] = []
-        self.outlived_by = ""
+        self.superseded_by = ""
 
     def block(self, keys: list[str], version: int) -> SnapshotBlock:
         packed = pack(Entry(b"old", version, self.clock.now_ms()))
         return SnapshotBlock(ENTRIES, OLDER, [(key, packed) for key in keys])
 
-    async def serve(self) -> LateRestore:
+    async def serve(self) -> BackgroundRestore:
         taken = SnapshotTime.of(self.clock)
 
         async def blocks() -> AsyncIterator[SnapshotBlock]:
@@ -61,7 +69,7 @@ class Starting:
                 yield taken, block
 
         self.clock.advance(10)
-        late = await restore(self.node, self.clock, taken, blocks(), lambda: self.outlived_by, 0, journal())
+        late = await restore(self.node, self.clock, taken, blocks(), lambda: self.superseded_by, 0, journal())
         assert late is not None
         self.node.set_view(view_of("n1", "n2"))
         return late
@@ -99,8 +107,8 @@ async def test_a_later_value_counts_that_is_not_stored(happen: Callable[[Startin
 @pytest.mark.parametrize(
     "happen",
     [
-        lambda at: at.clock.advance(LONGEST_MS),
-        lambda at: setattr(at, "outlived_by", "n2"),
+        lambda at: at.clock.advance(MAX_BACKGROUND_MS),
+        lambda at: setattr(at, "superseded_by", "n2"),
         lambda at: at.node.set_view(replace(view_of("n1"), dead=frozenset({"n2"}))),
         lambda at: at.node.set_view(replace(view_of("n1", "n2"), stays={"n1": 2, "n2": 1})),
     ],
@@ -111,7 +119,7 @@ async def test_it_stops_when_in_doubt(happen: Callable[[Starting], object]) -> N
     late = await at.serve()
     happen(at)
     await late.run()
-    assert late.stopped_because
+    assert late.stop_reason
     assert not len(at.shard.store)
     assert not at.node.handoff.is_held
 
@@ -129,7 +137,7 @@ async def test_keys_stay_out_that_others_owned_for_a_while() -> None:
 async def test_a_tombstone_of_the_snapshot_outlasts_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", 1_000)
     at = Starting()
-    at.blocks.insert(0, SnapshotBlock(TOMBSTONES, KEPT, [tombstone_row(KEYS[0], at.version + 1)]))
+    at.blocks.insert(0, SnapshotBlock(TOMBSTONES, JOURNALED, [tombstone_row(KEYS[0], at.version + 1)]))
     late = await at.serve()
     for number in range(10):
         at.shard.apply(Delete(f"other:{number}"))

@@ -1,0 +1,23 @@
+"""Configuration of a node's snapshots and journals."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True)
+class PersistenceConfig:
+    """The node settings that snapshots and journals depend on. docs/settings.md describes each field."""
+
+    cluster_id: str
+    node_id: str
+    data_dir: Path | None
+    snapshot_seconds: float
+    snapshots_kept: int
+    snapshot_share: float
+    skip_unusable_files: bool
+    restore_timeout_seconds: float
+    restore_wait_seconds: float
+    max_memory: int
+    max_value_bytes: int

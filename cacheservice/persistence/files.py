@@ -1,0 +1,683 @@
+"""A node's data folder."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import json
+import logging
+import os
+import re
+import shutil
+import stat
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from threading import Lock
+from typing import Annotated, Final, NamedTuple, TypeVar
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+from cacheservice.files import create_private, stamp_of, sync_folder
+from cacheservice.node.shard.stats.hourly_reads import HourOfReads
+from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
+from cacheservice.persistence.format import (
+    FIRST_LINE,
+    EmptyJournal,
+    Footer,
+    InvalidFile,
+    JournalHeader,
+    JournalReader,
+    JournalWriter,
+    SnapshotReader,
+    SnapshotWriter,
+    write_all,
+)
+from cacheservice.persistence.recovery import LastKnownPeers
+from cacheservice.store import Dictionary
+
+_log = logging.getLogger(__name__)
+
+
+SNAPSHOT: Final = ".snapshot"
+JOURNAL: Final = ".journal"
+UNFINISHED: Final = ".unfinished"
+GAP: Final = ".gap"
+LOCK: Final = "lock"
+PEERS_FILE: Final = "companions.json"
+OUTLIVED_FILE: Final = "outlived.json"
+PROBE: Final = f"probe{UNFINISHED}"
+DIGITS: Final = 15
+
+_NUMBERED: Final = re.compile(rf"([0-9]{{{DIGITS},}})\.(?:snapshot|journal|unfinished|gap)")
+_MARKER: Final = re.compile(rf"oldest-([0-9]{{{DIGITS},}})")
+_TEMPORARY: Final = (f"{PEERS_FILE}{UNFINISHED}", f"{OUTLIVED_FILE}{UNFINISHED}", PROBE)
+_LOST_AND_FOUND: Final = "lost+found"
+"""Is at the top of each ext4 volume, and belongs to root."""
+_MAX_LISTED: Final = 20
+_NOT_WRITTEN_HERE: Final = "this node did not write it here"
+
+
+class UnusableFiles(OSError):
+    """The node must not start, because of its folder or of files in it. The message says what to do."""
+
+
+class _Origin(NamedTuple):
+    cluster_id: str
+    node_id: str
+    is_renamed: bool = False
+    """Whether the node wrote the file under another name."""
+
+
+class Inventory:
+    """The snapshots and journals in a node's folder.
+
+    An empty file `oldest-NUMBER` has the number of the node's oldest file. A file with a lower number was
+    put there by somebody else, even if it is a copy of one that the node once wrote. So was a snapshot
+    whose name is not the one in its closing record.
+    """
+
+    def __init__(self, path: Path, cluster_id: str, node_id: str, *, skips_unusable: bool = False) -> None:
+        """Reads the beginning and end of each file, and changes nothing.
+
+        Raises UnusableFiles for files that cannot be used and that no later snapshot has replaced, unless it
+        `skips_unusable`; and OSError if the folder cannot be listed.
+        """
+        self.passed_over: dict[Path, str] = {}
+        """Files that are never removed, with the reason."""
+        self._path = path
+        self._origin = _Origin(cluster_id, node_id)
+        self._skips_unusable = skips_unusable
+        self._restorable: set[Path] = set()
+        self._removable: set[Path] = set()
+        self._verified: set[Path] = set()
+        """Removable files that this process has written, or has read completely."""
+        self._leftovers: list[Path] = []
+        """Unfinished files of a process that was killed."""
+        self._marker: Path | None = None
+        self._oldest = 0
+        self._removing = Lock()
+        self._scan(sorted(path.iterdir()))
+
+    def restorable(self, suffix: str) -> list[Path]:
+        """Returns the snapshots or journals that may be restored, the earliest first."""
+        return _ordered(self._restorable, suffix)
+
+    def removable(self, suffix: str) -> list[Path]:
+        """Returns the node's own snapshots or journals, the earliest first."""
+        return _ordered(self._removable, suffix)
+
+    def next_number(self) -> int:
+        """Returns the lowest number for a new file. Raises OSError."""
+        numbers = [number_of(path) + 1 for path in self._path.iterdir() if _NUMBERED.fullmatch(path.name)]
+        return max([self._oldest, *numbers])
+
+    def gaps(self) -> list[Path]:
+        """Returns the files that mark gaps in the journal. Raises OSError."""
+        found = (path for path in self._path.iterdir() if path.suffix == GAP)
+        return [path for path in found if _NUMBERED.fullmatch(path.name) and _is_empty(path)]
+
+    def take_over(self) -> None:
+        """Removes unfinished files, makes the others private, and logs the files that are passed over."""
+        for path in self._leftovers:
+            path.unlink(missing_ok=True)
+        for path in (self._path, *self._removable):
+            _make_private(path)
+        self._mark()
+        restored = self.restorable(SNAPSHOT)[-1:]
+        since = number_of(restored[0]) if restored else 0
+        by_reason: dict[tuple[str, str], list[Path]] = {}
+        for path, reason in self.passed_over.items():
+            is_needed = path in self._restorable and number_of(path) >= since
+            is_replaced = path in self._restorable and not is_needed
+            why = f"{reason}, and {restored[0].name} is later (docs/backup.md)" if is_replaced else reason
+            by_reason.setdefault(("reading" if is_needed else "passing over", why), []).append(path)
+        for (action, reason), paths in by_reason.items():
+            _log.warning("%s %s, which will not be removed: %s", action, format_list(paths), reason)
+        if earlier := [path for path in self.removable(SNAPSHOT) if path not in restored]:
+            _log.info("keeping %s in reserve: %s is later", format_list(earlier), restored[0].name)
+
+    def add(self, path: Path) -> None:
+        """Records a file that this process has written."""
+        with self._removing:
+            # A journal to which nothing was added has removed itself.
+            for journal in self.removable(JOURNAL)[-2:]:
+                with suppress(OSError):
+                    if _is_missing(journal):
+                        self._forget(journal)
+            for files in (self._verified, self._removable, self._restorable):
+                files.add(path)
+            self._mark()
+
+    def verified(self, path: Path) -> None:
+        """Records that the whole file has been read, and is sound."""
+        self._verified.add(path)
+
+    def keep(self, path: Path, reason: str) -> None:
+        """Makes sure that the file is not removed, and logs why."""
+        self._removable.discard(path)
+        self.passed_over[path] = reason
+        _log.warning("%s will not be removed: %s", path, reason)
+
+    def reject(self, path: Path, error: Exception, *, is_partly_valid: bool = False) -> None:
+        """Keeps a file that the node needs and cannot use, if it may go on. Else raises UnusableFiles."""
+        if not self._skips_unusable:
+            raise startup_error({path: reason_of(error)}) from None
+        if not is_partly_valid:
+            self._restorable.discard(path)
+        lacking = "the damaged part" if is_partly_valid else "it"
+        self.keep(path, f"{reason_of(error)}; the node starts without {lacking}")
+
+    def remove_before(self, number: int, suffixes: Collection[str] = (SNAPSHOT, JOURNAL)) -> None:
+        """Removes the node's own files with lower numbers, if it can read them. Raises OSError."""
+        with self._removing:
+            old = [path for each in suffixes for path in self.removable(each) if number_of(path) < number]
+            if old:
+                # The name of the snapshot that replaces them must be on the disk first.
+                sync_folder(self._path)
+            for path in old:
+                if self._may_remove(path):
+                    path.unlink(missing_ok=True)
+                    self._forget(path)
+            self._mark()
+
+    def _scan(self, paths: list[Path]) -> None:
+        markers = [path for path in paths if _MARKER.fullmatch(path.name) and _is_empty(path)]
+        self._marker = max(markers, key=number_of, default=None)
+        self._leftovers += [path for path in markers if path != self._marker]
+        origins: dict[Path, _Origin] = {}
+        unusable: dict[Path, str] = {}
+        for path in paths:
+            if path in markers or path.name in (LOCK, PEERS_FILE, OUTLIVED_FILE, _LOST_AND_FOUND):
+                continue
+            if _is_leftover(path):
+                self._leftovers.append(path)
+            elif _NUMBERED.fullmatch(path.name) and path.suffix in (SNAPSHOT, JOURNAL):
+                try:
+                    origins[path] = self._origin_of(path)
+                except EmptyJournal as error:
+                    self.passed_over[path] = str(error)
+                except (InvalidFile, OSError) as error:
+                    unusable[path] = reason_of(error)
+            elif not (_NUMBERED.fullmatch(path.name) and path.suffix == GAP and _is_empty(path)):
+                self.passed_over[path] = f"a node reads only NUMBER{SNAPSHOT} and NUMBER{JOURNAL}"
+        if self._marker is not None and number_of(self._marker):
+            self._oldest = number_of(self._marker)
+        elif self._marker is not None or self._path / PEERS_FILE not in paths:
+            # No node has written a file here: the marker is 0, or not even an earlier version, which wrote no
+            # marker, has served from this folder.
+            self._oldest = max((number_of(path) + 1 for path in origins), default=0)
+        self._classify(origins, unusable)
+        since = max(map(number_of, self.restorable(SNAPSHOT)), default=0)
+        needed = {path: reason for path, reason in unusable.items() if number_of(path) >= since}
+        if needed and not self._skips_unusable:
+            raise startup_error(needed)
+        self.passed_over |= unusable
+
+    def _classify(self, origins: dict[Path, _Origin], unusable: dict[Path, str]) -> None:
+        """Files of another node count if they are earlier than all of this one's: the folder was renamed."""
+        own = [number_of(path) for path, origin in origins.items() if origin == self._origin]
+        for path, origin in origins.items():
+            if origin.node_id != self._origin.node_id:
+                reason = f"it is of the node {origin.node_id!r}"
+                if own and number_of(path) >= min(own):
+                    unusable[path] = reason
+                    continue
+                self.passed_over[path] = reason
+            elif origin.is_renamed or path.is_symlink() or number_of(path) < self._oldest:
+                self.passed_over[path] = _NOT_WRITTEN_HERE
+            else:
+                self._removable.add(path)
+            self._restorable.add(path)
+
+    def _origin_of(self, path: Path, *, verifies: bool = False) -> _Origin:
+        """Returns who wrote the file. Raises InvalidFile, also for another cluster's, and OSError."""
+        if not stat.S_ISREG(path.stat().st_mode):
+            raise InvalidFile("it is not a regular file")
+        if path.suffix == JOURNAL:
+            journal = JournalReader(path)
+            origin = _Origin(journal.header.cluster_id, journal.header.node_id)
+            if verifies and (damage := journal.damage() or journal.damaged_end()):
+                raise InvalidFile(damage)
+        else:
+            with closing(SnapshotReader(path)) as snapshot:
+                record = snapshot.footer
+                origin = _Origin(record.cluster_id, record.node_id, record.name not in ("", path.stem))
+                if verifies:
+                    snapshot.verify()
+        if origin.cluster_id != self._origin.cluster_id:
+            raise InvalidFile(
+                f"it is of the cluster {origin.cluster_id!r}, but cluster_id is {self._origin.cluster_id!r}"
+            )
+        return origin
+
+    def _may_remove(self, path: Path) -> bool:
+        """Reads the file once more: it may have been replaced or damaged since the node started."""
+        try:
+            if (
+                path.is_symlink()
+                or self._origin_of(path, verifies=path not in self._verified) != self._origin
+            ):
+                raise InvalidFile(_NOT_WRITTEN_HERE)
+        except FileNotFoundError:
+            self._forget(path)
+        except InvalidFile as error:
+            self.keep(path, str(error))
+        except OSError as error:
+            _log.warning("%s is not removed for now: %s", path, reason_of(error))
+        else:
+            return True
+        return False
+
+    def _forget(self, path: Path) -> None:
+        for files in (self._restorable, self._removable, self._verified):
+            files.discard(path)
+        self._oldest = max(self._oldest, number_of(path) + 1)
+
+    def _mark(self) -> None:
+        """Updates the marker if the disk allows it. One that lags behind makes no own file a foreign one."""
+        self._oldest = min(map(number_of, list(self._removable)), default=self._oldest)
+        marker = self._path / f"oldest-{self._oldest:0{DIGITS}}"
+        with suppress(OSError):
+            if marker != self._marker and _is_missing(marker):
+                if self._marker is None or _is_missing(self._marker):
+                    create_private(marker).close()
+                else:
+                    self._marker.rename(marker)
+                self._marker = marker
+
+
+def number_of(path: Path) -> int:
+    """Returns the number in the name of a snapshot, a journal or a marker."""
+    return int(path.stem.rpartition("-")[2])
+
+
+def reason_of(error: Exception) -> str:
+    """Describes why a file cannot be used, without its name."""
+    return f"it cannot be read ({error.strerror or error})" if isinstance(error, OSError) else str(error)
+
+
+def startup_error(reasons: Mapping[Path, str] | Mapping[str, str]) -> UnusableFiles:
+    """Returns the error for files that a node needs and cannot use."""
+    return UnusableFiles(
+        "the node does not start, because it would lack the contents of "
+        f"{format_list(f'{path}: {reason}' for path, reason in reasons.items())}. These files are unchanged. "
+        f"Correct the cause (such as the rights of user {os.geteuid()}, cluster_id, or the version of "
+        "cacheservice). To do without these files, move them out of the folder, or start once with "
+        "--skip-unusable-files true (docs/snapshots.md#files-that-a-node-cannot-use)"
+    )
+
+
+def format_list(items: Iterable[object]) -> str:
+    """Lists the first items, and counts the others."""
+    names = [str(item) for item in items]
+    more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
+    return "; ".join(names[:_MAX_LISTED]) + more
+
+
+def warn_of_other_folders(data_dir: Path, in_use: Collection[str]) -> int:
+    """Logs the snapshots and journals in `data_dir` that are not of the nodes `in_use`.
+
+    Returns the number of such files and folders.
+    """
+    try:
+        others = [path for path in sorted(data_dir.iterdir()) if path.name not in (*in_use, _LOST_AND_FOUND)]
+    except OSError as error:
+        _log.warning("%s may have files of other nodes: %s", data_dir, reason_of(error))
+        return 0
+    found = [path for path in others if _may_have_entries(path)]
+    if found:
+        _log.warning(
+            "passing over %s: a node restores only the folder that is named after its node_id. If node_id, "
+            "the address or the number of workers has changed, docs/backup.md says how to get these entries",
+            format_list(found),
+        )
+    return len(found)
+
+
+def _may_have_entries(path: Path) -> bool:
+    try:
+        return any(
+            each.suffix in (SNAPSHOT, JOURNAL) for each in (path.iterdir() if path.is_dir() else [path])
+        )
+    except OSError:
+        return True
+
+
+def _ordered(paths: set[Path], suffix: str) -> list[Path]:
+    # Another thread may change the set meanwhile.
+    return sorted((path for path in list(paths) if path.suffix == suffix), key=number_of)
+
+
+def _is_missing(path: Path) -> bool:
+    """Unlike `exists`, it raises OSError if that is not known."""
+    try:
+        path.lstat()
+    except FileNotFoundError:
+        return True
+    return False
+
+
+def _is_empty(path: Path) -> bool:
+    try:
+        status = path.lstat()
+    except FileNotFoundError:
+        return False
+    return stat.S_ISREG(status.st_mode) and not status.st_size
+
+
+def _is_leftover(path: Path) -> bool:
+    """Whether a process was killed while it wrote the file, so that nobody relies on its contents."""
+    is_numbered = _NUMBERED.fullmatch(path.name) is not None
+    with suppress(OSError):
+        if not stat.S_ISREG(path.lstat().st_mode):
+            return False
+        if is_numbered and path.suffix == UNFINISHED:
+            with path.open("rb") as file:
+                # After a power cut, zeros may stand for data that had not reached the disk.
+                return FIRST_LINE.startswith(file.read(len(FIRST_LINE)).rstrip(b"\0"))
+        return path.name in _TEMPORARY or (is_numbered and path.suffix == JOURNAL and _is_empty(path))
+    return False
+
+
+def _make_private(path: Path) -> None:
+    """Takes all rights from the group and from others.
+
+    Earlier versions gave them some, and so does Kubernetes when it mounts a volume with fsGroup.
+    """
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & 0o077:
+        try:
+            path.chmod(mode & ~0o077)
+        except OSError as error:
+            _log.warning("%s stays open to other users (mode %o): %s", path, mode, error.strerror)
+
+
+_Content = TypeVar("_Content")
+
+_SET_ASIDE: Final = ".unused"
+_EPOCHS: Final = TypeAdapter(dict[str, int])
+_PROCESSES: Final = TypeAdapter(tuple[Annotated[int, Field(ge=0, lt=2**64)], ...])
+_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+JOURNAL_RESERVE_BYTES: Final = 16 << 20
+"""Number of free bytes without which no journal is begun. Earlier snapshots are removed for them."""
+
+
+class VolumeFull(OSError):
+    """What is left of the volume is for the next snapshot."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ENOSPC, "no space left beside that for the next snapshot")
+
+
+def lock_folder(path: Path) -> int:
+    """Creates the folder if necessary, and locks it until the returned descriptor is closed.
+
+    Raises UnusableFiles if another process uses it, and OSError.
+    """
+    for folder in (path.parent, path):
+        if not folder.is_dir():
+            folder.mkdir(0o700, parents=True, exist_ok=True)
+            # The parent of data_dir need not be readable.
+            with suppress(PermissionError):
+                sync_folder(folder.parent)
+    descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise UnusableFiles(f"another process uses {path}: each cluster needs its own data_dir") from None
+    except OSError as error:
+        _log.warning("%s cannot be locked; make sure that no other process uses it: %s", path, error)
+    return descriptor
+
+
+class DataFolder:
+    """Snapshots and journals of one node. Their names are numbers that grow: the time when each was begun.
+
+    The journal with the number of a snapshot has what was written since that was begun.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        cluster_id: str,
+        node_id: str,
+        kept: int,
+        share: float,
+        *,
+        skips_unusable: bool = False,
+    ) -> None:
+        """Keeps `kept` snapshots, in at most `share` of the volume. The folder must be locked.
+
+        Raises UnusableFiles (see Inventory), and OSError if the folder cannot be listed or written.
+        """
+        self._path = path
+        self._cluster_id = cluster_id
+        self._node_id = node_id
+        self._kept = kept
+        self._share = share
+        self._freeing_space = Lock()
+        """Whoever finds no room must not do so while another thread is still removing files."""
+        self._checked_size = 0
+        """Size in bytes up to which the snapshot that is being written is known to stay within the share."""
+        self._unfinished: Path | None = None
+        self.inventory = Inventory(path, cluster_id, node_id, skips_unusable=skips_unusable)
+        self.peers = LastKnownPeers(
+            self._load_json(PEERS_FILE, _EPOCHS, {}), self._load_json(OUTLIVED_FILE, _PROCESSES, ())
+        )
+        """As the last process has noted them."""
+        self.inventory.take_over()
+        self._check_writable()
+
+    def latest(self) -> SnapshotReader | None:
+        """Opens the latest snapshot. Raises UnusableFiles."""
+        for path in reversed(self.inventory.restorable(SNAPSHOT)):
+            try:
+                return SnapshotReader(path)
+            except (InvalidFile, OSError) as error:
+                self.inventory.reject(path, error)
+        return None
+
+    def save_peers(self, peers: LastKnownPeers) -> None:
+        """Remembers them for the next process, also if this one is killed. Raises OSError."""
+        for name, content in ((PEERS_FILE, peers.epochs), (OUTLIVED_FILE, peers.outlived)):
+            path = self._path / f"{name}{UNFINISHED}"
+            path.unlink(missing_ok=True)
+            with create_private(path) as file:
+                write_all(file, json.dumps(content).encode())
+                os.fsync(file.fileno())
+            path.rename(self._path / name)
+        sync_folder(self._path)
+
+    def begin(self, taken: SnapshotTime) -> SnapshotWriter:
+        """Creates the file of a new snapshot. Raises OSError."""
+        self._checked_size = 0
+        self._free_space(_size_of(self._snapshots()[-1:]))
+        self._unfinished = self._path / f"{self._next_name(taken)}{UNFINISHED}"
+        return SnapshotWriter(self._unfinished)
+
+    def begin_journal(
+        self, taken: SnapshotTime, snapshot: SnapshotWriter | None, *, starts_over: bool
+    ) -> JournalWriter:
+        """Creates a journal, which continues the snapshot if one is given. Raises OSError."""
+        self._free_space(JOURNAL_RESERVE_BYTES)
+        if shutil.disk_usage(self._path).free < JOURNAL_RESERVE_BYTES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        name = self._next_name(taken) if snapshot is None else snapshot.path.stem
+        header = JournalHeader(
+            cluster_id=self._cluster_id,
+            node_id=self._node_id,
+            wall_ms=taken.wall_ms,
+            now_ms=taken.now_ms,
+            starts_over=starts_over,
+        )
+        writer = JournalWriter(self._path / f"{name}{JOURNAL}", header)
+        try:
+            sync_folder(self._path)
+        except OSError:
+            writer.close()
+            writer.path.unlink()
+            raise
+        self.inventory.add(writer.path)
+        return writer
+
+    def mark_gap(self, taken: SnapshotTime) -> None:
+        """Remembers, if it can, that the journal lacks changes up to that time. That takes no space."""
+        with suppress(OSError):
+            path = self._path / f"{self._next_name(taken)}{GAP}"
+            create_private(path).close()
+            self._remove_gaps(path)
+            sync_folder(self._path)
+
+    def has_gap(self) -> bool:
+        """Whether the journal has lacked changes since the latest snapshot was begun."""
+        return bool(self.inventory.gaps())
+
+    def reserve_space(self, size: int) -> None:
+        """Makes sure that a snapshot of that size fits, or the rest of the one that is being written.
+
+        Must be called before a journal grows: nothing could replace the journals that fill a whole volume.
+        Removes earlier snapshots if necessary. Raises VolumeFull if that is not enough.
+        """
+        size += JOURNAL_RESERVE_BYTES
+        if shutil.disk_usage(self._path).free >= size:
+            return
+        size -= _size_of([self._unfinished])
+        self._free_space(size)
+        if shutil.disk_usage(self._path).free < size:
+            raise VolumeFull
+
+    def journals(self, snapshot: SnapshotReader | None) -> list[JournalReader]:
+        """Opens the journals that continue the snapshot, or all if there is none, the earliest first.
+
+        Those before one that starts over are left out. Raises UnusableFiles.
+        """
+        found: list[JournalReader] = []
+        for path in self.inventory.restorable(JOURNAL):
+            if snapshot is not None and number_of(path) < number_of(snapshot.path):
+                continue
+            try:
+                reader = JournalReader(path)
+            except (InvalidFile, OSError) as error:
+                self.inventory.reject(path, error)
+                continue
+            if reader.header.starts_over:
+                found.clear()
+            found.append(reader)
+        return found
+
+    def add(self, writer: SnapshotWriter, block: SnapshotBlock) -> None:
+        """Writes the block. Raises OSError, also if the snapshots would exceed their share of the volume."""
+        writer.add(block)
+        if writer.size <= self._checked_size:
+            return
+        self._free_space(0)
+        self._checked_size = writer.size + self._allowed() - self._used()
+        if writer.size > self._checked_size:
+            raise OSError(errno.ENOSPC, f"snapshots may use {self._allowed() >> 20:,} MiB of the volume")
+
+    def complete(
+        self,
+        writer: SnapshotWriter,
+        taken: SnapshotTime,
+        hours: Iterable[HourOfReads] = (),
+        dictionaries: Iterable[Dictionary] = (),
+    ) -> tuple[Path, Footer]:
+        """Finishes the snapshot, which then replaces the oldest one. Raises OSError."""
+        record = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries)
+        path = _rename(writer.path, writer.path.with_suffix(SNAPSHOT))
+        self.inventory.add(path)
+        sync_folder(self._path)
+        self.inventory.remove_before(number_of(self._snapshots()[-self._kept :][0]))
+        self._remove_gaps(path)
+        return path, record
+
+    def discard(self, writer: SnapshotWriter) -> None:
+        """Removes the file of a snapshot that could not be finished."""
+        writer.close()
+        writer.path.unlink(missing_ok=True)
+
+    def clear(self) -> None:
+        """Makes sure that no snapshot is restored again, also after a power cut. Raises OSError.
+
+        Snapshots that the node may not remove get another name.
+        """
+        self.inventory.remove_before(self.inventory.next_number(), (SNAPSHOT,))
+        for path in self.inventory.restorable(SNAPSHOT):
+            self._set_aside(path, "it would be out of date after a crash, as snapshot_seconds is 0")
+        sync_folder(self._path)
+
+    def _load_json(self, name: str, form: TypeAdapter[_Content], default: _Content) -> _Content:
+        """Reads a file of `save_peers`. Raises UnusableFiles, and OSError."""
+        path = self._path / name
+        try:
+            if not stat.S_ISREG(path.lstat().st_mode):
+                raise InvalidFile("it is not a regular file")
+            try:
+                return form.validate_json(path.read_bytes())
+            except ValidationError:
+                raise InvalidFile("it is damaged, or of another version") from None
+        except FileNotFoundError:
+            return default
+        except (InvalidFile, OSError) as error:
+            self.inventory.reject(path, error)
+            self._set_aside(path, "the node needs its name")
+            return default
+
+    def _set_aside(self, path: Path, reason: str) -> None:
+        names = (path.with_name(f"{path.name}{_SET_ASIDE}{number or ''}") for number in count())
+        renamed = _rename(path, next(name for name in names if not os.path.lexists(name)))
+        _log.warning("%s is renamed to %s: %s", path, renamed.name, reason)
+
+    def _check_writable(self) -> None:
+        """A full volume passes: the node can make room only if it runs."""
+        try:
+            create_private(self._path / PROBE).close()
+            (self._path / PROBE).unlink()
+        except OSError as error:
+            if error.errno not in _FULL:
+                raise
+
+    def _snapshots(self) -> list[Path]:
+        """Returns the node's own snapshots in the order in which they were begun."""
+        return self.inventory.removable(SNAPSHOT)
+
+    def _next_name(self, taken: SnapshotTime) -> str:
+        return f"{max(taken.wall_ms, self.inventory.next_number()):0{DIGITS}}"
+
+    def _remove_gaps(self, before: Path) -> None:
+        for path in self.inventory.gaps():
+            if number_of(path) < number_of(before):
+                path.unlink(missing_ok=True)
+
+    def _used(self) -> int:
+        """Returns the size of the node's own snapshots.
+
+        Journals do not count: a snapshot that they leave no share for could never replace them.
+        """
+        return _size_of([*self._snapshots(), self._unfinished])
+
+    def _allowed(self) -> int:
+        return int(shutil.disk_usage(self._path).total * self._share)
+
+    def _free_space(self, size: int) -> None:
+        """Removes the oldest snapshots, but never the last one, until `size` more bytes fit."""
+        with self._freeing_space:
+            for following in self._snapshots()[1:]:
+                left = self._allowed() - self._used()
+                if min(left, shutil.disk_usage(self._path).free) >= size:
+                    return
+                self.inventory.remove_before(number_of(following))
+
+
+def _size_of(paths: Iterable[Path | None]) -> int:
+    return sum(stamp[2] for path in paths if path is not None and (stamp := stamp_of(path)) is not None)
+
+
+def _rename(path: Path, name: Path) -> Path:
+    """Raises FileExistsError instead of replacing a file."""
+    if os.path.lexists(name):
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(name))
+    return path.rename(name)

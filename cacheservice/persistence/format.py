@@ -1,0 +1,562 @@
+"""File formats of snapshots and journals."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Generator, Iterable, Iterator
+from contextlib import closing, suppress
+from functools import cached_property
+from io import FileIO
+from operator import attrgetter
+from pathlib import Path
+from struct import Struct
+from typing import BinaryIO, Final
+
+from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
+from xxhash import xxh3_64, xxh3_64_intdigest
+from zstandard import COMPRESSOBJ_FLUSH_BLOCK, FRAME_HEADER, ZstdCompressor, ZstdDecompressor
+
+from cacheservice.files import create_private
+from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.shard.stats.hourly_reads import HourOfReads
+from cacheservice.persistence.blocks import (
+    ENTRIES,
+    FENCES,
+    JOURNALED,
+    KINDS,
+    JournalBlock,
+    SnapshotBlock,
+    SnapshotTime,
+)
+from cacheservice.persistence.threads import batch_scheduling, yield_cpu
+from cacheservice.store import Dictionary
+
+MAGIC: Final = b"cacheservice snapshot "
+FORMAT: Final = 1
+FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
+COMPRESSION_LEVEL: Final = 1
+STEP_BYTES: Final = 64 * 1024
+"""Number of bytes that are compressed without a pause: one of zstandard's blocks, in 0.3 ms."""
+
+_TRAILER: Final = Struct("<QQ8s")
+_TRAILER_MARK: Final = b"complete"
+
+
+class InvalidFile(Exception):
+    """The file is damaged, incomplete, of another version, or no snapshot at all."""
+
+
+class BlockInfo(BaseModel):
+    """Where a block is in the file."""
+
+    model_config = ConfigDict(frozen=True)
+
+    kind: str
+    warmth: NonNegativeInt
+    rows: NonNegativeInt
+    offset: NonNegativeInt
+    size: NonNegativeInt
+    """Number of bytes in the file."""
+    checksum: NonNegativeInt
+    """XXH3 (64 bits) of these bytes."""
+
+
+class StoredHour(BaseModel):
+    """The keys that were read most in an hour."""
+
+    model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64")
+
+    began_ms: int
+    """When it began, by the clock of Footer.now_ms."""
+    keys: bytes
+    """The keys and how often each was read, in the form of a block."""
+
+
+class StoredDictionary(BaseModel):
+    """What the values of a namespace were compressed with in memory. Those in the file are not."""
+
+    model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64")
+
+    namespace: str
+    generation: NonNegativeInt
+    data: bytes
+
+
+class Footer(BaseModel):
+    """What is known once everything has been written. Times are in milliseconds."""
+
+    model_config = ConfigDict(frozen=True)
+
+    cluster_id: str
+    node_id: str
+    wall_ms: NonNegativeInt
+    """When the snapshot was begun, since 1970."""
+    now_ms: NonNegativeInt
+    """The same moment by the clock that the times in packed entries refer to."""
+    entries: NonNegativeInt
+    blocks: tuple[BlockInfo, ...]
+    """In the order in which they are restored."""
+    hours: tuple[StoredHour, ...] = ()
+    """The latest hours in which anything was read, the latest first.
+
+    They are here and not among the blocks because earlier versions read only the kinds of blocks they know.
+    """
+    dictionaries: tuple[StoredDictionary, ...] = ()
+    name: str = ""
+    """The name that the node gave the file, without its suffix; "" in files of earlier versions."""
+
+    @property
+    def taken(self) -> SnapshotTime:
+        return SnapshotTime(self.wall_ms, self.now_ms)
+
+
+class SnapshotWriter:
+    """Writes a new file. Every method may raise OSError."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises FileExistsError if there is such a file."""
+        self.path = path
+        self.size = 0
+        """Number of bytes written so far."""
+        self._file = create_private(path)
+        self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
+        self._blocks: list[tuple[tuple[int, int], BlockInfo]] = []
+        try:
+            self._write(FIRST_LINE)
+        except OSError:
+            self.close()
+            path.unlink()
+            raise
+
+    def add(self, block: SnapshotBlock) -> None:
+        written = self._compressed(pack_rows(block.rows))
+        self._blocks.append(
+            (
+                block.restore_order,
+                BlockInfo(
+                    kind=block.kind,
+                    warmth=block.warmth,
+                    rows=len(block.rows),
+                    offset=self.size,
+                    size=len(written),
+                    checksum=xxh3_64_intdigest(written),
+                ),
+            )
+        )
+        self._write(written)
+
+    def finish(
+        self,
+        cluster_id: str,
+        node_id: str,
+        taken: SnapshotTime,
+        hours: Iterable[HourOfReads] = (),
+        dictionaries: Iterable[Dictionary] = (),
+    ) -> Footer:
+        """Writes the closing record, and waits until everything is on the disk."""
+        blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
+        record = Footer(
+            cluster_id=cluster_id,
+            node_id=node_id,
+            wall_ms=taken.wall_ms,
+            now_ms=taken.now_ms,
+            entries=sum(block.rows for block in blocks if block.kind == ENTRIES),
+            blocks=blocks,
+            hours=tuple(
+                StoredHour(began_ms=hour.began, keys=self._compressor.compress(hour.packed)) for hour in hours
+            ),
+            dictionaries=tuple(
+                StoredDictionary(namespace=each.namespace, generation=each.generation, data=each.data)
+                for each in dictionaries
+            ),
+            name=self.path.stem,
+        )
+        text = record.model_dump_json().encode()
+        self._write(text + _TRAILER.pack(len(text), xxh3_64_intdigest(text), _TRAILER_MARK))
+        os.fsync(self._file.fileno())
+        self.close()
+        return record
+
+    def close(self) -> None:
+        self._file.close()
+
+    def _compressed(self, data: bytes) -> bytes:
+        """Returns one frame, and leaves the processor to others between the steps."""
+        frame, view = self._compressor.compressobj(size=len(data)), memoryview(data)
+        parts: list[bytes] = []
+        with batch_scheduling():
+            for start in range(0, len(data), STEP_BYTES):
+                if start:
+                    yield_cpu()
+                parts += (
+                    frame.compress(view[start : start + STEP_BYTES]),
+                    frame.flush(COMPRESSOBJ_FLUSH_BLOCK),
+                )
+        return b"".join([*parts, frame.flush()])
+
+    def _write(self, data: bytes) -> None:
+        write_all(self._file, data)
+        self.size += len(data)
+
+
+def write_all(file: FileIO, data: bytes) -> None:
+    """Writes everything to a file without a buffer. Raises OSError."""
+    left = memoryview(data)
+    while left:
+        # On a full disk, the last write that succeeds may be a part of what was asked for.
+        left = left[file.write(left) :]
+
+
+class _PackedRows(Collection[SnapshotRow]):
+    """Rows that are unpacked by whoever uses them first.
+
+    That needs the interpreter's lock. Reading and decompressing do not, so a thread that does nothing else
+    works side by side with the event loop.
+    """
+
+    def __init__(self, block: bytes) -> None:
+        self._block = block
+
+    @cached_property
+    def _rows(self) -> list[SnapshotRow]:
+        return unpack_rows(self._block)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def __iter__(self) -> Iterator[SnapshotRow]:
+        return iter(self._rows)
+
+    def __contains__(self, row: object) -> bool:
+        return row in self._rows
+
+
+class SnapshotReader:
+    """Reads a file that is complete. Methods raise InvalidFile if it is not sound, and OSError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._file = path.open("rb", buffering=0)
+        try:
+            self.size = os.fstat(self._file.fileno()).st_size
+            self.footer = self._read_footer()
+        except BaseException:
+            self._file.close()
+            raise
+        self._buffer = bytearray()
+        """For the latest block. New memory for each would cost more than to read it."""
+
+    def close(self) -> None:
+        self._file.close()
+
+    def verify(self) -> None:
+        """Reads the whole file, and compares it with the checksums."""
+        for block in self.footer.blocks:
+            self._read_block(block)
+
+    def blocks(self) -> Iterator[SnapshotBlock]:
+        """Yields the blocks in the order in which they are restored."""
+        decompressor = ZstdDecompressor()
+        for block in self.footer.blocks:
+            rows = _PackedRows(decompressor.decompress(self._read_block(block)))
+            yield SnapshotBlock(block.kind, block.warmth, rows)
+
+    def hours(self) -> list[HourOfReads]:
+        """Returns the hours that the writer was given; none if that was an earlier version."""
+        decompressor = ZstdDecompressor()
+        return [HourOfReads(hour.began_ms, decompressor.decompress(hour.keys)) for hour in self.footer.hours]
+
+    def dictionaries(self) -> list[Dictionary]:
+        """Returns the dictionaries that the writer was given; none if that was an earlier version."""
+        return [
+            Dictionary(each.data, 0, each.namespace, each.generation) for each in self.footer.dictionaries
+        ]
+
+    def _read_footer(self) -> Footer:
+        first = self._read(0, len(FIRST_LINE))
+        if not first.startswith(MAGIC):
+            raise InvalidFile("it is not a snapshot")
+        if first != FIRST_LINE:
+            raise InvalidFile(f"its format is not {FORMAT}, which this version reads")
+        end = self.size - _TRAILER.size
+        if end < len(FIRST_LINE):
+            raise InvalidFile("it is incomplete")
+        size, checksum, mark = _TRAILER.unpack(self._read(end, _TRAILER.size))
+        if mark != _TRAILER_MARK or size > end - len(FIRST_LINE):
+            raise InvalidFile("it is incomplete")
+        text = self._read(end - size, size)
+        if xxh3_64_intdigest(text) != checksum:
+            raise InvalidFile("its closing record is damaged")
+        try:
+            record = Footer.model_validate_json(text)
+        except ValidationError:
+            raise InvalidFile("its closing record is not of this version") from None
+        blocks = sorted(record.blocks, key=attrgetter("offset"))
+        ends = [len(FIRST_LINE), *(block.offset + block.size for block in blocks)]
+        if [*(block.offset for block in blocks), end - size] != ends or not all(
+            block.kind in KINDS for block in blocks
+        ):
+            raise InvalidFile("its closing record does not fit the file")
+        return record
+
+    def _read_block(self, block: BlockInfo) -> memoryview:
+        """Valid until the next call."""
+        if len(self._buffer) < block.size:
+            self._buffer = bytearray(block.size)
+        data = memoryview(self._buffer)[: block.size]
+        self._read_into(data, block.offset)
+        if xxh3_64_intdigest(data) != block.checksum:
+            raise InvalidFile(f"the {block.size:,} bytes at {block.offset:,} are damaged")
+        return data
+
+    def _read(self, offset: int, size: int) -> bytes:
+        data = bytearray(size)
+        self._read_into(memoryview(data), offset)
+        return bytes(data)
+
+    def _read_into(self, left: memoryview, offset: int) -> None:
+        while left:
+            size = os.preadv(self._file.fileno(), [left], offset)
+            if not size:
+                raise InvalidFile("it is incomplete")
+            left, offset = left[size:], offset + size
+
+
+JOURNAL_MAGIC: Final = b"cacheservice journal "
+JOURNAL_FORMAT: Final = 1
+JOURNAL_FIRST_LINE: Final = JOURNAL_MAGIC + b"%d\n" % JOURNAL_FORMAT
+
+_RECORD_PREFIX: Final = Struct("<IBQ")
+"""Size of the data, kind, and checksum of both: XXH3 (64 bits) of the data, with the kind as its seed."""
+_HEADER_KIND: Final = len(KINDS)
+"""Kind of the first record."""
+_MAX_HEADER_BYTES: Final = 1_024
+"""More than the first line and the first record take together."""
+_SEARCH_BYTES: Final = 1 << 20
+
+
+class EmptyJournal(InvalidFile):
+    """A crash came before the first record was on the disk, so the file has no changes."""
+
+
+class JournalHeader(BaseModel):
+    """The first record of a journal. Times are in milliseconds."""
+
+    model_config = ConfigDict(frozen=True)
+
+    cluster_id: str
+    node_id: str
+    wall_ms: NonNegativeInt
+    """When the file was begun, since 1970."""
+    now_ms: NonNegativeInt
+    """The same moment by the clock that the times in packed entries refer to."""
+    starts_over: bool
+    """Whether the node had not restored its earlier files, so that they do not count any longer."""
+
+    @property
+    def taken(self) -> SnapshotTime:
+        return SnapshotTime(self.wall_ms, self.now_ms)
+
+
+class JournalWriter:
+    """Writes a new file. Every method may raise OSError; the file must not be written any further then."""
+
+    def __init__(self, path: Path, header: JournalHeader) -> None:
+        """Raises FileExistsError if there is such a file."""
+        self.path = path
+        self.size = 0
+        """Number of bytes that are on the disk."""
+        self._file = create_private(path)
+        self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
+        try:
+            self._append(JOURNAL_FIRST_LINE + _record(_HEADER_KIND, header.model_dump_json().encode()))
+        except BaseException:
+            self.close()
+            path.unlink()
+            raise
+        self._empty_size = 0 if header.starts_over else self.size
+
+    def append(self, blocks: Iterable[SnapshotBlock]) -> None:
+        """Adds the blocks, and waits until they are on the disk."""
+        self._append(
+            b"".join(
+                _record(KINDS.index(block.kind), self._compressor.compress(pack_rows(block.rows)))
+                for block in blocks
+            )
+        )
+
+    def close(self) -> None:
+        self._file.close()
+
+    def end(self) -> None:
+        """Closes the file, and removes it if nothing was added to it.
+
+        Otherwise a disk that fails again and again would leave thousands of them.
+        """
+        self.close()
+        if self.size == self._empty_size:
+            self.path.unlink(missing_ok=True)
+
+    def _append(self, data: bytes) -> None:
+        try:
+            write_all(self._file, data)
+            os.fsync(self._file.fileno())
+        except OSError:
+            # Whoever waited for it is told that it is not on the disk, and needs the room.
+            with suppress(OSError):
+                os.ftruncate(self._file.fileno(), self.size)
+            raise
+        self.size += len(data)
+
+
+def _record(kind: int, data: bytes) -> bytes:
+    return _RECORD_PREFIX.pack(len(data), kind, xxh3_64_intdigest(data, kind)) + data
+
+
+class JournalReader:
+    """Reads all sound records of a file. If the node was killed, the last one may be torn."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises OSError, and InvalidFile if the file does not even have its first record."""
+        self.path = path
+        self.torn_bytes = 0
+        """Number of bytes at the end that belong to no sound record, once everything has been read."""
+        self.damaged_bytes = 0
+        """Number of such bytes before the last sound record: they had been on the disk."""
+        self._valid_bytes = 0
+        """Offset of the end of the last sound record."""
+        self.header = self._read_header()
+
+    def damage(self) -> str:
+        """Reads the whole file. Describes damage that has sound records after it; "" if there is none.
+
+        A crash can tear only the end of a file. Raises OSError, and InvalidFile for unknown records.
+        """
+        for _ in self._records():
+            pass
+        if self.torn_bytes and self._has_record_after(self._valid_bytes):
+            # The size of a record is wrong, so the following ones were not found.
+            self.damaged_bytes += self.torn_bytes
+            self.torn_bytes = 0
+        return f"{self.damaged_bytes:,} bytes in its middle are damaged" if self.damaged_bytes else ""
+
+    def damaged_end(self) -> str:
+        """After `damage`: describes an end that is neither cut short nor filled with zeros, or returns ""."""
+        if self.torn_bytes < _RECORD_PREFIX.size:
+            return ""
+        with self.path.open("rb") as file:
+            file.seek(self._valid_bytes)
+            is_torn = _is_truncated(file, self.torn_bytes)
+            file.seek(-_RECORD_PREFIX.size, os.SEEK_END)
+            is_torn = is_torn or not any(file.read())
+        return "" if is_torn else f"its last {self.torn_bytes:,} bytes are damaged"
+
+    def fences(self) -> Iterator[SnapshotBlock]:
+        """Yields what was invalidated."""
+        return (block for block in self._blocks() if block.kind == FENCES)
+
+    def changes(self) -> Iterator[JournalBlock]:
+        """Yields what was written and removed, in the order in which that happened."""
+        return ((self.header.taken, block) for block in self._blocks() if block.kind != FENCES)
+
+    def _read_header(self) -> JournalHeader:
+        with self.path.open("rb") as file:
+            start = file.read(_MAX_HEADER_BYTES)
+        if len(start) < _MAX_HEADER_BYTES and _is_torn_header(start) and not self._has_record_after(0):
+            raise EmptyJournal("it is incomplete, and ends before its first change")
+        if not start.startswith(JOURNAL_MAGIC):
+            raise InvalidFile("it is not a journal")
+        if not start.startswith(JOURNAL_FIRST_LINE):
+            raise InvalidFile(f"its format is not {JOURNAL_FORMAT}, which this version reads")
+        with closing(self._records()) as records:
+            kind, text = next(records, (None, b""))
+        if kind != _HEADER_KIND:
+            raise InvalidFile("its first record is damaged")
+        try:
+            return JournalHeader.model_validate_json(text)
+        except ValidationError:
+            raise InvalidFile("its first record is not of this version") from None
+
+    def _has_record_after(self, offset: int) -> bool:
+        """Searches for a sound record, by the first bytes of its zstandard frame."""
+        with self.path.open("rb") as file:
+            end = os.fstat(file.fileno()).st_size
+            for start in range(offset + _RECORD_PREFIX.size, end, _SEARCH_BYTES):
+                file.seek(start)
+                chunk, found = file.read(_SEARCH_BYTES + len(FRAME_HEADER)), -1
+                while (found := chunk.find(FRAME_HEADER, found + 1)) >= 0:
+                    file.seek(start + found - _RECORD_PREFIX.size)
+                    record = _read_record(file, end - file.tell())
+                    if record is not None and record[2]:
+                        return True
+        return False
+
+    def _blocks(self) -> Iterator[SnapshotBlock]:
+        decompressor = ZstdDecompressor()
+        for kind, data in self._records():
+            if kind != _HEADER_KIND:
+                yield SnapshotBlock(KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data)))
+
+    def _records(self) -> Generator[tuple[int, bytes]]:
+        """Yields the kind and data of all sound records.
+
+        The file is open only meanwhile: there may be more journals than a process may have open files.
+        """
+        self.torn_bytes = self.damaged_bytes = 0
+        with self.path.open("rb") as file:
+            self._valid_bytes = file.seek(len(JOURNAL_FIRST_LINE))
+            left = os.fstat(file.fileno()).st_size - len(JOURNAL_FIRST_LINE)
+            while (record := _read_record(file, left)) is not None:
+                kind, data, is_valid = record
+                left -= _RECORD_PREFIX.size + len(data)
+                if not is_valid:
+                    self.torn_bytes += _RECORD_PREFIX.size + len(data)
+                    continue
+                if kind > _HEADER_KIND:
+                    raise InvalidFile(f"it has a record of kind {kind}, which this version does not know")
+                self._valid_bytes += self.torn_bytes + _RECORD_PREFIX.size + len(data)
+                self.damaged_bytes += self.torn_bytes
+                self.torn_bytes = 0
+                yield kind, data
+        self.torn_bytes += max(0, left)
+
+
+def _read_record(file: BinaryIO, left: int) -> tuple[int, bytes, bool] | None:
+    """Returns kind, data and whether the checksum is right; None if the record exceeds the `left` bytes."""
+    if left < _RECORD_PREFIX.size:
+        return None
+    prefix = file.read(_RECORD_PREFIX.size)
+    if len(prefix) < _RECORD_PREFIX.size:
+        raise InvalidFile("it was cut short while it was read")
+    size, kind, checksum = _RECORD_PREFIX.unpack(prefix)
+    if size > left - _RECORD_PREFIX.size:
+        return None
+    data = file.read(size)
+    return kind, data, xxh3_64_intdigest(data, kind) == checksum
+
+
+def _is_truncated(file: BinaryIO, left: int) -> bool:
+    """Whether the last `left` bytes of the file, at least a header, are the beginning of one record.
+
+    A size that exceeds the file does not prove it: the header may be damaged or overwritten.
+    """
+    size, kind, checksum = _RECORD_PREFIX.unpack(file.read(_RECORD_PREFIX.size))
+    if size <= left - _RECORD_PREFIX.size or kind >= _HEADER_KIND:
+        return False
+    start = file.read(len(FRAME_HEADER))
+    digest = xxh3_64(start, kind)
+    while chunk := file.read(_SEARCH_BYTES):
+        digest.update(chunk)
+    return FRAME_HEADER.startswith(start) and digest.intdigest() != checksum
+
+
+def _is_torn_header(content: bytes) -> bool:
+    """Whether a file ends before the end of its first record, apart from zeros."""
+    content = content.rstrip(b"\0")
+    line, record = content[: len(JOURNAL_FIRST_LINE)], content[len(JOURNAL_FIRST_LINE) :]
+    if not JOURNAL_FIRST_LINE.startswith(line):
+        return False
+    return (
+        len(record) < _RECORD_PREFIX.size
+        or len(record) < _RECORD_PREFIX.size + _RECORD_PREFIX.unpack_from(record)[0]
+    )

@@ -1,0 +1,84 @@
+"""A node's background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from cacheservice.clock import Clock
+from cacheservice.node.shard.compression import Learning
+from cacheservice.node.shard.shard import Shard
+from cacheservice.server.process.memory import MemoryLimiter, NodeBuffers, resident_bytes
+from cacheservice.store import PartitionedStore, Store
+
+_log = logging.getLogger(__name__)
+
+
+_RESTART_SECONDS: Final = 1.0
+_IDLE_SECONDS: Final = 0.05
+
+
+async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
+    """Runs `work`, which should never return, and restarts it after a pause if it fails.
+
+    Without expiry or gossip, a node would look healthy but not be. All failures are logged.
+    """
+    while True:
+        try:
+            await work()
+        except Exception:
+            _log.exception("bug in %s; restarting it in %g s", name, _RESTART_SECONDS)
+        await asyncio.sleep(_RESTART_SECONDS)
+
+
+async def maintain_store(shard: Shard, clock: Clock) -> None:
+    """Removes entries and leases that have expired, and dictionaries that no entry needs any more."""
+    while True:
+        more = shard.store.upkeep(clock.now_ms())
+        more |= shard.leases.upkeep()
+        shard.compression.upkeep()
+        await asyncio.sleep(0 if more else _IDLE_SECONDS)
+
+
+async def enforce_memory_limit(store: Store | PartitionedStore, buffers: NodeBuffers) -> None:
+    """Keeps the memory of the whole process within its limit."""
+    memory = MemoryLimiter(store)
+    while True:
+        memory.check(lambda: resident_bytes() - buffers.used)
+        more = memory.compact()
+        await asyncio.sleep(0 if more else _IDLE_SECONDS)
+
+
+class TrainingThread:
+    """Nearly all of the work is done without Python's lock, so that the event loop goes on.
+
+    The thread has no low priority: if it had to wait for a processor while it has the lock, the event loop
+    would wait, too.
+    """
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, "dictionaries")
+
+    def learn(self, learning: Learning, then: Callable[[bytes | None], None]) -> None:
+        """Calls `learning` in the thread, and `then` in the event loop with its result; None if it raises."""
+
+        def is_done(done: asyncio.Future[bytes | None]) -> None:
+            if not done.cancelled():
+                then(done.result())
+
+        asyncio.get_running_loop().run_in_executor(self._thread, _tried, learning).add_done_callback(is_done)
+
+    def close(self) -> None:
+        """Waits for the dictionary that is being learned, and gives up the others."""
+        self._thread.shutdown(cancel_futures=True)
+
+
+def _tried(learning: Learning) -> bytes | None:
+    try:
+        return learning()
+    except Exception:
+        _log.exception("could not learn a dictionary")
+        return None
