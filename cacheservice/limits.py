@@ -12,6 +12,8 @@ MAX_MEMBER_BYTES: Final = 1024
 """Maximum size of a member of a set, and of a field of a hash."""
 MAX_COLLECTION_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of a collection that a node can be set to."""
+DEFAULT_POP_BYTES: Final = (4096 - 512) * 1024
+"""Default `max_bytes` of a pop: gRPC's default receive limit, less room for the rest of a batch."""
 MAX_COLLECTION_ELEMENTS: Final = 100_000
 """Maximum number of members, fields or elements of a collection. Some operations look at each of them."""
 MAX_TTL_SECONDS: Final = 315_360_000.0

@@ -50,6 +50,7 @@ from cacheservice.node.shard.response_size import (
     answer_bytes,
     end_of_part,
     is_pop,
+    response_limit,
     too_large,
     within,
 )
@@ -336,7 +337,7 @@ class Node:
         # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
         # parts, each with as many pops as would still fit into the answer if they emptied the largest lists.
         answers: list[Result] = []
-        room = self.shard.max_answer_bytes - ROW_BYTES * len(operations)
+        room = response_limit(operations, self.shard.max_answer_bytes) - ROW_BYTES * len(operations)
         while (start := len(answers)) < len(operations):
             max_pops = max(0 if start else 1, room // self.shard.max_collection_bytes)
             part = operations[start : end_of_part(operations, start, max_pops)]

@@ -1284,12 +1284,20 @@ class ListPopRequest(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     AT_FRONT_FIELD_NUMBER: _builtins.int
     TERMS_FIELD_NUMBER: _builtins.int
+    MAX_BYTES_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     count: _builtins.int
     """How many at most, 1 to 10,000; 0 means 1."""
     at_front: _builtins.bool
     """True: from the front. False: from the end."""
+    max_bytes: _builtins.int
+    """Maximum total size of the returned elements in bytes. Keep it 512 KiB below the caller's receive limit, because
+    the response has their only copy. 0 means 3.5 MiB, which suits gRPC's default limit. Further elements stay in the
+    list; if the first one is too large, the error is INVALID_ARGUMENT.
+    In an Exchange batch, the highest max_bytes (at least the default) also limits all results together. Operations
+    that may not fit fail with reason ANSWER_TOO_LARGE, and remove nothing: retry them.
+    """
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
         """Time to live, condition and name of the write."""
@@ -1301,10 +1309,11 @@ class ListPopRequest(_message.Message):
         count: _builtins.int = ...,
         at_front: _builtins.bool = ...,
         terms: Global___CollectionTerms | None = ...,
+        max_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "max_bytes", b"max_bytes", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1320,9 +1329,12 @@ class ListPopResponse(_message.Message):
     ELEMENTS_FIELD_NUMBER: _builtins.int
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     ttl_seconds: _builtins.float
     """Seconds that the list had left to live; 0 for no limit. With `tags`, it lets a caller push elements back."""
+    has_more: _builtins.bool
+    """True if max_bytes kept some of the requested elements in the list."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -1344,11 +1356,12 @@ class ListPopResponse(_message.Message):
         elements: _abc.Iterable[_builtins.bytes] | None = ...,
         ttl_seconds: _builtins.float = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        has_more: _builtins.bool = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

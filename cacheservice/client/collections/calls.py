@@ -30,6 +30,8 @@ class Pop:
     request: pb.ListPopRequest
     response: asyncio.Task[Any] | None = None
     """None until the request is sent."""
+    sequence: int = 0
+    """Position among the pops that the client has sent."""
     is_undone: bool = False
     excluded: frozenset[int] = frozenset()
     """Positions of the elements that are not pushed back if the pop is undone."""

@@ -24,11 +24,16 @@ class Pops:
         self._write = write
         self.undoing: dict[str, asyncio.Task[None]] = {}
         """By key, the last push-back in flight. It ends after all earlier ones of the key."""
+        self._undone: dict[str, list[tuple[Pop, asyncio.Task[Any]]]] = {}
+        """By key, the pops that await their push-back, with their requests in flight."""
+        self._sent = 0
 
     async def run(self, pop: Pop) -> Any:
         """Returns the response. If this is cancelled, the request goes on, so `undo` gets the elements."""
         if pop.is_undone:
             return None  # Its thread was interrupted before the request could be sent.
+        self._sent += 1
+        pop.sequence = self._sent
         pop.response = asyncio.create_task(self._write(pop.request))
         pop.response.add_done_callback(heard)
         await asyncio.wait([pop.response])
@@ -40,7 +45,8 @@ class Pops:
         if pop.response is None:
             return
         key = pop.request.key
-        task = asyncio.create_task(self._push_back(pop, pop.response, self.undoing.get(key)))
+        self._undone.setdefault(key, []).append((pop, pop.response))
+        task = asyncio.create_task(self._push_back_all(key, self.undoing.get(key)))
         self.undoing[key] = task
         task.add_done_callback(lambda _: self.undoing.get(key) is task and self.undoing.pop(key))
 
@@ -54,19 +60,21 @@ class Pops:
         for key in list(self.undoing):
             await self.settle(key)
 
-    async def _push_back(
-        self, pop: Pop, popping: asyncio.Task[Any], earlier: asyncio.Task[None] | None
-    ) -> None:
-        key = pop.request.key
-        if not popping.done():
-            await asyncio.wait([popping])
+    async def _push_back_all(self, key: str, earlier: asyncio.Task[None] | None) -> None:
+        """Reverses the key's undone pops, the latest first, which restores the order of their elements."""
+        if earlier is not None:
+            await asyncio.wait([earlier])
+        while pending := [popping for _, popping in self._undone.get(key, ()) if not popping.done()]:
+            await asyncio.wait(pending)
+        for pop, popping in sorted(self._undone.pop(key, ()), key=lambda each: -each[0].sequence):
+            await self._push_back(key, pop, popping)
+
+    async def _push_back(self, key: str, pop: Pop, popping: asyncio.Task[Any]) -> None:
         try:
             if not popping.cancelled() and (push := _reversal(pop, popping.result())).elements:
                 await self._write(push)
         except CacheServiceError as error:
             _log.error("elements of %s may be lost: a pop could not be undone: %s", format_key(key), error)
-        if earlier is not None:
-            await asyncio.wait([earlier])
 
 
 def _reversal(pop: Pop, popped: pb.ListPopResponse) -> pb.ListPushRequest:

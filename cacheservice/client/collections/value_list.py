@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Unpack
 
+from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
 from cacheservice.client.collections.calls import Pop
 from cacheservice.client.collections.collection import (
     Collection,
@@ -61,7 +62,9 @@ class ValueList(Collection[Value]):
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
         elements were removed, but the answer that had them was lost with its node.
         """
-        request = pb.ListPopRequest(key=self.key, count=checked_count(count), at_front=bool(at_front))
+        request = pb.ListPopRequest(
+            key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
+        )
         set_terms(request.terms, False, **options)
         pop = Pop(request)
         try:

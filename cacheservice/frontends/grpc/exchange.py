@@ -15,6 +15,7 @@ from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
 from cacheservice.node.shard.columns import Errors, Reads, Removals, Writes
+from cacheservice.node.shard.response_size import pop_limit, without_reads
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.http2.memory_budget import SMALL_BYTES, MemoryBudget
 from cacheservice.rpc.requests import (
@@ -259,7 +260,15 @@ def _encode_removals(removals: Removals) -> Encoded:
 def _encode_answers(batch: decode.Decoded, rights: Rights | None, answers: Sequence[Result]) -> Encoded:
     if rights is not None and not rights.may_read(""):
         hide_compressed_sizes(answers)
-    return Encoded(codec.results(batch.with_refusals(answers)))
+    response = codec.results(batch.with_refusals(answers))
+    limit = pop_limit(batch.operations)
+    if limit and response.ByteSize() > limit and _has_popped(response):
+        response = codec.results(batch.with_refusals(without_reads(answers)))
+    return Encoded(response)
+
+
+def _has_popped(response: pb.ExchangeResponse) -> bool:
+    return any(result.collection.list_pop.elements for result in response.operations.results)
 
 
 def _without_values(answers: Sequence[Result]) -> list[Result]:

@@ -32,7 +32,14 @@ from cacheservice.node.operations import (
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.replication.replicator import ReplicatedWrites, Written
 from cacheservice.node.shard.journal import Journal
-from cacheservice.node.shard.response_size import ROW_BYTES, answer_bytes, beyond, is_pop, too_large
+from cacheservice.node.shard.response_size import (
+    ROW_BYTES,
+    answer_bytes,
+    beyond,
+    is_pop,
+    response_limit,
+    too_large,
+)
 from cacheservice.node.shard.shard import Shard
 
 
@@ -62,7 +69,7 @@ class OwnOperations:
             # A pop usually returns a small part of its list, so it counts only once its turn has come.
             reads = [0 if is_pop(each) else size for each, size in zip(operations, sizes, strict=True)]
             left_out = frozenset(beyond(reads, self._shard.max_answer_bytes))
-        room = self._shard.max_answer_bytes - ROW_BYTES * len(operations)
+        room = response_limit(operations, self._shard.max_answer_bytes) - ROW_BYTES * len(operations)
         used = 0
         is_full = False
         for position, operation in enumerate(operations):

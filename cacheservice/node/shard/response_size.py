@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
+from cacheservice.limits import DEFAULT_POP_BYTES
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
@@ -60,6 +61,31 @@ def answer_bytes(operation: Operation, answer: Result) -> int:
     if isinstance(answer, CollectionWritten) and is_pop(operation):
         return int(answer.response.ByteSize())
     return 0
+
+
+def pop_limit(operations: Sequence[Operation]) -> int:
+    """Returns how many bytes of results the caller can receive, according to its pops; 0 without pops."""
+    limit = 0
+    for operation in operations:
+        if isinstance(operation, WriteCollection) and operation.is_pop:
+            limit = max(limit, DEFAULT_POP_BYTES, int(operation.request.max_bytes))
+    return limit
+
+
+def response_limit(operations: Sequence[Operation], node_limit: int) -> int:
+    """Returns the size limit in bytes for a batch's results: the node's, or the lower one of its pops."""
+    return min(node_limit, pop_limit(operations) or node_limit)
+
+
+def without_reads(results: Sequence[Result]) -> list[Result]:
+    """Replaces each result that carries read data with an error, to leave room for popped elements."""
+    return [too_large() if _has_read_data(result) else result for result in results]
+
+
+def _has_read_data(result: Result) -> bool:
+    if isinstance(result, ReleaseResult):
+        return result.fallback is not None
+    return isinstance(result, CollectionRead) or (isinstance(result, GetResult) and bool(result.value))
 
 
 def end_of_part(operations: Sequence[Operation], start: int, max_pops: int) -> int:

@@ -8,7 +8,7 @@ from operator import methodcaller
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_ELEMENTS, MAX_MEMBER_BYTES
+from cacheservice.limits import DEFAULT_POP_BYTES, MAX_BATCH, MAX_COLLECTION_ELEMENTS, MAX_MEMBER_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
@@ -299,18 +299,37 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
 
 def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
     count, at_front = _limit("count", request.count or 1), request.at_front
+    max_bytes: int = request.max_bytes or DEFAULT_POP_BYTES
 
     def write(held: Held) -> tuple[Edit | None, Any]:
         found = _list(held)
         edit, elements = (found.pop_front if at_front else found.pop_back)(count)
         if not elements:
             return edit, pb.ListPopResponse()
+        fitting = _count_fitting(elements, max_bytes)
+        has_more = fitting < len(elements)
+        if has_more:
+            edit, elements = (found.pop_front if at_front else found.pop_back)(fitting)
         ttl = held.ttl_ms / 1_000
-        return edit, pb.ListPopResponse(elements=elements, ttl_seconds=ttl, tags=tags_of(held.packed))
+        return edit, pb.ListPopResponse(
+            elements=elements, has_more=has_more, ttl_seconds=ttl, tags=tags_of(held.packed)
+        )
 
     pop = _write(request, write, may_repeat=False)
     pop.is_pop = True
     return pop
+
+
+def _count_fitting(elements: list[bytes], max_bytes: int) -> int:
+    """Returns how many leading elements fit into `max_bytes`. Raises InvalidArgument if none does."""
+    size = 0
+    for count, element in enumerate(elements):
+        size += len(element)
+        if size > max_bytes:
+            if not count:
+                raise InvalidArgument.of("max_bytes", f"at least {size} for the next element", f"{max_bytes}")
+            return count
+    return len(elements)
 
 
 def _list_range(request: pb.ListRangeRequest) -> ReadCollection:

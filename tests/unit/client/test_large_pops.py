@@ -94,3 +94,79 @@ async def test_many_small_pops_through_another_node_are_executed_in_one_batch_an
         [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
         popped = [list(result.collection.list_pop.elements) for result in response.operations.results]
         assert popped == [[job] for job in jobs]
+
+
+MEGABYTE = 1_000_000
+
+
+async def default_channel(stack: AsyncExitStack, route: str) -> tuple[grpc.aio.Channel, Client]:
+    """Returns a channel with gRPC's default limits, and a client. `route` holds for the hash tag {a}."""
+    nodes = await two_settled(stack, replication_factor=1, max_collection_bytes="8MiB", max_memory="256MiB")
+    address = address_of(next(node for node in nodes if node._node.is_primary("{a}") == (route == "local")))
+    channel = await stack.enter_async_context(grpc.aio.insecure_channel(address))
+    return channel, await stack.enter_async_context(Client(address, timeout=30))
+
+
+@pytest.mark.parametrize("route", ["local", "forwarded"])
+async def test_a_default_stub_pops_only_the_elements_that_it_can_receive(route: str) -> None:
+    async with AsyncExitStack() as stack:
+        channel, cache = await default_channel(stack, route)
+        stub, queue = CollectionServiceStub(channel), cache.list("{a}")
+        for at_front, expected in ((True, [0, 1, 2]), (False, [4, 3, 2])):
+            await queue.push(*(bytes([number]) * MEGABYTE for number in range(5)))
+            popped = await stub.ListPop(typed.ListPopRequest(key="{a}", count=5, at_front=at_front))
+            assert [element[0] for element in popped.elements] == expected
+            assert popped.has_more
+            rest = await stub.ListPop(typed.ListPopRequest(key="{a}", count=5, max_bytes=2 * MEGABYTE))
+            assert (len(rest.elements), rest.has_more) == (2, False)
+
+
+@pytest.mark.parametrize("route", ["local", "forwarded"])
+async def test_an_element_too_large_for_a_default_stub_stays_in_the_list(route: str) -> None:
+    async with AsyncExitStack() as stack:
+        channel, cache = await default_channel(stack, route)
+        await cache.list("{a}").push(bytes(5 * MEGABYTE))
+        with pytest.raises(grpc.aio.AioRpcError, match="max_bytes must be at least 5000000"):
+            await CollectionServiceStub(channel).ListPop(typed.ListPopRequest(key="{a}"))
+        assert list(map(len, (await cache.list("{a}").pop()).elements)) == [5 * MEGABYTE]
+
+
+@pytest.mark.parametrize("route", ["local", "forwarded"])
+@pytest.mark.parametrize("others", ["pops", "value", "member values"])
+async def test_a_default_stub_can_receive_a_batch_with_popped_elements(route: str, others: str) -> None:
+    async with AsyncExitStack() as stack:
+        channel, cache = await default_channel(stack, route)
+        keys = [f"{{a}}{number}" for number in range(6 if others == "pops" else 1)]
+        request = pb.ExchangeRequest()
+        add = request.operations.operations.add
+        for key in keys:
+            await cache.list(key).push(bytes(MEGABYTE if others == "pops" else 1))
+            add().collection.list_pop.key = key
+        await cache.set("{a}large", bytes(5 * MEGABYTE))
+        if others == "value":
+            add().get.key = "{a}large"
+        elif others == "member values":
+            await cache.sorted_set("{a}feed").add({"large": 1})
+            feed = typed.SortedSetRangeRequest(key="{a}feed", values_under="{a}")
+            add().collection.sorted_set_range.CopyFrom(feed)
+        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+
+        assert {type(from_status(error.status)) for error in response.errors} == {AnswerTooLarge}
+        popped = [len(each.collection.list_pop.elements) for each in response.operations.results[: len(keys)]]
+        assert any(popped)
+        assert [await cache.list(key).size() for key in keys] == [1 - count for count in popped]
+
+
+@pytest.mark.parametrize("at_front", [True, False])
+@pytest.mark.parametrize("cancel_order", [(0, 1, 2), (2, 0, 1)])
+async def test_cancelled_pops_leave_the_list_in_order(at_front: bool, cancel_order: tuple[int, ...]) -> None:
+    async with AsyncExitStack() as stack:
+        cache = await stack.enter_async_context(Client(address_of(await started(stack)), timeout=30))
+        queue = cache.list("queue")
+        await queue.push(b"a", b"b", b"c", b"d")
+        pops = [asyncio.create_task(queue.pop(at_front=at_front)) for _ in cancel_order]
+        await asyncio.sleep(0)
+        for index in cancel_order:
+            pops[index].cancel()
+        await asyncio.wait(pops)
+        assert await queue.range() == [b"a", b"b", b"c", b"d"]
