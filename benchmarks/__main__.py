@@ -16,20 +16,24 @@ BENCHMARKS = {
     "demos": "feed feed_cluster restart savings stampede",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
-FOLDERS = {name: folder for folder, names in BENCHMARKS.items() for name in names.split()}
+MODULES = {
+    name: f"benchmarks.{folder}.{name}" for folder, names in BENCHMARKS.items() for name in names.split()
+}
+# These two measure with the tests' simulators of pods and of gossip, so they live beside them.
+MODULES |= {"full_pods": "tests.e2e.measure_full_pods", "membership": "tests.simulation.measure_membership"}
 
 
 def summary(name: str) -> str:
     """Returns the first sentence of the benchmark's docstring, without importing its dependencies."""
-    source = Path(__file__).with_name(FOLDERS[name]).joinpath(f"{name}.py").read_text()
+    source = Path(__file__).parents[1].joinpath(MODULES[name].replace(".", "/") + ".py").read_text()
     paragraph = (ast.get_docstring(ast.parse(source)) or "").partition("\n\n")[0]
     return " ".join(paragraph.split()).partition(": `python")[0].rstrip(".:")
 
 
 def main() -> None:
     name, *arguments = sys.argv[1:] or [""]
-    if name in FOLDERS:
-        os.execv(sys.executable, [sys.executable, "-m", f"benchmarks.{FOLDERS[name]}.{name}", *arguments])
+    if name in MODULES:
+        os.execv(sys.executable, [sys.executable, "-m", MODULES[name], *arguments])
     for folder, names in BENCHMARKS.items():
         print(f"{folder}/")
         for each in names.split():

@@ -26,7 +26,8 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.e2e.processes import DEADLINE_SECONDS, wait_until
+from cacheservice.testing import wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 
 ROOT = Path(__file__).resolve().parents[1]
 PORTS = 20

@@ -24,10 +24,10 @@ from statistics import median, quantiles
 from typing import NamedTuple
 
 from benchmarks.harness import load_client
-from benchmarks.harness.servers import free_ports, running
+from cacheservice.testing import ProcessCluster
 
 GOAL = 0.98
-"""The least ratio of this build's rate to the other's."""
+"""The minimum ratio of this build's rate to the other's."""
 STARTS = 5
 """How often the processes are started anew. Two of the same build differ by some percent, each time."""
 
@@ -58,14 +58,14 @@ LOADS = (
 
 
 Turn = Callable[[float], float]
-"""Loads the nodes for so many seconds; the keys a second."""
+"""Applies load for the given number of seconds, and returns the rate in keys per second."""
 System = Callable[[Load], AbstractContextManager[Turn]]
 """Nodes and a client that loads them."""
 
 
 class Cluster(NamedTuple):
     addresses: str
-    """Those of all nodes, with commas between them."""
+    """The addresses of all nodes, separated by commas."""
     processes: tuple[int, ...]
     """The ids of the nodes' processes."""
 
@@ -74,17 +74,12 @@ class Cluster(NamedTuple):
 def cluster(
     build: Path, nodes: int, http_ports: Sequence[int] = (), module: str = "cacheservice"
 ) -> Iterator[Cluster]:
-    """Nodes that run the build's code. Each has one of the HTTP ports, if there are any."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
-    processes: list[int] = []
-    with ExitStack() as stack:
-        for number, address in enumerate(addresses):
-            serve = ("serve", "--node-id", f"n{number}", "--listen", address, "--max-memory", "512MiB")
-            seeds = ("--seeds", addresses[0]) if number else ()
+    """Runs nodes with the code in the folder `build`. Each serves HTTP on one of `http_ports`, if given."""
+    with ProcessCluster(0, module=module, max_memory="512MiB") as processes:
+        for number in range(nodes):
             http = ("--http-listen", f"127.0.0.1:{http_ports[number]}") if http_ports else ()
-            command = (sys.executable, "-m", module, *serve, *seeds, *http)
-            processes.append(stack.enter_context(running(command, address, "ready", build)))
-        yield Cluster(",".join(addresses), tuple(processes))
+            processes.add(f"n{number}", *http, source=build)
+        yield Cluster(",".join(processes.addresses), tuple(node.process.pid for node in processes.nodes))
 
 
 @contextmanager
@@ -114,7 +109,7 @@ def client(build: Path, load: Load, addresses: str) -> Iterator[Turn]:
 
 @contextmanager
 def loaded(build: Path, load: Load) -> Iterator[Turn]:
-    """A system that runs the build's code."""
+    """Starts nodes and a load client with the code in `build`, and fills the cache."""
     with cluster(build, load.nodes) as (addresses, _):
         with client(build, replace(load, work="fill"), addresses):
             pass
@@ -125,7 +120,7 @@ def loaded(build: Path, load: Load) -> Iterator[Turn]:
 def rates(
     load: Load, systems: tuple[System, System], rounds: int, seconds: float
 ) -> Iterator[tuple[float, float]]:
-    """The keys a second of both systems in each round."""
+    """Yields the rates of both systems for each round, in keys per second."""
     with ExitStack() as stack:
         this, other = (stack.enter_context(system(load)) for system in systems)
         for number in range(rounds):

@@ -30,7 +30,7 @@ import uvloop
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.ring import Ring, RingMember
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 
 NODES, CLIENTS, KEYS = 3, 4, 10_000
 VALUE = b"x" * 100
@@ -93,7 +93,7 @@ async def client(mode: str, addresses: str, callers: int, begins: float, seconds
     print(json.dumps([latencies, used]))
 
 
-def run(mode: str, cluster: ClusterProcesses, callers: int, seconds: float) -> Seen:
+def run(mode: str, cluster: ProcessCluster, callers: int, seconds: float) -> Seen:
     begins = time.time() + _START_SECONDS
     command = (sys.executable, "-W", "ignore", "-m", "benchmarks.client.hot_key", "--client", mode)
     options = (",".join(cluster.addresses), str(callers), str(begins), str(seconds))
@@ -111,7 +111,7 @@ def run(mode: str, cluster: ClusterProcesses, callers: int, seconds: float) -> S
     return Seen(len(latencies) / seconds, p50, p99, cores, sum(used for _, used in answers) / seconds)
 
 
-def cpu_seconds(cluster: ClusterProcesses) -> list[float]:
+def cpu_seconds(cluster: ProcessCluster) -> list[float]:
     return [node.cpu_seconds for node in cluster.nodes]
 
 
@@ -152,7 +152,7 @@ def main() -> None:
     parser.add_argument("--callers", type=int, default=25)
     options = parser.parse_args()
     with TemporaryDirectory() as folder:
-        cluster = ClusterProcesses(Path(folder), NODES)
+        cluster = ProcessCluster(NODES, folder=Path(folder))
         try:
             with SyncClient(cluster.addresses, timeout=10) as cache:
                 cache.set_many(dict.fromkeys([HOT, *map(key_of, range(KEYS))], VALUE))

@@ -27,8 +27,8 @@ from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.connection import MAX_ON_STREAM, Routing
 from cacheservice.errors import CacheServiceError
-from tests.unit.rpc.relay import Relay
-from tests.waiting import until
+from cacheservice.testing import wait_until
+from cacheservice.testing.relay import Relay
 
 GOAL_SECONDS = 2.0
 GIVE_UP_SECONDS = 10.0
@@ -114,7 +114,11 @@ async def connected(address: str, routing: Routing) -> AsyncIterator[list[Caller
             callers.append(Caller(name, cache, balancer))
         await recoveries(callers)
         if routing == "direct":
-            await until(lambda: all(len(each.cache.nodes.addresses) > NODES for each in callers))
+            await asyncio.to_thread(
+                wait_until,
+                lambda: all(len(each.cache.nodes.addresses) > NODES for each in callers),
+                "all clients know the nodes",
+            )
         if not all(math.isfinite(each.seconds) for each in await recoveries(callers)):
             raise RuntimeError("calls fail before any fault")
         yield callers

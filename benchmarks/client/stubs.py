@@ -25,10 +25,10 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from benchmarks.client.builds import cluster
+from benchmarks.harness.go import REFERENCE_SERVER, ROOT, build_go
 from benchmarks.harness.servers import free_ports, redis, running
 from benchmarks.harness.steady_load import say
 from cacheservice.v1 import cache_pb2 as pb
-from tests.e2e.go_program import EXAMPLE, ROOT, built
 
 LOADER = Path(__file__).with_name("go_load")
 RATE_GOAL = 1.0
@@ -221,9 +221,9 @@ def main() -> None:
     builds = {"node": ROOT} | ({"other build": options.other.resolve()} if options.other else {})
     with TemporaryDirectory() as folder:
         say("building the Go programs")
-        load = built(Path(folder, "load"), ROOT / ".tools", LOADER, EXAMPLE / "cache")
+        load = build_go(Path(folder, "load"), LOADER, ROOT / "examples/go/cache")
         if options.only not in ("spread", "batches"):
-            plain = built(Path(folder, "plain"), ROOT / ".tools")
+            plain = build_go(Path(folder, "plain"), REFERENCE_SERVER)
             one_node(load, plain, builds, options)
         if options.only in ("", "spread"):
             three_nodes(load, builds, options)

@@ -26,6 +26,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from pydantic import ByteSize, TypeAdapter
 
@@ -37,6 +38,7 @@ from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.server.config import Settings
+from cacheservice.testing import NodeProcess
 
 BYTES_AT_A_TIME = 500_000
 LOOK_SECONDS = 0.02
@@ -56,39 +58,19 @@ OF_CALLERS, OF_NODES = _CORES[len(_CORES) // 2 :], _CORES[: len(_CORES) // 2] or
 to_bytes = TypeAdapter(ByteSize).validate_python
 
 
-class Served:
-    """A node in a process of its own."""
+class Served(NodeProcess):
+    """A node that is pinned to its own cores, and whose memory use is monitored."""
 
-    def __init__(self, source: str, node_id: str, max_memory: str, seeds: Sequence[str]) -> None:
-        command = [
-            *(sys.executable, "-m", "cacheservice", "serve", "--node-id", node_id),
-            *("--listen", "127.0.0.1:0", "--max-memory", max_memory),
-            *(["--seeds", *seeds] if seeds else []),
-        ]
-        environment = {**os.environ, "PYTHONPATH": source, **AS_IN_THE_IMAGE}
-        self.process = subprocess.Popen(
-            command, cwd=source, env=environment, stderr=subprocess.PIPE, text=True
-        )
+    def __init__(self, folder: Path, source: str, node_id: str, *flags: str) -> None:
+        super().__init__(folder, node_id, *flags, source=Path(source), variables=AS_IN_THE_IMAGE)
         os.sched_setaffinity(self.process.pid, OF_NODES)
         self.largest = 0
-        """Bytes resident, as far as it has been looked at."""
-        self.log = ""
-        """What it wrote after it was ready, once it has ended."""
-        self.address = self._address()
-
-    def _address(self) -> str:
-        assert self.process.stderr is not None
-        for line in self.process.stderr:
-            if " ready " in line:
-                return line.partition("address=")[2].split()[0]
-        raise BenchmarkImpossible("the node ended before it was ready")
-
-    @property
-    def is_running(self) -> bool:
-        return self.process.poll() is None
+        """The largest resident size sampled so far, in bytes."""
+        self.final_log = ""
+        """The whole log, once the process has exited."""
 
     def look(self, limit: int) -> None:
-        """Ends the process if it is larger than that."""
+        """Samples the resident size, and kills the process if it exceeds `limit` bytes."""
         with suppress(FileNotFoundError):
             pages = int(Path(f"/proc/{self.process.pid}/statm").read_text().split()[1])
             self.largest = max(self.largest, pages * os.sysconf("SC_PAGESIZE"))
@@ -99,16 +81,19 @@ class Served:
 @contextmanager
 def serving(options: argparse.Namespace, count: int) -> Iterator[list[Served]]:
     nodes: list[Served] = []
-    try:
-        for number in range(count):
-            seeds = [node.address for node in nodes[:1]]
-            nodes.append(Served(options.source, f"n{number}", options.max_memory, seeds))
-        yield nodes
-    finally:
-        for node in nodes:
-            node.process.kill()
-        for node in nodes:
-            _, node.log = node.process.communicate()
+    with TemporaryDirectory() as folder:
+        try:
+            for number in range(count):
+                flags = ("--max-memory", options.max_memory, "--seeds", nodes[0].address if nodes else "")
+                nodes.append(Served(Path(folder), options.source, f"n{number}", *flags))
+                nodes[-1].wait_ready()
+            yield nodes
+        finally:
+            for node in nodes:
+                node.process.kill()
+            for node in nodes:
+                node.wait()
+                node.final_log = node.log.read_text()
 
 
 async def watch(nodes: Sequence[Served], limit: int) -> None:
@@ -213,7 +198,7 @@ async def measure(name: str, options: argparse.Namespace) -> dict[str, str]:
                 left = await entries.count(cache)
             else:
                 left = 0
-    suspected = sum(node.log.count("-> suspect") for node in nodes)
+    suspected = sum(node.final_log.count("-> suspect") for node in nodes)
     is_unhurt = largest <= bound and not (killed or suspected or failed or left < held)
     return {
         "nodes killed": str(killed),

@@ -20,9 +20,9 @@ import grpc
 
 from benchmarks.cluster.failover import FILL_TIMEOUT_SECONDS, HANDOFF_MEMORY, fill_many
 from cacheservice.client import Client
+from cacheservice.testing import NodeProcess, free_port, wait_until
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from tests.e2e.processes import NodeProcess, free_port, wait_until
 
 PAUSE_SECONDS = 0.1
 """Between two requests for statistics, each of which takes some milliseconds from the handoff."""

@@ -23,11 +23,11 @@ from typing import Any
 
 import grpc
 
+from benchmarks.harness.go import REFERENCE_SERVER, build_go
 from benchmarks.harness.steady_load import print_table, say, until
+from cacheservice.testing import NodeProcess, free_port
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.go_program import ROOT, built
-from tests.e2e.processes import NodeProcess, free_port
 
 PAGE = Path(__file__).parents[2] / "docs" / "proxies.md"
 NODES = 3
@@ -202,7 +202,7 @@ def main() -> None:
     parser.add_argument("--only", default="", help="proxies whose name contains this")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        program = built(Path(folder) / "go", ROOT / ".tools")
+        program = build_go(Path(folder) / "go", REFERENCE_SERVER)
         for name, command in COMMANDS.items():
             if options.only not in name:
                 continue

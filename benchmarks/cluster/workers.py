@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from statistics import median
 
 from benchmarks.client.peers import run
-from benchmarks.harness.servers import free_ports, running
+from cacheservice.testing import ProcessCluster, free_port
 
 CLIENTS = 2
 CALLERS = 100
@@ -27,14 +27,11 @@ WORKS = {"get": "get", "90:10": "mix"}
 
 
 def serving(workers: int, stack: ExitStack) -> str:
-    """The address of the first worker."""
-    first = free_ports(1)[0]
-    address = f"127.0.0.1:{first}"
-    command = [
-        *(sys.executable, "-m", "cacheservice", "serve", "--node-id", f"of-{workers}", "--listen", address),
-        *("--workers", str(workers), "--cluster-id", f"of-{workers}"),
-    ]
-    stack.enter_context(running(command, address))
+    """Starts a node with that many workers, and returns the address of the first worker."""
+    address = f"127.0.0.1:{free_port(workers)}"
+    cluster = ProcessCluster(0, workers=workers, cluster_id=f"of-{workers}")
+    stack.callback(cluster.stop)
+    cluster.add(f"of-{workers}", listen=address)
     return address
 
 

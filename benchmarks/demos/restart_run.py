@@ -17,7 +17,7 @@ from benchmarks.demos.restart_readers import PREFIX, SOCKET, WINDOW_SECONDS, Rea
 from benchmarks.demos.stampede_origin import QUERY_SECONDS
 from benchmarks.demos.stampede_run import Program
 from cacheservice import Client
-from tests.e2e.processes import NodeProcess, free_port
+from cacheservice.testing import ProcessCluster
 
 NODES = 3
 MAX_QUEUED_SECONDS = 0.5
@@ -132,37 +132,21 @@ class Recovery:
         return counts
 
 
-class RestartedNodes:
-    """Nodes that have the same addresses after each start."""
+def _crash_and_restart(cluster: ProcessCluster) -> None:
+    """Kills all nodes at once, starts them on the same addresses, and waits until they are ready."""
+    for node in cluster.nodes:
+        node.signal(signal.SIGKILL)
+    for node in cluster.nodes:
+        node.restart(wait=False)
+    for node in cluster.nodes:
+        node.wait_ready()
 
-    def __init__(self, folder: Path, *flags: str) -> None:
-        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(NODES)]
-        self._folder = folder
-        self._flags = (*flags, "--seeds", ",".join(self.addresses))
-        self._nodes: list[NodeProcess] = []
 
-    def start(self) -> None:
-        """Starts all nodes at once, and waits until they are ready."""
-        folder = self._folder / f"{time.monotonic_ns()}"
-        folder.mkdir()
-        self._nodes = [
-            NodeProcess(folder, f"n{number}", *self._flags, listen=address)
-            for number, address in enumerate(self.addresses, 1)
-        ]
-        for node in self._nodes:
-            node.wait_ready()
-
-    def kill(self) -> None:
-        for node in self._nodes:
-            node.signal(signal.SIGKILL)
-        for node in self._nodes:
-            node.process.wait()
-
-    def command(self, output: Path, *arguments: str) -> None:
-        """Runs a command of `cacheservice` on them, which prints into a file."""
-        command = (sys.executable, "-m", "cacheservice", *arguments, "--target", ",".join(self.addresses))
-        with output.open("wb") as file:
-            subprocess.run(command, stdout=file, check=False)
+def _run_command(cluster: ProcessCluster, output: Path, *arguments: str) -> None:
+    """Runs a `cacheservice` command against the cluster, and writes its output to a file."""
+    command = (sys.executable, "-m", "cacheservice", *arguments, "--target", ",".join(cluster.addresses))
+    with output.open("wb") as file:
+        subprocess.run(command, stdout=file, check=False)
 
 
 async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
@@ -170,14 +154,12 @@ async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
     socket = os.environ[SOCKET] = str(folder / "origin")
     numbers = load.capacity * QUERY_SECONDS, load.capacity * MAX_QUEUED_SECONDS, DOWN_SECONDS
     log = folder / "access.log"
-    nodes = RestartedNodes(folder, *_flags(restart, load, folder))
     async with AsyncExitStack() as stack:
         origin = await stack.enter_async_context(
             Program("benchmarks.demos.stampede_origin", socket, *(f"{number:.0f}" for number in numbers))
         )
         await origin.ready()
-        stack.callback(nodes.kill)
-        await asyncio.to_thread(nodes.start)
+        nodes = stack.enter_context(ProcessCluster(NODES, *_flags(restart, load, folder), folder=folder))
         async with Client(nodes.addresses, timeout=10) as client:
             await client.set_many({f"{PREFIX}{number}": b"3 reviews" * 10 for number in range(load.keys)})
         readers = [
@@ -194,12 +176,13 @@ async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
         reading = asyncio.gather(*(program.finish(f"{begin}\n") for program in readers))
         killed = begin + load.before
         await asyncio.sleep(killed - time.monotonic())
-        await asyncio.to_thread(nodes.kill)
-        await asyncio.to_thread(nodes.start)
+        await asyncio.to_thread(_crash_and_restart, nodes)
         ready = time.monotonic()
         if restart.is_warmed:
             loader = ("--loader", "benchmarks.demos.restart_readers:load", "--concurrency", "100")
-            await asyncio.to_thread(nodes.command, folder / "warmed", "warm", "--from", str(log), *loader)
+            await asyncio.to_thread(
+                _run_command, nodes, folder / "warmed", "warm", "--from", str(log), *loader
+            )
         counts = await reading
         queries = [moment - killed for moment in await origin.finish()]
     hits, misses, failed = (
@@ -219,7 +202,7 @@ def _flags(restart: Restart, load: SteadyLoad, folder: Path) -> list[str]:
     return flags
 
 
-def _options(load: SteadyLoad, index: int, nodes: RestartedNodes, log: Path) -> ReaderOptions:
+def _options(load: SteadyLoad, index: int, nodes: ProcessCluster, log: Path) -> ReaderOptions:
     seconds = load.before + load.after
     return ReaderOptions(
         nodes.addresses,

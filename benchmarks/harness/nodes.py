@@ -1,4 +1,4 @@
-"""Nodes as real processes that are killed, stopped and started anew, each time at another address."""
+"""Drives a ProcessCluster from asyncio for the failover benchmarks, and counts the entries handed off."""
 
 from __future__ import annotations
 
@@ -12,14 +12,12 @@ from types import TracebackType
 
 import grpc
 
-from benchmarks.harness.steady_load import decoded, encoded, say, until
+from benchmarks.harness.steady_load import decoded, encoded, say
 from cacheservice import Client
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.ring import Ring, RingMember
+from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.v1.admin_pb2 import StatsRequest, StatsResponse
-from cacheservice.v1.cluster_pb2 import DescribeRequest
-from tests.e2e.processes import NodeProcess
 
 COPIES = 2
 _POLL_SECONDS = 0.2
@@ -51,25 +49,18 @@ class RunningNode:
         self.stubs = NodeStubs(self.address)
 
     async def stats(self) -> StatsResponse | None:
-        """Its figures, if it answers."""
+        """Returns the node's statistics, or None if the call fails."""
         try:
             return await self.stubs.admin.Stats(StatsRequest(), timeout=_STATS_TIMEOUT_SECONDS)
         except grpc.aio.AioRpcError:
             return None
-
-    async def in_ring(self) -> set[str]:
-        """The ids of the nodes that it has in its ring."""
-        response = await self.stubs.cluster.Describe(DescribeRequest(), timeout=_STATS_TIMEOUT_SECONDS)
-        return {member.node_id for member in response.topology.members if is_in_ring(member)}
 
 
 class Nodes:
     """The nodes of one cluster by id; all processes end with the block."""
 
     def __init__(self, folder: Path, *flags: str) -> None:
-        self._folder = folder
-        self._flags = flags
-        self._processes: list[NodeProcess] = []
+        self._cluster = ProcessCluster(0, *flags, folder=folder)
         self._running: dict[str, RunningNode] = {}
         self._killed = ""
         self._handed_off_by_stopped = 0
@@ -80,9 +71,7 @@ class Nodes:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for process in self._processes:
-            if process.process.poll() is None:
-                process.kill()
+        self._cluster.kill()
         for node in self._running.values():
             await node.stubs.close()
         self._show_errors()
@@ -102,22 +91,12 @@ class Nodes:
         """Starts nodes n1, n2, ... and waits until they all have the same ring."""
         await self.start("n1")
         await self.start(*(f"n{number}" for number in range(2, size + 1)))
-
-        async def is_whole() -> bool:
-            views = [await node.in_ring() for node in self._running.values()]
-            return all(view == set(self._running) for view in views)
-
-        await until(is_whole, "all nodes have the same ring")
+        ids, nodes = set(self.ids), self._cluster.running
+        await asyncio.to_thread(wait_until, lambda: all(node.in_ring() == ids for node in nodes), "one ring")
 
     async def start(self, *node_ids: str) -> None:
         """Starts the nodes at once, and waits until they are ready."""
-        seeds = ("--seeds", ",".join(self.addresses)) if self._running else ()
-        started = []
-        for node_id in node_ids:
-            folder = self._folder / str(len(self._processes))
-            folder.mkdir(parents=True)
-            started.append(NodeProcess(folder, node_id, *self._flags, *seeds))
-            self._processes.append(started[-1])
+        started = [self._cluster.add(node_id, wait=False) for node_id in node_ids]
         await asyncio.gather(*(asyncio.to_thread(process.wait_ready) for process in started))
         self._running |= {process.node_id: RunningNode(process) for process in started}
 
@@ -126,7 +105,7 @@ class Nodes:
         node = self._running.pop(node_id)
         handed_off = _handed_off(await node.stats())
         node.process.signal(signal.SIGTERM)
-        while node.process.process.poll() is None:
+        while node.process.is_running:
             handed_off = max(handed_off, _handed_off(await node.stats()))
             await asyncio.sleep(_POLL_SECONDS)
         logged = [int(entries) for entries in _HANDED_OFF.findall(node.process.log.read_text())]
@@ -141,19 +120,19 @@ class Nodes:
         return f"killed {self._killed}"
 
     async def restart(self) -> str:
-        """Starts what was killed last."""
+        """Starts the most recently killed node again, on a new port."""
         began = time.perf_counter()
         await self.start(self._killed)
         seconds = time.perf_counter() - began
         return f"started {self._killed} again at {self[self._killed].address}, ready after {seconds:.1f} s"
 
     async def handed_off(self) -> int:
-        """Entries that nodes sent to others because the ring changed; of a killed node nothing."""
+        """Counts the entries that nodes handed off after ring changes. Killed nodes are not included."""
         figures = [_handed_off(await node.stats()) for node in self._running.values()]
         return self._handed_off_by_stopped + sum(figures)
 
     def _show_errors(self) -> None:
-        for process in self._processes:
+        for process in self._cluster.nodes:
             lines = process.log.read_text().splitlines()
             for line in [line for line in lines if " ERROR " in line or "Error: " in line][:3]:
                 say(f"log of {process.node_id}: {line}")

@@ -1,11 +1,10 @@
-"""The servers that are measured beside each other: real processes on this machine."""
+"""Runs cacheservice, and the servers that it is compared with, as processes on this machine."""
 
 from __future__ import annotations
 
 import shutil
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -14,6 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness.unavailable import BenchmarkImpossible
+from cacheservice.testing import ProcessCluster, free_port
 
 START_SECONDS = 60.0
 AS_IN_THE_IMAGE = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
@@ -24,26 +24,20 @@ AS_IN_THE_IMAGE = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
 def cacheservice(
     nodes: int = 1, *, max_memory: str = "512MiB", http_port: int | None = None
 ) -> Iterator[list[str]]:
-    """A cluster of nodes, each replicating to one other; their addresses. The first one has the HTTP port."""
-    ports = free_ports(nodes)
-    addresses = [f"127.0.0.1:{port}" for port in ports]
-    with ExitStack() as stack:
-        for number, address in enumerate(addresses):
-            command = [
-                *(sys.executable, "-m", "cacheservice", "serve", "--node-id", f"n{number}"),
-                *("--listen", address, "--max-memory", max_memory),
-                *(["--seeds", addresses[0]] if number else []),
-                *(["--http-listen", f"127.0.0.1:{http_port}"] if http_port and not number else []),
-            ]
-            stack.enter_context(running(command, address, ready_line="ready"))
-        yield addresses
+    """Runs a cluster, and yields the nodes' addresses. The first node serves HTTP on `http_port`."""
+    with ProcessCluster(0, max_memory=max_memory) as cluster:
+        for number in range(nodes):
+            http = ["--http-listen", f"127.0.0.1:{http_port}"] if http_port and not number else []
+            cluster.add(f"n{number}", *http)
+        yield cluster.addresses
+        cluster.stop()
 
 
 @contextmanager
 def redis(
     *, port: int | None = None, options: Sequence[str] = (), name: str = "redis-server"
 ) -> Iterator[str]:
-    """A redis-server or valkey-server without persistence; its address."""
+    """Runs redis-server or valkey-server without persistence, and yields its address."""
     port = port or free_ports(1)[0]
     with TemporaryDirectory() as folder:
         command = [
@@ -56,7 +50,7 @@ def redis(
 
 @contextmanager
 def redis_cluster() -> Iterator[list[str]]:
-    """Three masters with a replica each; the addresses of all six."""
+    """Runs a Redis Cluster of three masters with a replica each, and yields all six addresses."""
     with ExitStack() as stack:
         addresses = [stack.enter_context(redis(options=("--cluster-enabled", "yes"))) for _ in range(6)]
         _run(
@@ -75,7 +69,7 @@ def redis_cluster() -> Iterator[list[str]]:
 
 @contextmanager
 def nutcracker(server: str) -> Iterator[str]:
-    """twemproxy in front of the redis-server; its address."""
+    """Runs twemproxy in front of the Redis at `server`, and yields the proxy's address."""
     [port, stats_port] = free_ports(2)
     with TemporaryDirectory() as folder:
         settings = Path(folder, "nutcracker.yml")
@@ -109,35 +103,26 @@ def memcached() -> Iterator[str]:
 
 
 @contextmanager
-def running(
-    command: Sequence[str], address: str, ready_line: str = "", folder: Path | None = None
-) -> Iterator[int]:
-    """Runs the command until the block ends. Yields the process's id once it answers at the address."""
-    log = subprocess.PIPE if ready_line else subprocess.DEVNULL
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log, text=True, cwd=folder)
+def running(command: Sequence[str], address: str) -> Iterator[int]:
+    """Runs a server until the block ends. Yields its process id once it accepts connections at `address`."""
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
-        if process.stderr is not None:
-            while f" {ready_line} " not in (line := process.stderr.readline()):
-                if not line:
-                    raise BenchmarkImpossible(f"{command[0]} ended before it was ready")
-        _wait(lambda: _answers(address), address)
+        _wait(lambda: _accepts_connections(address), address)
         yield process.pid
     finally:
         process.terminate()
         process.wait(timeout=START_SECONDS)
-        if process.stderr is not None:
-            process.stderr.close()
 
 
 def _wait(is_ready: Callable[[], bool], address: str) -> None:
     until = time.monotonic() + START_SECONDS
     while not is_ready():
         if time.monotonic() > until:
-            raise BenchmarkImpossible(f"nothing answers at {address}")
+            raise BenchmarkImpossible(f"no server is ready at {address}")
         time.sleep(0.05)
 
 
-def _answers(address: str) -> bool:
+def _accepts_connections(address: str) -> bool:
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host, int(port)), timeout=1).close()
@@ -164,21 +149,6 @@ def program(name: str) -> str:
 
 
 def free_ports(count: int) -> list[int]:
-    """Below the range from which the system itself takes ports for outgoing connections."""
-    found: list[int] = []
-    for port in range(17_000, 27_000):
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        if port not in _TAKEN:
-            _TAKEN.add(port)
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise BenchmarkImpossible("no free ports")
-
-
-_TAKEN: set[int] = set()
+    """Returns `count` consecutive unused TCP ports."""
+    first = free_port(count)
+    return list(range(first, first + count))

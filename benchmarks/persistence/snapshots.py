@@ -31,8 +31,8 @@ from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.steady_load import print_table
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice.client import Client
+from cacheservice.testing import NodeProcess
 from cacheservice.v1.admin_pb2 import SnapshotRequest
-from tests.e2e.processes import NodeProcess
 
 LEAST_BYTES, MOST_BYTES = 100, 4_096
 AT_A_TIME = 1_000

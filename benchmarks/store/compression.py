@@ -21,9 +21,9 @@ from timeit import repeat
 from typing import Any, NamedTuple
 
 from benchmarks.harness.records import LEAST_BYTES, MOST_BYTES, Record, cities, values
-from benchmarks.harness.servers import free_ports, running
 from cacheservice import Client, JsonCodec
 from cacheservice.store import Dictionary, Entry, is_compressed, learned, pack
+from cacheservice.testing import ProcessCluster
 
 SPEED_GOALS = {"get": 0.7, "get_many of 100": 0.7, "set": 0.6}
 """By operation: the least rate relative to that without compression."""
@@ -144,22 +144,8 @@ async def compare(ways: dict[str, Way], names: Iterable[str]) -> None:
 
 
 def _started(stack: ExitStack, compression: str, size: int) -> Nodes:
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(size)]
-    pids = []
-    for number, address in enumerate(addresses):
-        command = [
-            sys.executable,
-            "-m",
-            "cacheservice",
-            "serve",
-            "--listen",
-            address,
-            "--node-id",
-            f"n{number}",
-        ]
-        command += ["--compression", compression, *(("--seeds", addresses[0]) if number else ())]
-        pids.append(stack.enter_context(running(command, address, "ready")))
-    return Nodes(addresses[0], pids)
+    cluster = stack.enter_context(ProcessCluster(size, compression=compression))
+    return Nodes(cluster.addresses[0], [node.process.pid for node in cluster.nodes])
 
 
 def _compare(size: int, names: Iterable[str]) -> None:

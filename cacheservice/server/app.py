@@ -296,6 +296,11 @@ class NodeServer:
             await asyncio.sleep(_REFUSED_PAUSE_SECONDS)
         return bool(refusal)
 
+    def has_stable_ring(self, members: int) -> bool:
+        """Whether this node's ring has that many members, and none of them is still receiving entries."""
+        view = self._node.peers.view
+        return len(view.ring.members) == members and view.before is None and not self._node.awaited()
+
     def own_process(self) -> None:
         """Treats all memory of the process as this node's, and keeps it within its limit."""
         configure_gc()

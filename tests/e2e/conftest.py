@@ -6,15 +6,17 @@ from pathlib import Path
 import grpc
 import pytest
 
+from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import BatchDeleteRequest, BatchSetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import DEADLINE_SECONDS, ClusterProcesses, PatientCluster, wait_until
+from tests.e2e.processes import patient_cluster
 
 
 @pytest.fixture(scope="session")
-def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     """Three nodes for tests that leave them as they were."""
-    cluster = PatientCluster(tmp_path_factory.mktemp("cluster"), 3)
+    cluster = patient_cluster(tmp_path_factory.mktemp("cluster"), 3)
     wait_until(lambda: all(map(_replicates, cluster.addresses)), "every node to reach every other")
     yield cluster
     codes = cluster.stop()
@@ -22,17 +24,17 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster
 
 
 @pytest.fixture
-def own_cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
+def own_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """Three nodes for a test that does them harm."""
-    cluster = PatientCluster(tmp_path, 3)
+    cluster = patient_cluster(tmp_path, 3)
     yield cluster
     cluster.stop()
 
 
 @pytest.fixture
-def impatient_cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
+def impatient_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """Three nodes with the usual timeouts, for a test that lets one of them hang."""
-    cluster = ClusterProcesses(tmp_path, 3)
+    cluster = ProcessCluster(3, folder=tmp_path)
     yield cluster
     cluster.stop()
 

@@ -16,6 +16,7 @@ from cacheservice.ring import Ring, RingMember
 from cacheservice.tools.loadgen.zipf import zipf
 from tests.e2e.deploy.rendering import Object, settings
 from tests.e2e.pods import StatefulSet
+from tests.e2e.processes import stored_versions
 
 ALPHA = 0.99
 READERS = 2
@@ -159,7 +160,7 @@ def _without_room(held: dict[str, set[str]]) -> int:
 def _held(pods: StatefulSet, keys: Sequence[str]) -> dict[str, set[str]]:
     """The keys that each pod has in its store. To ask for them does not count as reading them."""
     return {
-        pod.node_id: {key for some in _slices(keys, ASKED_AT_A_TIME) for key in pod.held(some)}
+        pod.node_id: {key for some in _slices(keys, ASKED_AT_A_TIME) for key in stored_versions(pod, some)}
         for pod in pods.pods.values()
     }
 

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from cacheservice.ring import Ring, RingMember
-from tests.e2e.processes import DEADLINE_SECONDS, ClusterProcesses
+from cacheservice.testing import ProcessCluster
+from cacheservice.testing.processes import DEADLINE_SECONDS
 
 Json = dict[str, Any]
 
@@ -108,7 +109,7 @@ class Nodes:
 
 
 @pytest.fixture(name="nodes", scope="module")
-def nodes_fixture(shared_cluster: ClusterProcesses, tool: Callable[[str], str]) -> Nodes:
+def nodes_fixture(shared_cluster: ProcessCluster, tool: Callable[[str], str]) -> Nodes:
     return Nodes(tool("grpcurl"), shared_cluster.addresses[0])
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from cacheservice.address import join_address
-from tests.e2e.processes import NodeProcess, wait_until
+from cacheservice.testing import NodeProcess, wait_until
 
 # Workers of this and other test runs work at the same time, and each needs addresses of its own.
 _NET = f"10.{192 + (os.getpid() >> 8) % 64}.{os.getpid() % 256}."
@@ -156,7 +156,7 @@ class NodesOnHosts:
         try:
             for host in range(1, count + 1):
                 self.nodes.append(self._start(folder, host))
-            self.wait_whole()
+            self.wait_converged()
         except BaseException:
             self.stop()
             raise
@@ -165,7 +165,7 @@ class NodesOnHosts:
         """Whom each of the nodes has in its ring."""
         return [node.in_ring() for node in self.nodes]
 
-    def wait_whole(self) -> None:
+    def wait_converged(self) -> None:
         everybody = {node.node_id for node in self.nodes}
         wait_until(lambda: all(node.alive() == everybody for node in self.nodes), "all see all")
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.e2e.processes import DEADLINE_SECONDS
+from cacheservice.testing.processes import DEADLINE_SECONDS
 
 
 class Origin:

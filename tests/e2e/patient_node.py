@@ -1,4 +1,4 @@
-"""The command `cacheservice` for the nodes of a PatientCluster: changes the limits that are no settings."""
+"""The command `cacheservice` for the nodes of a patient_cluster: changes the limits that are no settings."""
 
 from __future__ import annotations
 

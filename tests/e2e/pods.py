@@ -23,11 +23,11 @@ import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
+from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.deploy.rendering import Object, image_variables, memory_limit, of_kind, the_pod, variables
 from tests.e2e.dns import Dns
 from tests.e2e.memory_group import MemoryGroup, require_memory_groups
 from tests.e2e.network import OBSERVER, NetworkOfHosts, require_privileges
-from tests.e2e.processes import NodeProcess, wait_until
 
 HASTE = 10
 """How much faster time passes where pods merely wait."""
@@ -70,6 +70,7 @@ class Pod(NodeProcess):
             folder,
             name,
             prefix=("unshare", "--mount", "sh", "-ec", _START, "sh", *joining),
+            listen=None,
             source=cluster.source,
             variables=image_variables() | variables(objects, **facts),
         )

@@ -21,8 +21,10 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError, OutcomeUnknown
+from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cluster_pb2 import DescribeRequest
-from tests.e2e.processes import DEADLINE_SECONDS, ClusterProcesses, NodeProcess, free_port, wait_until
+from tests.e2e.processes import member_address
 
 TIMEOUT = 5.0
 RUNNING = {"alive", "suspect"}
@@ -81,7 +83,7 @@ class Load:
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP])
 async def test_losing_a_node_under_load(request: pytest.FixtureRequest, fault: signal.Signals) -> None:
     hangs = fault == signal.SIGSTOP
-    cluster: ClusterProcesses = request.getfixturevalue("impatient_cluster" if hangs else "own_cluster")
+    cluster: ProcessCluster = request.getfixturevalue("impatient_cluster" if hangs else "own_cluster")
     load = Load(cluster.addresses)
     running = asyncio.create_task(load.run())
     await load.until(400)
@@ -100,7 +102,7 @@ async def test_losing_a_node_under_load(request: pytest.FixtureRequest, fault: s
 
 
 @pytest.mark.usefixtures("patient_connections")
-async def test_no_increment_is_made_twice_when_its_owner_dies(own_cluster: ClusterProcesses) -> None:
+async def test_no_increment_is_made_twice_when_its_owner_dies(own_cluster: ProcessCluster) -> None:
     """A counter is never beyond the number of attempts, of which few have an unknown outcome."""
     attempts = [0] * 100
     unknown = 0
@@ -124,7 +126,7 @@ async def test_no_increment_is_made_twice_when_its_owner_dies(own_cluster: Clust
         counting = asyncio.gather(*map(count, range(len(attempts))))
         await until(5_000)
         # It may just have answered everything. While another node is asked, it is sent more.
-        own_cluster.nodes[1].signal(signal.SIGSTOP)
+        own_cluster.nodes[1].pause()
         other = cache.nodes.at(own_cluster.nodes[0].address)
         for _ in range(5):
             await other.cluster.Describe(DescribeRequest(), timeout=TIMEOUT)
@@ -135,7 +137,7 @@ async def test_no_increment_is_made_twice_when_its_owner_dies(own_cluster: Clust
     assert 0 < unknown <= len(attempts)
 
 
-def test_a_node_that_comes_back_elsewhere_is_taken_in(own_cluster: ClusterProcesses, tmp_path: Path) -> None:
+def test_a_node_that_comes_back_elsewhere_is_taken_in(own_cluster: ProcessCluster, tmp_path: Path) -> None:
     first, victim, last = own_cluster.nodes
     old_address = victim.address
     victim.kill()
@@ -144,7 +146,7 @@ def test_a_node_that_comes_back_elsewhere_is_taken_in(own_cluster: ClusterProces
     again = NodeProcess(folder, "n2", "--seeds", first.address, listen=f"127.0.0.1:{free_port()}")
     try:
         for node in (first, last):
-            wait_until(lambda node=node: node.address_of("n2") == again.address, "n2 is back")  # type: ignore[misc]
+            wait_until(lambda node=node: member_address(node, "n2") == again.address, "n2 is back")  # type: ignore[misc]
             wait_until(lambda node=node: node.alive() == {"n1", "n2", "n3"}, "all are alive")  # type: ignore[misc]
         assert again.address != old_address
     finally:
@@ -152,7 +154,7 @@ def test_a_node_that_comes_back_elsewhere_is_taken_in(own_cluster: ClusterProces
 
 
 @pytest.mark.slow
-def test_members_can_be_watched(own_cluster: ClusterProcesses) -> None:
+def test_members_can_be_watched(own_cluster: ProcessCluster) -> None:
     first, _, victim = own_cluster.nodes
     command = [sys.executable, "-m", "cacheservice", "members", "--watch", "--target", first.address]
     buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
@@ -191,7 +193,7 @@ def last_of_n3(lines: Iterable[str], name: str) -> list[str]:
     return found[-2:]
 
 
-def test_a_stopped_node_leaves_and_is_not_taken_for_dead(own_cluster: ClusterProcesses) -> None:
+def test_a_stopped_node_leaves_and_is_not_taken_for_dead(own_cluster: ProcessCluster) -> None:
     assert own_cluster.nodes[2].stop() == 0
     first = own_cluster.nodes[0]
     wait_until(lambda: first.alive() == {"n1", "n2"}, "n3 has left")
@@ -238,7 +240,7 @@ def test_a_node_of_another_cluster_neither_joins_nor_serves_beside_it(tmp_path: 
     ids=["zeros", "http1", "broken http2", "tls", "random"],
 )
 async def test_garbage_on_the_port_ends_that_connection_alone(
-    shared_cluster: ClusterProcesses, garbage: bytes
+    shared_cluster: ProcessCluster, garbage: bytes
 ) -> None:
     host, _, port = shared_cluster.nodes[0].address.partition(":")
     async with Client(shared_cluster.nodes[0].address, timeout=TIMEOUT) as cache:
@@ -252,7 +254,7 @@ async def test_garbage_on_the_port_ends_that_connection_alone(
         assert await cache.get("before") == b"v"
 
 
-async def test_a_client_that_hangs_up_in_mid_batch(own_cluster: ClusterProcesses) -> None:
+async def test_a_client_that_hangs_up_in_mid_batch(own_cluster: ProcessCluster) -> None:
     """The process is killed while its batches are on their way. They keep the nodes busy beyond the test."""
     program = (
         "import grpc, sys\n"
@@ -287,7 +289,7 @@ def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_replay_while_a_node_is_killed(own_cluster: ClusterProcesses, tmp_path: Path) -> None:
+def test_replay_while_a_node_is_killed(own_cluster: ProcessCluster, tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     random = Random(3)
     log.write_text("".join(f"{int(random.paretovariate(0.9)) % 2_000},100\n" for _ in range(12_000)))
@@ -319,7 +321,7 @@ def invoke(*arguments: str) -> Result:
 
 
 @pytest.mark.usefixtures("patient_connections")
-def test_commands(shared_cluster: ClusterProcesses) -> None:
+def test_commands(shared_cluster: ProcessCluster) -> None:
     target = ("--target", shared_cluster.nodes[0].address)
     assert invoke("set", "cli:a", "hello", "--ttl", "60", *target).stdout.startswith("stored on 2 nodes")
     assert invoke("get", "cli:a", *target).stdout == "hello"
@@ -374,7 +376,7 @@ def test_commands(shared_cluster: ClusterProcesses) -> None:
 )
 @pytest.mark.usefixtures("patient_connections")
 def test_failing_commands(
-    shared_cluster: ClusterProcesses, tmp_path: Path, arguments: list[str], code: int, words: str
+    shared_cluster: ProcessCluster, tmp_path: Path, arguments: list[str], code: int, words: str
 ) -> None:
     log = tmp_path / "log.csv"
     log.write_text("a\n")
@@ -403,7 +405,7 @@ def test_a_node_that_cannot_start_says_why(arguments: list[str], code: int, word
     assert "Traceback" not in result.stderr
 
 
-def test_a_port_that_is_taken_is_an_error(shared_cluster: ClusterProcesses) -> None:
+def test_a_port_that_is_taken_is_an_error(shared_cluster: ProcessCluster) -> None:
     result = cli("serve", "--listen", shared_cluster.nodes[0].address)
     assert result.returncode == 1
     assert "Address already in use" in result.stderr
@@ -411,7 +413,7 @@ def test_a_port_that_is_taken_is_an_error(shared_cluster: ClusterProcesses) -> N
 
 
 def test_a_second_cluster_on_the_same_ports_does_not_pass_for_the_first(
-    shared_cluster: ClusterProcesses,
+    shared_cluster: ProcessCluster,
 ) -> None:
     port = shared_cluster.nodes[0].address.rpartition(":")[2]
     result = cli("cluster", "--nodes", "1", "--base-port", port)
@@ -419,7 +421,7 @@ def test_a_second_cluster_on_the_same_ports_does_not_pass_for_the_first(
     assert "Address already in use" in result.stderr
 
 
-def test_binary_values_go_through_pipes_unchanged(shared_cluster: ClusterProcesses) -> None:
+def test_binary_values_go_through_pipes_unchanged(shared_cluster: ProcessCluster) -> None:
     target = ("--target", shared_cluster.nodes[0].address)
     command = [sys.executable, "-m", "cacheservice"]
     value = bytes(range(256))

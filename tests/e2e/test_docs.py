@@ -18,8 +18,9 @@ import yaml
 from cacheservice import SyncClient
 from cacheservice.cli.main import app
 from cacheservice.server.config import Settings
+from cacheservice.testing import free_port
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.documents import PORTS, ROOT, Block, Reader, blocks_of
-from tests.e2e.processes import DEADLINE_SECONDS, free_port
 
 PAGES = [
     *(
@@ -115,7 +116,7 @@ def test_commands_exist(page: Path) -> None:
         for name in re.findall(r"\bmake ([a-z][a-z-]+)", command):
             assert name in TARGETS, command
         for name in re.findall(r"(?:python -m benchmarks |make bench NAME=)(\w+)", command):
-            assert list(ROOT.glob(f"benchmarks/*/{name}.py")), command
+            assert [*ROOT.glob(f"benchmarks/*/{name}.py"), *ROOT.glob(f"tests/*/measure_{name}.py")], command
         for name in re.findall(r"kubectl apply -k (\S+)", command):
             assert (ROOT / name / "kustomization.yaml").exists(), command
         for name, test in re.findall(r"pytest \"?(tests/[\w/.]+)(?:::(\w+))?", command):
@@ -153,6 +154,6 @@ def test_names_stand_in_the_files_that_are_said_to_have_them(page: Path) -> None
 
 def test_the_function_in_go_is_the_one_that_is_tested() -> None:
     document = (ROOT / "docs" / "leases-in-other-languages.md").read_text()
-    code = (ROOT / "tests" / "integration" / "go_client" / "get_or_load.go").read_text()
+    code = (ROOT / "tests" / "e2e" / "go_client" / "get_or_load.go").read_text()
     assert document.count("```go\n") == 1
     assert f"```go\n{code}```\n" in document

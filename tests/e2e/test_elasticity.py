@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import signal
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
@@ -17,16 +16,17 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.ring import Ring, RingMember
+from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.v1.cache_pb2 import InvalidateTagRequest, InvalidateTagResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import ClusterProcesses, NodeProcess, PatientCluster, wait_until
+from tests.e2e.processes import patient_cluster, read_via, stored_versions
 
 TIMEOUT = 5.0
 WORKERS = 4
 KEYS_A_WORKER = 50
 COPIES = 2
 
-StartCluster = Callable[..., ClusterProcesses]
+StartCluster = Callable[..., ProcessCluster]
 
 
 @pytest.fixture
@@ -34,8 +34,8 @@ def start_cluster(tmp_path: Path) -> Iterator[StartCluster]:
     """Starts so many nodes, with these flags; they end with the test."""
     with ExitStack() as stack:
 
-        def start(count: int, *flags: str, kind: StartCluster = PatientCluster) -> ClusterProcesses:
-            cluster = kind(tmp_path, count, *flags)
+        def start(count: int, *flags: str, patient: bool = True) -> ProcessCluster:
+            cluster = patient_cluster(tmp_path, count, *flags) if patient else ProcessCluster(count, *flags)
             stack.callback(cluster.kill)
             return cluster
 
@@ -134,7 +134,7 @@ def drain(node: NodeProcess) -> int:
 
 def all_owners_have(nodes: Iterable[NodeProcess], keys: Sequence[str]) -> bool:
     """Whether the owners of each key have the same version of it in their stores."""
-    held = {node.node_id: node.held(keys) for node in nodes}
+    held = {node.node_id: stored_versions(node, keys) for node in nodes}
     ring = Ring(map(RingMember, held))
     versions = [{held[owner].get(key) for owner in ring.owners(key, COPIES)} for key in keys]
     return all(len(found) == 1 and None not in found for found in versions)
@@ -160,7 +160,7 @@ async def test_a_rolling_restart_is_not_noticed(start_cluster: StartCluster) -> 
         for node in list(cluster.nodes):
             drain(node)
             cluster.add(node.node_id)
-        cluster.wait_whole()
+        cluster.wait_converged()
 
     await load.during(restart_each)
     await load.check([node.address for node in cluster.running])
@@ -176,7 +176,7 @@ async def test_a_rolling_change_of_what_decides_places_is_not_noticed(start_clus
         for node in list(cluster.nodes):
             drain(node)
             cluster.add(node.node_id, "--replication-factor", "3", "--vnodes", "64")
-        cluster.wait_whole()
+        cluster.wait_converged()
 
     await load.during(change_each)
     await load.check([node.address for node in cluster.running])
@@ -193,10 +193,10 @@ async def test_growing_and_shrinking_is_not_noticed(start_cluster: StartCluster)
     def grow_and_shrink() -> None:
         cluster.add("n4")
         cluster.add("n5")
-        cluster.wait_whole()
+        cluster.wait_converged()
         drain(cluster["n4"])
         drain(cluster["n5"])
-        cluster.wait_whole()
+        cluster.wait_converged()
 
     await load.during(grow_and_shrink)
     await load.check([node.address for node in cluster.running])
@@ -212,7 +212,7 @@ async def test_a_killed_node_is_not_missed_and_gets_its_entries_back(start_clust
         rest = {node.node_id for node in cluster.running}
         wait_until(lambda: all(node.in_ring() == rest for node in cluster.running), "n2 is known to be dead")
         cluster.add("n2")
-        cluster.wait_whole()
+        cluster.wait_converged()
 
     await load.during(kill_and_restart)
     assert set(load.acknowledged) == set(load.keys)
@@ -226,7 +226,7 @@ async def test_whoever_has_stopped_leaves_each_entry_on_both_its_owners(start_cl
     cluster = start_cluster(5)
     keys = [f"key:{number}" for number in range(1_000)]
     await fill(cluster.addresses, keys)
-    assert cluster["n1"].held(keys)
+    assert stored_versions(cluster["n1"], keys)
     drain(cluster["n1"])
     assert all_owners_have(cluster.running, keys)
 
@@ -235,29 +235,29 @@ async def test_what_a_drained_node_alone_held_is_still_there(start_cluster: Star
     cluster = start_cluster(3, "--replication-factor", "1")
     keys = [f"key:{number}" for number in range(300)]
     await fill(cluster.addresses, keys)
-    held = cluster["n2"].held(keys)
+    held = stored_versions(cluster["n2"], keys)
     assert drain(cluster["n2"]) == len(held) > 0
     for node in cluster.running:
-        assert list(node.found(keys)) == keys
+        assert list(read_via(node, keys)) == keys
 
 
 @pytest.mark.slow
 async def test_an_invalidated_tag_is_gone_everywhere_even_where_it_could_not_be_told(
     start_cluster: StartCluster,
 ) -> None:
-    cluster = start_cluster(5, kind=ClusterProcesses)  # One of them has to notice that it stood still.
+    cluster = start_cluster(5, patient=False)  # One of them has to notice that it stood still.
     keys = [f"key:{number}" for number in range(100)]
     first, stopped, *_ = cluster.nodes
     await fill(cluster.addresses, keys, "one")
     done = invalidate_tag(first, "one")
     assert (done.removed, list(done.unreachable)) == (len(keys), [])
-    assert [node.found(keys) for node in cluster.nodes] == [{}] * 5
+    assert [read_via(node, keys) for node in cluster.nodes] == [{}] * 5
 
     await fill(cluster.addresses, keys, "two")
-    stopped.signal(signal.SIGSTOP)
+    stopped.pause()
     done = invalidate_tag(first, "two")
     ring = Ring(RingMember(node.node_id) for node in cluster.nodes)
     owned_by_others = [key for key in keys if ring.owners(key, 1) != (stopped.node_id,)]
     assert (done.removed, list(done.unreachable)) == (len(owned_by_others), [stopped.node_id])
-    stopped.signal(signal.SIGCONT)
-    assert [node.found(keys) for node in (stopped, *cluster.nodes)] == [{}] * 6
+    stopped.resume()
+    assert [read_via(node, keys) for node in (stopped, *cluster.nodes)] == [{}] * 6

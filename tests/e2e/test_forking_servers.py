@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cacheservice import SyncClient
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 from tests.e2e.test_sync_client import run
 
 THREADS_AT_A_FORK = """
@@ -63,14 +63,14 @@ atexit.register(may_save.set)
 """
 
 
-def test_threads_begin_with_the_first_call_and_end_before_a_fork(shared_cluster: ClusterProcesses) -> None:
+def test_threads_begin_with_the_first_call_and_end_before_a_fork(shared_cluster: ProcessCluster) -> None:
     pytest.importorskip("django")
     pytest.importorskip("dogpile.cache")
     ended = run(THREADS_AT_A_FORK, *shared_cluster.addresses)
     assert (ended.stdout, ended.stderr) == ("[1]\n", "")
 
 
-def test_only_the_parent_writes_an_open_queue_when_it_ends(shared_cluster: ClusterProcesses) -> None:
+def test_only_the_parent_writes_an_open_queue_when_it_ends(shared_cluster: ProcessCluster) -> None:
     ended = run(UNCLOSED_QUEUE, *shared_cluster.addresses)
     assert (ended.stdout, ended.stderr) == ("unclosed:a\nunclosed:b\n", "")
 

@@ -15,12 +15,14 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import LoadFailed
+from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import DeleteRequest, GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2 import Topology
 from tests.e2e.go_program import BUILD_SECONDS, EXAMPLE, built, run
 from tests.e2e.origin import Origin, load_from
-from tests.e2e.processes import DEADLINE_SECONDS, ClusterProcesses, PatientCluster, wait_until
+from tests.e2e.processes import patient_cluster
 
 KEY = "go:greeting"
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * BUILD_SECONDS)]
@@ -35,7 +37,7 @@ def program(tool: Callable[[str], str], tmp_path_factory: pytest.TempPathFactory
     return built(tmp_path_factory.mktemp("go") / "go_client", tools.pop())
 
 
-def test_a_go_program_uses_the_cluster(program: Path, shared_cluster: ClusterProcesses) -> None:
+def test_a_go_program_uses_the_cluster(program: Path, shared_cluster: ProcessCluster) -> None:
     topology = shared_cluster.nodes[0].topology()
     owner, *others = _nodes_of(KEY, topology)
     address = {member.node_id: member.address for member in topology.members}
@@ -89,13 +91,13 @@ class GoCaller:
 
 
 @pytest.fixture
-async def cache(shared_cluster: ClusterProcesses) -> AsyncIterator[Client]:
+async def cache(shared_cluster: ProcessCluster) -> AsyncIterator[Client]:
     async with Client(shared_cluster.addresses, timeout=10) as cache:
         yield cache
         await cache.invalidate_prefix("go:")
 
 
-async def one_waits(cluster: ClusterProcesses) -> None:
+async def one_waits(cluster: ProcessCluster) -> None:
     """Until a caller waits for what another one loads."""
 
     def waits() -> bool:
@@ -106,7 +108,7 @@ async def one_waits(cluster: ClusterProcesses) -> None:
 
 @pytest.mark.parametrize("node", [0, 1, 2])
 async def test_a_python_caller_waits_for_what_a_go_caller_loads(
-    program: Path, shared_cluster: ClusterProcesses, cache: Client, node: int
+    program: Path, shared_cluster: ProcessCluster, cache: Client, node: int
 ) -> None:
     origin = Origin()
     async with origin.listening() as port:
@@ -124,7 +126,7 @@ async def test_a_python_caller_waits_for_what_a_go_caller_loads(
 
 @pytest.mark.parametrize("node", [0, 1, 2])
 async def test_a_go_caller_waits_for_what_a_python_caller_loads(
-    program: Path, shared_cluster: ClusterProcesses, cache: Client, node: int
+    program: Path, shared_cluster: ProcessCluster, cache: Client, node: int
 ) -> None:
     origin = Origin()
     async with origin.listening() as port:
@@ -139,7 +141,7 @@ async def test_a_go_caller_waits_for_what_a_python_caller_loads(
 
 
 async def test_a_load_that_fails_in_one_language_is_told_in_the_other(
-    program: Path, shared_cluster: ClusterProcesses, cache: Client
+    program: Path, shared_cluster: ProcessCluster, cache: Client
 ) -> None:
     origin = Origin()
     origin.answer = "!no database"
@@ -167,7 +169,7 @@ async def test_a_load_that_fails_in_one_language_is_told_in_the_other(
 
 
 async def test_that_there_is_no_value_is_known_in_both_languages(
-    program: Path, shared_cluster: ClusterProcesses, cache: Client
+    program: Path, shared_cluster: ProcessCluster, cache: Client
 ) -> None:
     origin = Origin()
     origin.answer = ""
@@ -187,7 +189,7 @@ async def test_that_there_is_no_value_is_known_in_both_languages(
 
 
 async def test_a_go_caller_has_the_stale_value_and_loads_it_anew_beside(
-    program: Path, shared_cluster: ClusterProcesses, cache: Client
+    program: Path, shared_cluster: ProcessCluster, cache: Client
 ) -> None:
     await cache.set("go:g", b"old", ttl=0.001, stale=600)
     async with asyncio.timeout(DEADLINE_SECONDS):
@@ -206,7 +208,7 @@ async def test_a_go_caller_has_the_stale_value_and_loads_it_anew_beside(
 
 
 async def test_a_go_caller_goes_on_with_the_old_value_when_its_load_fails(
-    program: Path, shared_cluster: ClusterProcesses, cache: Client
+    program: Path, shared_cluster: ProcessCluster, cache: Client
 ) -> None:
     origin = Origin()
     origin.may_answer.set()
@@ -222,14 +224,14 @@ async def test_a_go_caller_goes_on_with_the_old_value_when_its_load_fails(
 
 
 @pytest.fixture
-def five_nodes(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    cluster = PatientCluster(tmp_path, 5)
+def five_nodes(tmp_path: Path) -> Iterator[ProcessCluster]:
+    cluster = patient_cluster(tmp_path, 5)
     yield cluster
     cluster.kill()
 
 
 def test_a_load_in_go_does_not_notice_that_a_node_is_killed_and_started_anew(
-    program: Path, five_nodes: ClusterProcesses
+    program: Path, five_nodes: ProcessCluster
 ) -> None:
     """The program tries the next node when one is UNAVAILABLE, and nothing else."""
     with subprocess.Popen(
@@ -247,7 +249,7 @@ def test_a_load_in_go_does_not_notice_that_a_node_is_killed_and_started_anew(
             rest = {node.node_id for node in five_nodes.running}
             wait_until(lambda: all(node.in_ring() == rest for node in five_nodes.running), "n2 is dead")
             five_nodes.add("n2")
-            five_nodes.wait_whole()
+            five_nodes.wait_converged()
             operations += [load.stdout.readline() for _ in range(4)]
             output, _ = load.communicate("\n", timeout=DEADLINE_SECONDS)
         finally:
@@ -273,7 +275,7 @@ def test_the_example_in_go_passes_its_own_tests(example: Path) -> None:
 
 
 def test_the_example_in_go_notices_nothing_of_a_node_that_is_killed(
-    example: Path, five_nodes: ClusterProcesses
+    example: Path, five_nodes: ProcessCluster
 ) -> None:
     with subprocess.Popen(
         [str(example), five_nodes.addresses[0], "50", "6"], stdout=subprocess.PIPE, text=True

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-import signal
 from pathlib import Path
 
 from cacheservice import Client
 from cacheservice.client.batching.hedging import MAX_SAVED, SHARE
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 
 KEYS = [str(number) for number in range(round(2 * MAX_SAVED / SHARE))]
 
 
 async def test_the_other_owner_answers_for_one_that_is_held_up(tmp_path: Path) -> None:
-    processes = ClusterProcesses(tmp_path, 3)
+    processes = ProcessCluster(3, folder=tmp_path)
     try:
         async with Client(processes.addresses, timeout=600, hedged_reads=True) as cache:
             await cache.set_many(dict.fromkeys(KEYS, b"v"))
             for key in KEYS:
                 assert await cache.get(key) == b"v"
             owned = [key for key in KEYS[:100] if (await cache.lookup(key)).served_by == "n2"]
-            processes["n2"].signal(signal.SIGSTOP)
+            processes["n2"].pause()
             for key in owned[: int(MAX_SAVED / 2)]:
                 assert await cache.get(key) == b"v"
-            processes["n2"].signal(signal.SIGCONT)
+            processes["n2"].resume()
     finally:
         processes.kill()

@@ -14,7 +14,8 @@ import pytest
 
 from cacheservice.client import SyncClient
 from cacheservice.errors import NotOnDisk
-from tests.e2e.processes import NodeProcess, PatientCluster, wait_until
+from cacheservice.testing import NodeProcess, wait_until
+from tests.e2e.processes import patient_cluster
 
 
 def test_a_cluster_whose_nodes_and_one_volume_are_lost_has_everything(tmp_path: Path) -> None:
@@ -22,7 +23,7 @@ def test_a_cluster_whose_nodes_and_one_volume_are_lost_has_everything(tmp_path: 
     flags = ("--data-dir", str(tmp_path / "data"), "--journal", "write")
     for name in ("first", "second"):
         (tmp_path / name).mkdir()
-    cluster = PatientCluster(tmp_path / "first", 3, *flags)
+    cluster = patient_cluster(tmp_path / "first", 3, *flags)
     try:
         with SyncClient(cluster.addresses, timeout=30) as client:
             client.set_many(dict.fromkeys(values, b"old"))
@@ -31,7 +32,7 @@ def test_a_cluster_whose_nodes_and_one_volume_are_lost_has_everything(tmp_path: 
     finally:
         cluster.kill()
     shutil.rmtree(tmp_path / "data" / "n2")
-    cluster = PatientCluster(tmp_path / "second", 3, *flags)
+    cluster = patient_cluster(tmp_path / "second", 3, *flags)
     try:
         with SyncClient(cluster.addresses, timeout=30) as client:
             found = client.get_many(list(values))

@@ -20,9 +20,10 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
+from cacheservice.testing import NodeProcess, free_port, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e import doomed_node
 from tests.e2e.doomed_node import JOURNAL, SNAPSHOT, UNFINISHED
-from tests.e2e.processes import DEADLINE_SECONDS, NodeProcess, free_port, wait_until
 
 MODES = ("none", "second", "write")
 WRITERS_OF_A_MODE = 3

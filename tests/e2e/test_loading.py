@@ -16,9 +16,10 @@ import pytest_asyncio
 from cacheservice.client import Client
 from cacheservice.client.connection import Routing
 from cacheservice.ring import Ring, RingMember
+from cacheservice.testing import NodeProcess, ProcessCluster
 from tests.e2e.loading_client import CALLERS, TIMEOUT, Order
 from tests.e2e.origin import Origin
-from tests.e2e.processes import ClusterProcesses, NodeProcess
+from tests.e2e.processes import read_via
 
 PROCESSES = 20
 ALL = PROCESSES * CALLERS
@@ -89,13 +90,13 @@ async def origin() -> Origin:
 
 
 @pytest.fixture
-def cluster(own_cluster: ClusterProcesses) -> Iterator[ClusterProcesses]:
+def cluster(own_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     yield own_cluster
     # Those that are left would try to hand their entries over to the one that is dead.
     own_cluster.kill()
 
 
-def owner_of(key: str, cluster: ClusterProcesses) -> NodeProcess:
+def owner_of(key: str, cluster: ProcessCluster) -> NodeProcess:
     """The node that gives the lease of the key."""
     [owner] = Ring(RingMember(node.node_id) for node in cluster.nodes).owners(key, 1)
     return cluster[owner]
@@ -103,7 +104,7 @@ def owner_of(key: str, cluster: ClusterProcesses) -> NodeProcess:
 
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
 async def test_a_missing_value_is_loaded_once_by_all_processes(
-    shared_cluster: ClusterProcesses, callers: Callers, origin: Origin, routing: Routing
+    shared_cluster: ProcessCluster, callers: Callers, origin: Origin, routing: Routing
 ) -> None:
     key = f"loading:{routing}"
     targets = shared_cluster.addresses if routing == "direct" else shared_cluster.addresses[:1]
@@ -117,7 +118,7 @@ async def test_a_missing_value_is_loaded_once_by_all_processes(
 
 
 async def test_when_the_owner_dies_during_the_load_one_more_loads_and_nobody_hangs(
-    cluster: ClusterProcesses, callers: Callers, origin: Origin
+    cluster: ProcessCluster, callers: Callers, origin: Origin
 ) -> None:
     async with callers.connected(origin, cluster.addresses):
         outcomes = callers.want("user:1")
@@ -134,7 +135,7 @@ async def test_when_the_owner_dies_during_the_load_one_more_loads_and_nobody_han
 
 @pytest.mark.parametrize("loads", [1, 2])
 async def test_what_was_loaded_with_the_lease_of_a_dead_owner_does_not_replace_what_is_newer(
-    cluster: ClusterProcesses, callers: Callers, origin: Origin, loads: int
+    cluster: ProcessCluster, callers: Callers, origin: Origin, loads: int
 ) -> None:
     """The newer value is written at once, or when others load as well."""
     async with (
@@ -153,6 +154,6 @@ async def test_what_was_loaded_with_the_lease_of_a_dead_owner_does_not_replace_w
         assert await callers.want("user:1") == {"newer": ALL}
     assert origin.loads <= 2
     for node in cluster.running:
-        found_there = node.found(["user:1"])["user:1"]
+        found_there = read_via(node, ["user:1"])["user:1"]
         assert isinstance(found_there, tuple)
         assert found_there[1] == b"newer"

@@ -18,7 +18,8 @@ import pytest
 from cacheservice import Client, JsonCodec, NearCache, SyncClient
 from cacheservice.client.sync import lone_reads
 from cacheservice.client.sync.lone_reads import FIRST_READS, LoneReads
-from tests.e2e.processes import DEADLINE_SECONDS, ClusterProcesses, wait_until
+from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 
 KEYS = [f"lone:{number}" for number in range(50)]
 TIMEOUT = 30
@@ -26,7 +27,7 @@ TIMEOUT = 30
 
 
 @pytest.fixture
-def cache(shared_cluster: ClusterProcesses) -> Iterator[SyncClient]:
+def cache(shared_cluster: ProcessCluster) -> Iterator[SyncClient]:
     with SyncClient(shared_cluster.addresses, timeout=TIMEOUT) as client:
         client.set_many({key: key.encode() for key in KEYS}, ttl=600)
         yield client
@@ -85,7 +86,7 @@ def test_values_that_cannot_be_decoded_are_missing(cache: SyncClient) -> None:
     ids=lambda options: next(iter(options)),
 )
 def test_what_reads_need_more_is_left_to_the_client(
-    shared_cluster: ClusterProcesses, options: dict[str, Any]
+    shared_cluster: ProcessCluster, options: dict[str, Any]
 ) -> None:
     with SyncClient(shared_cluster.addresses, timeout=10, **options) as cache:
         for _ in range(3 * FIRST_READS):
@@ -105,12 +106,12 @@ def test_threads_get_their_own_answers(cache: SyncClient) -> None:
 
 
 @pytest.mark.slow
-def test_nodes_that_die_or_hang_fail_no_read(impatient_cluster: ClusterProcesses) -> None:
+def test_nodes_that_die_or_hang_fail_no_read(impatient_cluster: ProcessCluster) -> None:
     with SyncClient(impatient_cluster.addresses, timeout=6) as cache:
         cache.set_many({key: key.encode() for key in KEYS}, ttl=600)
         connected(cache)
         assert len(cache.get_many(KEYS)) == len(KEYS)
-        impatient_cluster.nodes[1].signal(signal.SIGSTOP)
+        impatient_cluster.nodes[1].pause()
         began = time.monotonic()
         assert len(cache.get_many(KEYS)) == len(KEYS)
         assert time.monotonic() - began < 6

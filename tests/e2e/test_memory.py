@@ -19,9 +19,10 @@ from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.stream import Stream
+from cacheservice.testing import NodeProcess
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import PATIENT, NodeProcess
+from tests.e2e.processes import PATIENT
 from tests.grpcio import from_rpc_error
 from tests.unit.rpc.both_ends import Heard
 

@@ -15,7 +15,7 @@ import pytest
 from cacheservice.client import Client, NearCache, SyncClient
 from cacheservice.client.near_cache.watch import LIVE_SECONDS
 from cacheservice.errors import CacheServiceError
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 
 NAMES = ("n1", "n2", "n3")
 KEYS = [f"near:{number}" for number in range(60)]
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    made = ClusterProcesses(tmp_path, len(NAMES))
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    made = ProcessCluster(len(NAMES), folder=tmp_path)
     yield made
     made.stop()
 
@@ -88,7 +88,7 @@ class Values:
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 async def test_nothing_old_is_served_when_a_node_fails(
-    cluster: ClusterProcesses,
+    cluster: ProcessCluster,
     stack: AsyncExitStack,
     routing: Literal["direct", "proxy"],
     fault: signal.Signals,
@@ -104,7 +104,7 @@ async def test_nothing_old_is_served_when_a_node_fails(
     cluster["n2"].signal(fault)
     await values.go_on(2 * LIVE_SECONDS)
     if fault == signal.SIGSTOP:
-        cluster["n2"].signal(signal.SIGCONT)
+        cluster["n2"].resume()
     else:
         cluster["n2"].process.wait()
     await values.go_on(LIVE_SECONDS)
@@ -112,7 +112,7 @@ async def test_nothing_old_is_served_when_a_node_fails(
 
 
 async def test_nothing_old_is_served_after_the_reader_itself_stood_still(
-    cluster: ClusterProcesses, stack: AsyncExitStack
+    cluster: ProcessCluster, stack: AsyncExitStack
 ) -> None:
     """What its streams have for it then begins with what happened first."""
     reader = await stack.enter_async_context(Client(cluster.addresses, timeout=5, near_cache=NearCache()))

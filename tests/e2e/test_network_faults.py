@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import signal
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -15,10 +14,12 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.ring import Ring, RingMember
+from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import InvalidatePrefixRequest, InvalidatePrefixResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.network import NodesOnHosts, require_privileges
-from tests.e2e.processes import DEADLINE_SECONDS, NodeProcess, wait_until
+from tests.e2e.processes import read_via, stored_versions
 
 TIMEOUT = 5.0
 COPIES = 2
@@ -89,8 +90,8 @@ def latest(*writers: Writer) -> Versions:
 def all_agree(nodes: Sequence[NodeProcess], keys: Sequence[str], expected: Versions) -> bool:
     """Whether every node finds just that of the keys, and all owners of each have it in their stores."""
     ring = Ring(RingMember(node.node_id) for node in nodes)
-    held = {node.node_id: node.held(keys) for node in nodes}
-    return all(node.found(keys) == expected for node in nodes) and all(
+    held = {node.node_id: stored_versions(node, keys) for node in nodes}
+    return all(read_via(node, keys) == expected for node in nodes) and all(
         held[owner].get(key) == version
         for key, (version, _) in expected.items()
         for owner in ring.owners(key, COPIES)
@@ -125,7 +126,7 @@ def test_a_parted_network_makes_two_clusters_that_become_one_again(nodes: NodesO
     two, three = {"n1", "n2"}, {"n3", "n4", "n5"}
     wait_until(lambda: nodes.views() == [two, two, three, three, three], "two clusters")
     nodes.network.heal()
-    nodes.wait_whole()
+    nodes.wait_converged()
 
 
 @pytest.mark.slow
@@ -134,28 +135,28 @@ def test_who_does_not_hear_one_other_hears_of_it_by_way_of_the_rest(nodes: Nodes
     nodes.network.deafen(1, 2)
     stay_whole(nodes, 35)
     nodes.network.heal()
-    nodes.wait_whole()
+    nodes.wait_converged()
 
 
 @pytest.mark.slow
 def test_a_process_that_stands_still_for_three_seconds_is_forgiven(nodes: NodesOnHosts) -> None:
-    nodes.nodes[2].signal(signal.SIGSTOP)
+    nodes.nodes[2].pause()
     stay_whole(nodes, 3)
-    nodes.nodes[2].signal(signal.SIGCONT)
+    nodes.nodes[2].resume()
     stay_whole(nodes, 5)
-    nodes.wait_whole()
+    nodes.wait_converged()
 
 
 @pytest.mark.slow
 def test_a_process_that_stands_still_for_a_minute_is_dead_and_comes_back(nodes: NodesOnHosts) -> None:
     stopped, *others = nodes.nodes[2], *nodes.nodes[:2], *nodes.nodes[3:]
-    stopped.signal(signal.SIGSTOP)
+    stopped.pause()
     started = time.monotonic()
     rest = {node.node_id for node in others}
     wait_until(lambda: all(node.in_ring() == rest for node in others), "the rest agree")
     time.sleep(max(0, started + 60 - time.monotonic()))
-    stopped.signal(signal.SIGCONT)
-    nodes.wait_whole()
+    stopped.resume()
+    nodes.wait_converged()
     assert "-> dead" not in stopped.log.read_text(), "it blames the others for the time it missed"
 
 
@@ -164,7 +165,7 @@ def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None
     nodes.network.lose(20)
     stay_whole(nodes, 60)
     nodes.network.heal()
-    nodes.wait_whole()
+    nodes.wait_converged()
 
 
 @pytest.mark.slow
@@ -216,7 +217,7 @@ async def test_with_min_members_the_smaller_side_of_a_parted_network_only_reads(
         for key, found in before.acknowledged.items()
         if {"n1", "n2"} & set(ring.owners(key, COPIES))
     }
-    assert [node.found(keys) for node in small] == [held_there] * 2
+    assert [read_via(node, keys) for node in small] == [held_there] * 2
     during = Writer("during", large, keys)
     await during.write()
     assert during.failures() == []

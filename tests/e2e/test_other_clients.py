@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cacheservice import SyncClient
+from cacheservice.testing import ProcessCluster
 from cacheservice.v1 import cache_pb2 as pb
-from tests.e2e.processes import ClusterProcesses
 from tests.e2e.test_ts_client import ROOT, run
 
 KEY, VALUE = "other-clients:user", "Ada"
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
-def address(shared_cluster: ClusterProcesses) -> str:
+def address(shared_cluster: ProcessCluster) -> str:
     """That of a node in a cluster that has the key."""
     with SyncClient(shared_cluster.addresses[0], timeout=30) as cache:
         cache.set(KEY, VALUE.encode())

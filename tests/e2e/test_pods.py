@@ -9,10 +9,11 @@ import pytest
 
 from cacheservice.address import join_address
 from cacheservice.client import Client
+from cacheservice.testing import wait_until
 from tests.e2e.deploy.rendering import Tool, charted, with_prefix
 from tests.e2e.full_caches import TIMEOUT_SECONDS, update_full_pods
 from tests.e2e.pods import Kubernetes
-from tests.e2e.processes import wait_until
+from tests.e2e.processes import read_via, stored_versions
 from tests.e2e.test_elasticity import COPIES, Load, fill
 from tests.e2e.test_memory import write_at_a_time
 
@@ -80,7 +81,7 @@ async def test_installations_do_not_mix_though_one_gets_an_address_of_the_other(
     await load.during(take_over)
     await load.check(shop.addresses)
     for pod in blog.pods.values():
-        assert pod.found(load.keys) == {}
+        assert read_via(pod, load.keys) == {}
 
 
 @pytest.mark.slow
@@ -128,8 +129,8 @@ async def test_each_name_prefix_makes_one_cluster(kubernetes: Kubernetes, tool: 
     for pods in (blue, green):
         pods.wait_ready()
     await fill(blue.addresses[:1], ["key"])
-    assert all("key" in pod.found(["key"]) for pod in blue.pods.values())
-    assert not any(pod.found(["key"]) for pod in green.pods.values())
+    assert all("key" in read_via(pod, ["key"]) for pod in blue.pods.values())
+    assert not any(read_via(pod, ["key"]) for pod in green.pods.values())
 
 
 @pytest.mark.slow
@@ -144,7 +145,7 @@ async def test_pods_with_both_families(tmp_path: Path, tool: Tool, ipv6: bool) -
             await fill([join_address(ip, 7700)], [ip])
         second = pods.create(1)
         pods.wait_ready()
-        wait_until(lambda: len(second.held(keys)) == 2, "the second pod has both entries")
+        wait_until(lambda: len(stored_versions(second, keys)) == 2, "the second pod has both entries")
 
 
 async def test_pods_with_ipv6_alone(tmp_path: Path, tool: Tool) -> None:
@@ -152,7 +153,7 @@ async def test_pods_with_ipv6_alone(tmp_path: Path, tool: Tool) -> None:
         pods = kubernetes.install(charted(tool))
         pods.wait_ready()
         await fill(pods.addresses[:1], ["key"])
-        assert all("key" in pod.found(["key"]) for pod in pods.pods.values())
+        assert all("key" in read_via(pod, ["key"]) for pod in pods.pods.values())
 
 
 @pytest.mark.slow

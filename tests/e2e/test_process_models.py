@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cacheservice import Client, SyncClient
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 from tests.e2e.test_sync_client import run
 from tests.unit.client.application import Application, application_fixture  # noqa: F401
 
@@ -231,7 +231,7 @@ print("done")
     [FORK_IN_A_LOADER, FORK_AMID_A_READ, FORK_BEHIND_PYTHONS_BACK, GEVENT, GEVENT_AND_ASYNCIO, LOOPS],
     ids=["fork", "fork amid a read", "fork behind Python's back", "gevent", "gevent and asyncio", "loops"],
 )
-def test_in_a_process_of_its_own(shared_cluster: ClusterProcesses, script: str) -> None:
+def test_in_a_process_of_its_own(shared_cluster: ProcessCluster, script: str) -> None:
     done = run(script, *shared_cluster.addresses)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr
 
@@ -239,7 +239,7 @@ def test_in_a_process_of_its_own(shared_cluster: ClusterProcesses, script: str) 
 @pytest.mark.parametrize(
     "interrupt", [FORK_AT_ANY_LINE, CALL_AT_ANY_LINE, LEAVE_AT_ANY_LINE], ids=["fork", "call", "leave"]
 )
-def test_a_call_may_be_interrupted_at_any_line(shared_cluster: ClusterProcesses, interrupt: str) -> None:
+def test_a_call_may_be_interrupted_at_any_line(shared_cluster: ProcessCluster, interrupt: str) -> None:
     done = run(interrupt + AT_ANY_LINE, *shared_cluster.addresses)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr
 
@@ -272,7 +272,7 @@ def process(request: pytest.FixtureRequest, application: Application) -> None:
 
 
 @pytest.mark.usefixtures("process")
-def test_a_client_says_at_once_that_it_belongs_to_another_loop(shared_cluster: ClusterProcesses) -> None:
+def test_a_client_says_at_once_that_it_belongs_to_another_loop(shared_cluster: ProcessCluster) -> None:
     async def first(cache: Client) -> None:
         await all_calls(cache)
         await asyncio.to_thread(all_refuse, cache)
@@ -291,7 +291,7 @@ def test_a_client_says_at_once_that_it_belongs_to_another_loop(shared_cluster: C
 
 
 @pytest.mark.usefixtures("process")
-def test_a_client_begins_anew_after_its_loop_was_closed(shared_cluster: ClusterProcesses) -> None:
+def test_a_client_begins_anew_after_its_loop_was_closed(shared_cluster: ProcessCluster) -> None:
     """As that of a module does that is tested with an event loop for each test."""
     cache = Client(shared_cluster.addresses, timeout=10)
 
@@ -303,7 +303,7 @@ def test_a_client_begins_anew_after_its_loop_was_closed(shared_cluster: ClusterP
         asyncio.run(test())
 
 
-def test_each_loop_has_a_client_and_threads_share_one(shared_cluster: ClusterProcesses) -> None:
+def test_each_loop_has_a_client_and_threads_share_one(shared_cluster: ProcessCluster) -> None:
     async def with_its_own() -> None:
         async with Client(shared_cluster.addresses, timeout=10) as cache:
             await all_calls(cache)

@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
-import shutil
 import socket
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from threading import Thread
 
 import pytest
 
-from benchmarks.harness import servers as peer_servers
+from cacheservice.testing import wait_until
 from cacheservice.tools.traces.formats import read_trace
 from cacheservice.tools.traces.request import Request
-from tests.e2e.processes import wait_until
+from tests.e2e.importers.servers import MemcachedProcess, RedisProcess, ServerProcess
 
 VALUE = b'he"llo" "\\ \x00\xff\r\n\t\x07\x08" '
 LOCK = "\N{LOCK} 1"
 
 
-def server(name: str) -> str:
-    if shutil.which(name) is None:
-        pytest.skip(f"{name} is not installed")
-    return name
+@contextmanager
+def running(server: ServerProcess) -> Iterator[str]:
+    """Yields the server's address, and stops the server afterwards."""
+    try:
+        yield f"127.0.0.1:{server.port}"
+    finally:
+        server.stop()
 
 
 def told(requests: Iterator[Request]) -> list[tuple[str, int | None, float, str]]:
@@ -39,8 +42,7 @@ def told(requests: Iterator[Request]) -> list[tuple[str, int | None, float, str]
 
 def monitored(log: Path, commands: list[list[bytes]]) -> None:
     """Lets a Redis execute the commands, and log them."""
-    server("redis-server")
-    with peer_servers.redis() as address, log.open("wb") as output:
+    with running(RedisProcess(log.parent, "redis-server")) as address, log.open("wb") as output:
         port = address.rpartition(":")[2]
         monitor = subprocess.Popen(["redis-cli", "-p", port, "MONITOR"], stdout=output)
         wait_until(lambda: log.read_bytes() == b"OK\n", "MONITOR has begun")
@@ -153,9 +155,8 @@ class Watched:
 
 
 def test_memcached(tmp_path: Path) -> None:
-    server("memcached")
     log = tmp_path / "watch.log"
-    with peer_servers.memcached() as address:
+    with running(MemcachedProcess()) as address:
         watched = Watched(address, log)
         watched.execute(
             [
@@ -183,9 +184,8 @@ def test_memcached(tmp_path: Path) -> None:
 
 
 def test_what_stores_look_up_is_no_read_even_if_many_talk_at_a_time(tmp_path: Path) -> None:
-    server("memcached")
     log = tmp_path / "watch.log"
-    with peer_servers.memcached() as address:
+    with running(MemcachedProcess()) as address:
         watched = Watched(address, log)
         commands = [b"mg k%d s\r\n" % (number % 5) for number in range(300)]
         commands += [b"set k%d 0 0 1\r\nx\r\n" % (number % 5) for number in range(700)]

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from cacheservice.client import SyncClient
-from tests.e2e.processes import ClusterProcesses, NodeProcess, PatientCluster, free_port
+from cacheservice.testing import NodeProcess, ProcessCluster, free_port
+from tests.e2e.processes import patient_cluster
 from tests.unit.persistence.lives import contents, fill
 
 VALUES = {f"key:{number}": f"{number}".encode() * 200 for number in range(5_000)}
@@ -19,10 +20,10 @@ LEFT = {key: value for key, value in VALUES.items() if key != "key:0"}
 
 
 @contextmanager
-def started(folder: Path, *flags: str) -> Iterator[ClusterProcesses]:
+def started(folder: Path, *flags: str) -> Iterator[ProcessCluster]:
     """Three nodes, which are killed in the end."""
     folder.mkdir()
-    cluster = PatientCluster(folder, 3, *flags)
+    cluster = patient_cluster(folder, 3, *flags)
     try:
         yield cluster
     finally:

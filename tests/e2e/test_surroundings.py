@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 from tests.e2e.test_sync_client import run
 
 CONNECT = """
@@ -43,19 +43,19 @@ for key in ("exit:a", "exit:b"):
 @pytest.mark.parametrize("before", ["", CONNECT_AGAIN_AT_EXIT], ids=["closed", "connected"])
 @pytest.mark.parametrize("call", ["cache.set", "cache.write_behind(print).set"])
 def test_a_call_after_the_end_of_all_threads_is_refused(
-    shared_cluster: ClusterProcesses, before: str, call: str
+    shared_cluster: ProcessCluster, before: str, call: str
 ) -> None:
     done = run(f"{before}{CONNECT}call = {call}{IN_A_FINALIZER}", *shared_cluster.addresses)
     assert "Python is shutting down" in done.stdout, done.stderr
 
 
-def test_what_is_pending_can_be_written_at_exit(shared_cluster: ClusterProcesses) -> None:
+def test_what_is_pending_can_be_written_at_exit(shared_cluster: ProcessCluster) -> None:
     done = run(CONNECT + WRITE_AT_EXIT, *shared_cluster.addresses)
     assert (done.stdout, done.stderr) == ("exit:a\nexit:b\n", "")
 
 
 def test_proxies_for_the_web_are_not_used(
-    shared_cluster: ClusterProcesses, monkeypatch: pytest.MonkeyPatch
+    shared_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for case in (str.lower, str.upper):
         monkeypatch.delenv(case("no_proxy"), raising=False)

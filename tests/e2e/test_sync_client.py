@@ -21,11 +21,11 @@ from cacheservice import Client, SyncClient
 from cacheservice.client import Outcome
 from cacheservice.client.sync import forking
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
-from tests.e2e.processes import ClusterProcesses, wait_until
+from cacheservice.testing import ProcessCluster, wait_until
 
 
 @pytest.fixture
-def cache(shared_cluster: ClusterProcesses) -> Iterator[SyncClient]:
+def cache(shared_cluster: ProcessCluster) -> Iterator[SyncClient]:
     with SyncClient(shared_cluster.addresses, timeout=10) as client:
         yield client
 
@@ -81,7 +81,7 @@ def client_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "cacheservice"}
 
 
-def test_a_closed_client_connects_again(shared_cluster: ClusterProcesses) -> None:
+def test_a_closed_client_connects_again(shared_cluster: ProcessCluster) -> None:
     before = client_threads()
     cache = SyncClient(shared_cluster.addresses, timeout=10)
     for _ in range(3):
@@ -93,7 +93,7 @@ def test_a_closed_client_connects_again(shared_cluster: ClusterProcesses) -> Non
     assert client_threads() <= before
 
 
-def test_closing_waits_for_calls_in_flight(shared_cluster: ClusterProcesses) -> None:
+def test_closing_waits_for_calls_in_flight(shared_cluster: ProcessCluster) -> None:
     cache = SyncClient(shared_cluster.addresses, timeout=10)
     with ThreadPoolExecutor(16) as pool:
         calls = [pool.submit(cache.set, f"sync:{number}", b"v") for number in range(500)]
@@ -104,7 +104,7 @@ def test_closing_waits_for_calls_in_flight(shared_cluster: ClusterProcesses) -> 
     cache.close()
 
 
-def test_a_node_that_is_killed_fails_no_thread(own_cluster: ClusterProcesses) -> None:
+def test_a_node_that_is_killed_fails_no_thread(own_cluster: ProcessCluster) -> None:
     with SyncClient(own_cluster.addresses, timeout=10) as cache:
         killed = threading.Event()
 
@@ -183,7 +183,7 @@ print("done")
 
 
 @pytest.mark.parametrize("script", [FORKING, NEVER_CLOSED, PREFORK], ids=["fork", "exit", "pool"])
-def test_in_a_process_of_its_own(shared_cluster: ClusterProcesses, script: str) -> None:
+def test_in_a_process_of_its_own(shared_cluster: ProcessCluster, script: str) -> None:
     done = run(script, *shared_cluster.addresses)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr
     assert "Traceback" not in done.stderr
@@ -261,7 +261,7 @@ def test_a_call_that_cannot_begin_or_that_exits_ends_with_its_error(cache: SyncC
     assert cache.get("sync:nothing") is None
 
 
-def test_a_copy_connects_by_itself(cache: SyncClient, shared_cluster: ClusterProcesses) -> None:
+def test_a_copy_connects_by_itself(cache: SyncClient, shared_cluster: ProcessCluster) -> None:
     """As when a client is given to a process that multiprocessing spawns."""
     cache.set("sync:copy", b"1", ttl=60)
     for copied in (pickle.loads(pickle.dumps(cache)), deepcopy(cache)):
@@ -300,7 +300,7 @@ def test_nothing_is_left_of_a_client_that_is_opened_and_closed_again(cache: Sync
     assert [background() for background in kept[:2]] == [None, None]
 
 
-def test_a_client_that_is_dropped_ends_its_thread(shared_cluster: ClusterProcesses) -> None:
+def test_a_client_that_is_dropped_ends_its_thread(shared_cluster: ProcessCluster) -> None:
     before = client_threads()
     others = set(forking._connected)
     assert SyncClient(shared_cluster.addresses, timeout=10).get("sync:nothing") is None

@@ -20,8 +20,9 @@ from cacheservice.certificates import Tls
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.errors import Unavailable
+from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from tests.certificates import NAME, Authority, flags_of
-from tests.e2e.processes import ClusterProcesses, NodeProcess, PatientCluster, wait_until
+from tests.e2e.processes import patient_cluster
 from tests.e2e.test_lone_reads import TIMEOUT, connected, lone
 
 CLIENT = "client.test"
@@ -41,9 +42,9 @@ def tls(authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> Tls:
 
 
 @pytest.fixture(scope="module")
-def cluster(authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
+def cluster(authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     folder = tmp_path_factory.mktemp("cluster")
-    made = PatientCluster(folder, 3, tls=authority.issue(folder / "tls"))
+    made = patient_cluster(folder, 3, tls=authority.issue(folder / "tls"))
     yield made
     assert made.stop() == [0, 0, 0]
 
@@ -53,7 +54,7 @@ def cli(*arguments: str) -> Result:
 
 
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
-def test_entries_are_kept_on_two_nodes(cluster: ClusterProcesses, tls: Tls, routing: str) -> None:
+def test_entries_are_kept_on_two_nodes(cluster: ProcessCluster, tls: Tls, routing: str) -> None:
     values = {f"{routing}:{number}": str(number).encode() for number in range(200)}
     with SyncClient(cluster.addresses[0], routing=routing, tls=tls, timeout=10) as cache:  # type: ignore[arg-type]
         cache.set_many(values)
@@ -63,7 +64,7 @@ def test_entries_are_kept_on_two_nodes(cluster: ClusterProcesses, tls: Tls, rout
     assert served_by == {"n1", "n2", "n3"}
 
 
-def test_a_thread_that_is_alone_reads_by_itself(cluster: ClusterProcesses, tls: Tls) -> None:
+def test_a_thread_that_is_alone_reads_by_itself(cluster: ProcessCluster, tls: Tls) -> None:
     values = {f"lone:{number}": str(number).encode() for number in range(50)}
     with SyncClient(cluster.addresses, tls=tls, timeout=TIMEOUT) as cache:
         cache.set_many(values)
@@ -78,7 +79,7 @@ def replicas(cache: SyncClient, prefix: str) -> set[int]:
 
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
 def test_who_may_not_talk_to_a_node_is_told_why(
-    cluster: ClusterProcesses, tls: Tls, tmp_path: Path, routing: str
+    cluster: ProcessCluster, tls: Tls, tmp_path: Path, routing: str
 ) -> None:
     stranger = Authority().issue(tmp_path / "stranger", CLIENT)
     problems = {
@@ -95,7 +96,7 @@ def test_who_may_not_talk_to_a_node_is_told_why(
                     call()
 
 
-def test_the_log_says_who_was_refused_and_why(cluster: ClusterProcesses, tls: Tls, tmp_path: Path) -> None:
+def test_the_log_says_who_was_refused_and_why(cluster: ProcessCluster, tls: Tls, tmp_path: Path) -> None:
     node = cluster.nodes[0]
     stranger = Authority().issue(tmp_path / "stranger", CLIENT)
     problems = {
@@ -119,14 +120,14 @@ def has_logged(node: NodeProcess, line: str) -> bool:
     return line in node.log.read_text()
 
 
-def test_a_client_with_tls_is_told_that_a_node_has_none(shared_cluster: ClusterProcesses, tls: Tls) -> None:
+def test_a_client_with_tls_is_told_that_a_node_has_none(shared_cluster: ProcessCluster, tls: Tls) -> None:
     target = shared_cluster.addresses[0]
     with SyncClient(target, tls=tls, timeout=10) as cache, pytest.raises(Unavailable, match="not use TLS"):
         cache.get("k")
 
 
 def test_commands_take_the_files_as_flags_and_as_variables(
-    cluster: ClusterProcesses, tls: Tls, monkeypatch: pytest.MonkeyPatch
+    cluster: ProcessCluster, tls: Tls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = ("--target", cluster.addresses[0])
     done = cli("set", "cli:k", "value", *target, *flags_of(tls))
@@ -144,7 +145,7 @@ def test_commands_take_the_files_as_flags_and_as_variables(
         assert (done.exit_code, done.stderr) == (0, ""), command
 
 
-def test_commands_say_what_is_wrong_with_tls(cluster: ClusterProcesses, tls: Tls, tmp_path: Path) -> None:
+def test_commands_say_what_is_wrong_with_tls(cluster: ProcessCluster, tls: Tls, tmp_path: Path) -> None:
     target = ("--target", cluster.addresses[0])
     done = cli("get", "k", *target)
     assert done.exit_code == 1
@@ -163,7 +164,7 @@ def test_commands_say_what_is_wrong_with_tls(cluster: ClusterProcesses, tls: Tls
 
 
 def test_the_log_says_whether_tls_is_required(
-    cluster: ClusterProcesses, shared_cluster: ClusterProcesses
+    cluster: ProcessCluster, shared_cluster: ProcessCluster
 ) -> None:
     for nodes, words in ((cluster, "tls=required\n"), (shared_cluster, "tls=off\n")):
         for node in nodes.running:
@@ -171,7 +172,7 @@ def test_the_log_says_whether_tls_is_required(
             assert "no access_file: every caller may do everything" in node.log.read_text()
 
 
-def test_grpcurl_with_certificates(cluster: ClusterProcesses, tls: Tls, tool: Callable[[str], str]) -> None:
+def test_grpcurl_with_certificates(cluster: ProcessCluster, tls: Tls, tool: Callable[[str], str]) -> None:
     files = ["-cacert", tls.ca, "-cert", tls.cert, "-key", tls.key, "-servername", NAME]
     command = [tool("grpcurl"), *map(str, files), cluster.addresses[0], "list"]
     listed = subprocess.run(command, capture_output=True, check=True, text=True, timeout=60).stdout
@@ -194,7 +195,7 @@ def test_new_files_are_in_use_without_a_restart(tmp_path: Path) -> None:
     """All have certificates of another authority, from one moment to the next; then a node is killed."""
     authority = Authority()
     tls = authority.issue(tmp_path / "client", CLIENT)
-    cluster = PatientCluster(tmp_path, 3, tls=authority.issue(tmp_path / "nodes"))
+    cluster = patient_cluster(tmp_path, 3, tls=authority.issue(tmp_path / "nodes"))
     try:
         [first, second, third] = cluster.addresses
         with SyncClient([first, second], tls=tls, timeout=10) as cache:

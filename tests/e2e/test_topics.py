@@ -9,15 +9,15 @@ from collections.abc import Callable
 
 from cacheservice import Client, TopicMessage
 from cacheservice.errors import CacheServiceError
+from cacheservice.testing import ProcessCluster
 from tests.e2e.grpcurl import PACKAGE, Grpcurl, encoded
-from tests.e2e.processes import ClusterProcesses
 
 TOPICS = [f"topic:{number}" for number in range(12)]
 """Enough for each node to own some."""
 DEADLINE_SECONDS = 30
 
 
-async def test_a_killed_node_costs_messages_but_never_silently(own_cluster: ClusterProcesses) -> None:
+async def test_a_killed_node_costs_messages_but_never_silently(own_cluster: ProcessCluster) -> None:
     sent: dict[str, list[int]] = {topic: [] for topic in TOPICS}
     had: dict[str, list[int | None]] = {topic: [] for topic in TOPICS}
     """The numbers that came, and None for a gap."""
@@ -70,7 +70,7 @@ async def test_a_killed_node_costs_messages_but_never_silently(own_cluster: Clus
 
 
 def test_a_shell_can_publish_and_subscribe(
-    shared_cluster: ClusterProcesses, tool: Callable[[str], str]
+    shared_cluster: ProcessCluster, tool: Callable[[str], str]
 ) -> None:
     program, (one, other, _) = tool("grpcurl"), shared_cluster.addresses
     subscribe = [program, "-plaintext", "-d", '{"topic": "shell"}', one, f"{PACKAGE}.TopicService/Subscribe"]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 from tests.programs import installed
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,7 +48,7 @@ def run(folder: Path, *command: str) -> str:
     return done.stdout
 
 
-def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_cluster: ClusterProcesses) -> None:
+def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_cluster: ProcessCluster) -> None:
     address = shared_cluster.addresses[0]
     folder = build(f"{OPTIONS},forceLong=bigint")
     written = json.loads(run(folder, "node", "client.js", address))
@@ -59,7 +59,7 @@ def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_clust
 
 
 def test_without_the_option_no_answer_can_be_read(
-    build: Callable[[str], Path], shared_cluster: ClusterProcesses
+    build: Callable[[str], Path], shared_cluster: ProcessCluster
 ) -> None:
     """If this fails, ts-proto has a better default, and docs/api.md can do without the option."""
     command = ["node", "client.js", shared_cluster.addresses[0]]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.processes import ClusterProcesses
+from cacheservice.testing import ProcessCluster
 from tests.e2e.test_elasticity import Load, drain
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,21 +31,21 @@ def earlier(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, earlier: Path) -> Iterator[ClusterProcesses]:
-    cluster = ClusterProcesses(tmp_path, 3, source=earlier)
+def cluster(tmp_path: Path, earlier: Path) -> Iterator[ProcessCluster]:
+    cluster = ProcessCluster(3, source=earlier, folder=tmp_path)
     yield cluster
     cluster.stop()
 
 
 @pytest.mark.slow
-async def test_an_update_and_its_undoing_are_not_noticed(cluster: ClusterProcesses, earlier: Path) -> None:
+async def test_an_update_and_its_undoing_are_not_noticed(cluster: ProcessCluster, earlier: Path) -> None:
     load = Load(cluster.addresses)
 
     def replace(*, by: Path | None) -> None:
         for node in cluster.running:
             drain(node)
             cluster.add(node.node_id, source=by)
-        cluster.wait_whole()
+        cluster.wait_converged()
 
     def update_and_undo() -> None:
         replace(by=None)

@@ -13,7 +13,8 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.ring import Ring, RingMember
-from tests.e2e.processes import PATIENT, NodeProcess, free_port, wait_until
+from cacheservice.testing import NodeProcess, free_port, wait_until
+from tests.e2e.processes import PATIENT
 from tests.e2e.test_cluster import cli
 from tests.e2e.test_elasticity import Load
 
@@ -71,7 +72,7 @@ def start_hosts(tmp_path: Path) -> Iterator[StartHosts]:
         )
         for host in hosts:
             host.wait_ready()
-        wait_whole(hosts)
+        wait_converged(hosts)
         return hosts
 
     yield start
@@ -80,7 +81,7 @@ def start_hosts(tmp_path: Path) -> Iterator[StartHosts]:
             host.stop()
 
 
-def wait_whole(hosts: Sequence[Host]) -> None:
+def wait_converged(hosts: Sequence[Host]) -> None:
     everybody = {worker for host in hosts for worker in host.workers}
     for host in hosts:
         wait_until(lambda host=host: host.alive() == everybody, f"{host.node_id} sees all")  # type: ignore[misc]
@@ -134,7 +135,7 @@ async def test_a_killed_worker_is_started_anew_and_nothing_is_lost(start_hosts: 
     def kill_and_wait() -> None:
         os.kill(first.pids(victim)[0], signal.SIGKILL)
         wait_until(lambda: first.is_ready(victim, starts=2), f"{victim} is back")
-        wait_whole(hosts)
+        wait_converged(hosts)
 
     await load.during(kill_and_wait)
     await load.check([*first.addresses, *second.addresses])
@@ -207,5 +208,5 @@ def test_a_worker_that_is_told_to_stop_hands_over_and_comes_back(start_hosts: St
     victim = hosts[0].workers[0]
     os.kill(hosts[0].pids(victim)[0], signal.SIGTERM)
     wait_until(lambda: hosts[0].is_ready(victim, starts=2), f"{victim} is back")
-    wait_whole(hosts)
+    wait_converged(hosts)
     assert "-> dead" not in hosts[1].log.read_text()

@@ -17,6 +17,7 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import Outcome, SyncClient
 from cacheservice.clock import SystemClock
+from cacheservice.testing import ProcessCluster
 from cacheservice.tools.backups import (
     BackupPage,
     BackupReader,
@@ -28,19 +29,19 @@ from cacheservice.tools.backups import (
 from cacheservice.tools.importers.packing import packed_hash
 from cacheservice.v1 import cache_pb2 as pb
 from tests.e2e.patient_node import NO_DEATHS
-from tests.e2e.processes import ClusterProcesses, PatientCluster
+from tests.e2e.processes import patient_cluster, stored_versions
 from tests.resource_limits import limited
 
 VALUES = {f"key:{number}": b"%d" % number for number in range(2_500)}
 ENTRIES = len(VALUES) + 6
 
 
-def invoke(*arguments: object, cluster: ClusterProcesses | None = None, stdin: bytes = b"") -> Result:
+def invoke(*arguments: object, cluster: ProcessCluster | None = None, stdin: bytes = b"") -> Result:
     target = ["--target", cluster.nodes[0].address] if cluster else []
     return CliRunner().invoke(app, [*map(str, arguments), *target], stdin, catch_exceptions=False)
 
 
-def restored(path: Path, cluster: ClusterProcesses, *flags: str, code: int = 0) -> dict[str, Any]:
+def restored(path: Path, cluster: ProcessCluster, *flags: str, code: int = 0) -> dict[str, Any]:
     done = invoke("restore", path, "--json", *flags, cluster=cluster)
     assert done.exit_code == code, done.output
     figures: dict[str, Any] = json.loads(done.stdout)
@@ -64,7 +65,7 @@ def of_three(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Result]:
     path.parent.mkdir()
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(NO_DEATHS, "1")
-        cluster = PatientCluster(folder, 3)
+        cluster = patient_cluster(folder, 3)
     try:
         with SyncClient(cluster.addresses, timeout=30) as cache:
             cache.set_many(VALUES)
@@ -86,8 +87,8 @@ def of_three(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Result]:
 
 
 @pytest.fixture(scope="module")
-def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
-    cluster = PatientCluster(
+def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    cluster = patient_cluster(
         tmp_path_factory.mktemp("one"), 1, "--max-memory", "16MiB", "--max-value-bytes", "1MiB"
     )
     yield cluster
@@ -95,7 +96,7 @@ def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesse
 
 
 @pytest.fixture
-def cache(single: ClusterProcesses) -> Iterator[SyncClient]:
+def cache(single: ProcessCluster) -> Iterator[SyncClient]:
     with SyncClient(single.addresses, timeout=30) as client:
         client.delete_many([entry.key for entry in client.scan()])
         yield client
@@ -116,17 +117,17 @@ def assert_has_everything(cache: SyncClient) -> None:
 
 
 def test_three_nodes_go_into_one(
-    of_three: tuple[Path, Result], single: ClusterProcesses, cache: SyncClient
+    of_three: tuple[Path, Result], single: ProcessCluster, cache: SyncClient
 ) -> None:
     assert restored(of_three[0], single)["restored"] == ENTRIES
     assert_has_everything(cache)
 
 
 def test_three_nodes_go_into_two(of_three: tuple[Path, Result], tmp_path: Path) -> None:
-    cluster = PatientCluster(tmp_path, 2)
+    cluster = patient_cluster(tmp_path, 2)
     try:
         assert restored(of_three[0], cluster)["restored"] == ENTRIES
-        assert all(len(node.held(list(VALUES)[:1_000])) == 1_000 for node in cluster.nodes)
+        assert all(len(stored_versions(node, list(VALUES)[:1_000])) == 1_000 for node in cluster.nodes)
         with SyncClient(cluster.addresses, timeout=30) as cache:
             assert_has_everything(cache)
     finally:
@@ -144,7 +145,7 @@ def test_a_backup_without_a_node_fails_and_leaves_the_earlier_one(of_three: tupl
 
 
 def test_newer_values_are_replaced_only_on_request(
-    of_three: tuple[Path, Result], single: ClusterProcesses, cache: SyncClient
+    of_three: tuple[Path, Result], single: ProcessCluster, cache: SyncClient
 ) -> None:
     cache.set("user:1", b"Grace")
     cache.hash("cart").set({"pen": b"1"})
@@ -156,7 +157,7 @@ def test_newer_values_are_replaced_only_on_request(
     assert (cache.get("user:1"), cache.hash("cart").all()) == (b"Ada", {"pen": b"1"})
 
 
-def test_times_to_live_have_gone_on(single: ClusterProcesses, cache: SyncClient, tmp_path: Path) -> None:
+def test_times_to_live_have_gone_on(single: ProcessCluster, cache: SyncClient, tmp_path: Path) -> None:
     entries = [
         pb.EntryInfo(key="dead", value=b"1", ttl_seconds=900, stale_seconds=50),
         pb.EntryInfo(key="dead too", value=b"1", expired_seconds=500, stale_seconds=1_200),
@@ -175,7 +176,7 @@ def test_times_to_live_have_gone_on(single: ClusterProcesses, cache: SyncClient,
 
 
 def test_entries_that_a_smaller_cluster_lacks_are_counted(
-    single: ClusterProcesses, cache: SyncClient, tmp_path: Path
+    single: ProcessCluster, cache: SyncClient, tmp_path: Path
 ) -> None:
     path, value = tmp_path / "large", Random(1).randbytes(500_000)
     path.write_bytes(
@@ -189,7 +190,7 @@ def test_entries_that_a_smaller_cluster_lacks_are_counted(
 
 
 def test_a_backup_goes_through_pipes_and_a_cut_one_writes_nothing(
-    single: ClusterProcesses, cache: SyncClient
+    single: ProcessCluster, cache: SyncClient
 ) -> None:
     cache.set_many({"a:1": b"1", "b:1": b"1"})
     content = invoke("backup", "-", "--prefix", "a:", cluster=single).stdout_bytes
@@ -202,7 +203,7 @@ def test_a_backup_goes_through_pipes_and_a_cut_one_writes_nothing(
 
 
 def test_an_existing_file_is_replaced_only_on_request_by_a_complete_one(
-    single: ClusterProcesses, tmp_path: Path
+    single: ProcessCluster, tmp_path: Path
 ) -> None:
     (path := tmp_path / "shop").write_bytes(b"earlier")
     assert invoke("backup", path, cluster=single).exit_code == 2
@@ -228,7 +229,7 @@ def test_no_part_of_a_backup_and_no_changed_one_is_accepted() -> None:
 
 
 def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_nothing(
-    single: ClusterProcesses, cache: SyncClient, tmp_path: Path
+    single: ProcessCluster, cache: SyncClient, tmp_path: Path
 ) -> None:
     hashes = {"expired": [(b"old", b"1", 2_000)], "partly": [(b"old", b"1", 2_000), (b"kept", b"1", 0)]}
     entries = [

@@ -19,7 +19,7 @@ from typer.testing import CliRunner, Result
 
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
-from tests.e2e.processes import NodeProcess, wait_until
+from cacheservice.testing import NodeProcess, wait_until
 
 SHORT = ("--seconds", "0.5", "--warm-up", "0.1", "--keys", "500", "--callers", "8", "--timeout", "10")
 COLUMNS = ["operation", "count", "failed", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms"]

@@ -17,6 +17,7 @@ from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import Client, Outcome, SyncClient
+from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import ResumeFile
 from cacheservice.tools.importers.tally import KeyTally
@@ -24,17 +25,17 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
-from tests.e2e.processes import ClusterProcesses, PatientCluster, wait_until
+from tests.e2e.processes import patient_cluster
 
-Clusters = tuple[ClusterProcesses, ClusterProcesses]
+Clusters = tuple[ProcessCluster, ProcessCluster]
 Meddle = Callable[[], Awaitable[Any]]
 
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clusters]:
     """An old cluster of two nodes, and a new one, whose nodes have the same names."""
-    old = PatientCluster(tmp_path_factory.mktemp("old"), 2)
-    new = PatientCluster(tmp_path_factory.mktemp("new"), 2)
+    old = patient_cluster(tmp_path_factory.mktemp("old"), 2)
+    new = patient_cluster(tmp_path_factory.mktemp("new"), 2)
     yield old, new
     assert old.stop() + new.stop() == [0] * 4
 
@@ -150,7 +151,7 @@ def test_the_newer_entry_wins(old: SyncClient, new: SyncClient, flags: list[str]
 def test_the_newer_collection_wins(
     old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
 ) -> None:
-    def push(cluster: ClusterProcesses, key: str, element: bytes) -> None:
+    def push(cluster: ProcessCluster, key: str, element: bytes) -> None:
         with grpc.insecure_channel(cluster.addresses[0]) as channel:
             request = collections_pb2.ListPushRequest(key=key, elements=[element])
             CollectionServiceStub(channel).ListPush(request, timeout=10)
@@ -325,7 +326,7 @@ async def test_a_load_in_the_target_that_is_given_up_leaves_no_gap(
 def test_a_node_of_the_target_dies_meanwhile(old: SyncClient, flags: list[str], tmp_path: Path) -> None:
     keys = [f"item:{number}" for number in range(20_000)]
     old.set_many(dict.fromkeys(keys, b"v"))
-    target = PatientCluster(tmp_path, 3)
+    target = patient_cluster(tmp_path, 3)
     try:
         with SyncClient(target.addresses, timeout=10) as new:
             command = [sys.executable, "-m", "cacheservice", *flags[:3], "--to", ",".join(target.addresses)]
@@ -394,7 +395,7 @@ def test_without_a_node_there_is_none(flags: list[str], missing: int) -> None:
 
 def test_what_the_target_cannot_take_is_named(old: SyncClient, flags: list[str], tmp_path: Path) -> None:
     old.set_many({"small": b"v", "large": bytes(20_000)})
-    small = PatientCluster(tmp_path, 1, "--max-value-bytes", "10000")
+    small = patient_cluster(tmp_path, 1, "--max-value-bytes", "10000")
     try:
         done = CliRunner().invoke(app, [*flags[:3], "--to", small.addresses[0]])
         assert done.exit_code == 1
@@ -406,11 +407,11 @@ def test_what_the_target_cannot_take_is_named(old: SyncClient, flags: list[str],
 
 @pytest.mark.usefixtures("no_deaths")
 def test_a_source_that_lacks_a_node_is_no_success(flags: list[str], tmp_path: Path) -> None:
-    source = PatientCluster(tmp_path, 2)
+    source = patient_cluster(tmp_path, 2)
     try:
         with SyncClient(source.addresses, timeout=10) as cache:
             cache.set_many({f"item:{number}": b"v" for number in range(50)})
-        source.nodes[0].signal(signal.SIGSTOP)
+        source.nodes[0].pause()
         done = CliRunner().invoke(app, ["copy", "--from", source.nodes[1].address, *flags[3:]])
         assert done.exit_code == 1
         assert "n1 could not be reached" in done.stderr

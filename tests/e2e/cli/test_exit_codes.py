@@ -10,14 +10,14 @@ import pytest
 from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
+from cacheservice.testing import ProcessCluster
 from tests.documents import ROOT
-from tests.e2e.processes import ClusterProcesses
 from tests.e2e.test_docs import COMMANDS
 
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    cluster = ClusterProcesses(tmp_path_factory.mktemp("cli"), 1)
+    cluster = ProcessCluster(1, folder=tmp_path_factory.mktemp("cli"))
     yield ("--target", cluster.addresses[0])
     assert cluster.stop() == [0]
 
@@ -78,7 +78,7 @@ def test_without_a_node_there_is_none(command: list[str]) -> None:
 
 
 def test_nodes_that_refuse_give_their_reason_once(tmp_path: Path) -> None:
-    cluster = ClusterProcesses(tmp_path, 2)
+    cluster = ProcessCluster(2, folder=tmp_path)
     try:
         done = CliRunner().invoke(app, ["snapshot", "--target", cluster.addresses[0]])
     finally:

@@ -11,7 +11,8 @@ from typer.testing import CliRunner, Result
 
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
-from tests.e2e.processes import PatientCluster, wait_until
+from cacheservice.testing import wait_until
+from tests.e2e.processes import patient_cluster
 
 
 def cli(*arguments: str) -> Result:
@@ -21,7 +22,7 @@ def cli(*arguments: str) -> Result:
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
     """Two nodes, of which each is the primary of keys that are read often."""
-    cluster = PatientCluster(tmp_path_factory.mktemp("cli"), 2)
+    cluster = patient_cluster(tmp_path_factory.mktemp("cli"), 2)
     with SyncClient(cluster.addresses, timeout=10) as cache:
         for _ in range(400):
             cache.get_many([f"k{number}" for number in range(200)])

@@ -20,9 +20,10 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.contrib.django import CacheServiceCache
+from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.importers import conftest as of_importers
 from tests.e2e.importers.servers import COLLECTIONS, EXPIRES_MS, STRINGS, MemcachedProcess, RedisProcess, fill
-from tests.e2e.processes import NodeProcess, short_leases, wait_until
+from tests.e2e.processes import short_leases
 
 SAMPLE = Path(__file__).resolve().parents[1] / "importers" / "samples" / "valkey-9.1.rdb"
 

@@ -14,7 +14,7 @@ import pytest
 
 from cacheservice.cli.log import JsonFormatter, TextFormatter
 from cacheservice.rpc.methods import Methods
-from tests.e2e.processes import NodeProcess, wait_until
+from cacheservice.testing import NodeProcess, wait_until
 from tests.unit.server.serving import serving
 
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"

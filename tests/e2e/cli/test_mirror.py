@@ -17,8 +17,9 @@ from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
+from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.importers.servers import RedisProcess
-from tests.e2e.processes import NodeProcess, emptied_client, wait_until
+from tests.e2e.processes import emptied_client
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,8 @@ import pytest
 from cacheservice import Client
 from cacheservice.cli.log import MAX_WAITING_BYTES, BackgroundWriter
 from cacheservice.errors import CacheServiceError
-from tests.e2e.processes import DEADLINE_SECONDS, free_port, wait_until
+from cacheservice.testing import free_port, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 
 PORTS = 2
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,9 +14,10 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until
 from cacheservice.v1.cache_pb2 import GetRequest, ScanRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import ClusterProcesses, NodeProcess, PatientCluster, free_port, wait_until
+from tests.e2e.processes import patient_cluster
 
 
 def cli(*arguments: str) -> Result:
@@ -31,15 +31,15 @@ def figures_of(*arguments: str) -> dict[str, dict[str, int]]:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     """Two nodes, for tests that leave them as they were."""
-    made = PatientCluster(tmp_path_factory.mktemp("cli"), 2)
+    made = patient_cluster(tmp_path_factory.mktemp("cli"), 2)
     yield made
     assert made.stop() == [0, 0]
 
 
 @pytest.fixture
-def cache(cluster: ClusterProcesses) -> Iterator[SyncClient]:
+def cache(cluster: ProcessCluster) -> Iterator[SyncClient]:
     """A client of the two, empty nodes."""
     with SyncClient(cluster.addresses, timeout=10) as client:
         client.invalidate_prefix("cli:")
@@ -47,14 +47,14 @@ def cache(cluster: ClusterProcesses) -> Iterator[SyncClient]:
 
 
 @pytest.fixture
-def target(cluster: ClusterProcesses) -> tuple[str, str]:
+def target(cluster: ProcessCluster) -> tuple[str, str]:
     return ("--target", cluster.nodes[0].address)
 
 
 @pytest.fixture
-def own_cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
+def own_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """Two nodes, for a test that does them harm."""
-    made = PatientCluster(tmp_path, 2)
+    made = patient_cluster(tmp_path, 2)
     yield made
     made.kill()
 
@@ -144,7 +144,7 @@ def test_wrong_usage(target: tuple[str, str], arguments: list[str], code: int, w
 
 
 @pytest.mark.usefixtures("no_deaths")
-def test_a_node_that_cannot_be_reached_is_named_on_stderr(own_cluster: ClusterProcesses) -> None:
+def test_a_node_that_cannot_be_reached_is_named_on_stderr(own_cluster: ProcessCluster) -> None:
     victim, first = own_cluster.nodes
     target = ("--target", first.address)
     with SyncClient(first.address, timeout=10) as cache:
@@ -164,7 +164,7 @@ def test_a_node_that_cannot_be_reached_is_named_on_stderr(own_cluster: ClusterPr
     assert "n1 could not be reached" in flushed.stderr
 
 
-def test_drain_tells_what_became_of_the_entries(own_cluster: ClusterProcesses) -> None:
+def test_drain_tells_what_became_of_the_entries(own_cluster: ProcessCluster) -> None:
     first, leaving = own_cluster.nodes
     with SyncClient(own_cluster.addresses, timeout=10) as cache:
         cache.set_many({f"cli:{number}": b"v" for number in range(50)})
@@ -182,7 +182,7 @@ def test_drain_tells_what_became_of_the_entries(own_cluster: ClusterProcesses) -
         assert len(cache.get_many([f"cli:{number}" for number in range(50)])) == 50
 
 
-def test_a_drain_that_leaves_the_only_copies_behind_says_so(own_cluster: ClusterProcesses) -> None:
+def test_a_drain_that_leaves_the_only_copies_behind_says_so(own_cluster: ProcessCluster) -> None:
     first, last = own_cluster.nodes
     assert first.stop() == 0
     with SyncClient(last.address, timeout=10) as cache:
@@ -192,10 +192,10 @@ def test_a_drain_that_leaves_the_only_copies_behind_says_so(own_cluster: Cluster
 
 
 @pytest.mark.usefixtures("no_deaths")
-def test_an_answer_that_lacks_a_node_is_no_success(own_cluster: ClusterProcesses) -> None:
+def test_an_answer_that_lacks_a_node_is_no_success(own_cluster: ProcessCluster) -> None:
     """Neither of the commands, nor of a page that is to come within two seconds."""
     first, hung = own_cluster.nodes
-    hung.signal(signal.SIGSTOP)
+    hung.pause()
     with grpc.insecure_channel(first.address) as channel:
         page = CacheServiceStub(channel).Scan(ScanRequest(page_size=10), timeout=2)
     assert list(page.unreachable) == ["n2"]
@@ -212,7 +212,7 @@ def test_stats_tell_of_what_moves(cache: SyncClient, target: tuple[str, str]) ->
     assert "left_to_hand_off" in cli("stats", *target).stdout
 
 
-def test_stats_tell_what_the_cache_has_saved(own_cluster: ClusterProcesses) -> None:
+def test_stats_tell_what_the_cache_has_saved(own_cluster: ProcessCluster) -> None:
     """For the whole cluster, whichever node has the key. Nodes that had a load count only a sample."""
     target = "--target", own_cluster.nodes[0].address
     with grpc.insecure_channel(target[1], [("grpc.primary_user_agent", "billing")]) as channel:
@@ -264,7 +264,7 @@ def test_commands_work_through_a_port_forward(tmp_path: Path) -> None:
 
 
 def test_one_forwarded_port_is_enough_for_all_nodes(
-    cluster: ClusterProcesses, cache: SyncClient, monkeypatch: pytest.MonkeyPatch
+    cluster: ProcessCluster, cache: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The nodes reach each other at their addresses, and the commands do not."""
     cache.set("big:1", bytes(50_000))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import signal
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing
 from typing import Any
@@ -18,6 +17,7 @@ from cacheservice.cli.main import app
 from cacheservice.cli.stats import ClusterReport, page, reports
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.cluster.placement import ring_of
+from cacheservice.testing import ProcessCluster
 from cacheservice.v1.admin_pb2 import (
     HotKey,
     HotKeysResponse,
@@ -35,7 +35,7 @@ from cacheservice.v1.cluster_pb2 import (
     Member,
     Topology,
 )
-from tests.e2e.processes import ClusterProcesses, PatientCluster
+from tests.e2e.processes import patient_cluster
 
 MIB = 1024 * 1024
 
@@ -138,13 +138,13 @@ def test_it_lists_the_slowest_call_for_each_reason() -> None:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
-    made = PatientCluster(tmp_path_factory.mktemp("cli"), 2)
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    made = patient_cluster(tmp_path_factory.mktemp("cli"), 2)
     yield made
     made.stop()
 
 
-async def test_each_answer_is_that_of_its_node(cluster: ClusterProcesses) -> None:
+async def test_each_answer_is_that_of_its_node(cluster: ProcessCluster) -> None:
     seen = 0
     async with (
         asyncio.timeout(20),
@@ -157,7 +157,7 @@ async def test_each_answer_is_that_of_its_node(cluster: ClusterProcesses) -> Non
                 break
 
 
-async def test_big_keys_appear_once_they_are_found(cluster: ClusterProcesses) -> None:
+async def test_big_keys_appear_once_they_are_found(cluster: ProcessCluster) -> None:
     async with Client(cluster.nodes[0].address, timeout=20) as cache:
         await cache.set("large:1", bytes(500))
     async with aclosing(reports([cluster.nodes[0].address], interval=0.01, limit=1)) as told:
@@ -171,7 +171,7 @@ def cli(*arguments: str) -> Result:
 
 
 def test_it_ends_if_no_node_reports_at_first(
-    cluster: ClusterProcesses, monkeypatch: pytest.MonkeyPatch
+    cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As for an application, which may ask for the members, but not for their statistics."""
 
@@ -184,7 +184,7 @@ def test_it_ends_if_no_node_reports_at_first(
     assert done.stderr == "error: no node gave a result: only operators may call this\n"
 
 
-def test_it_goes_on_without_a_node_that_hangs(cluster: ClusterProcesses) -> None:
+def test_it_goes_on_without_a_node_that_hangs(cluster: ProcessCluster) -> None:
     first, second = cluster.nodes
     target = ("--target", first.address)
     with SyncClient(first.address, timeout=10) as cache:
@@ -196,8 +196,8 @@ def test_it_goes_on_without_a_node_that_hangs(cluster: ClusterProcesses) -> None
     for node_id in ("n1", "n2"):
         assert sum(line.startswith(f"{node_id} ") for line in done.stdout.splitlines()) == 2
     assert "user:1 " in done.stdout
-    second.signal(signal.SIGSTOP)
+    second.pause()
     done = cli("top", "--count", "1", *target)
-    second.signal(signal.SIGCONT)
+    second.resume()
     assert done.exit_code == 0
     assert "n2 did not answer: " in done.stdout

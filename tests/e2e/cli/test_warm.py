@@ -17,7 +17,7 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import JsonCodec, SyncClient
 from cacheservice.client.loading.warming import Warming
-from tests.e2e.processes import ClusterProcesses, wait_until
+from cacheservice.testing import ProcessCluster, wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
 LOADERS = """
@@ -56,7 +56,7 @@ number = 7
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    cluster = ClusterProcesses(tmp_path_factory.mktemp("cli"), 1)
+    cluster = ProcessCluster(1, folder=tmp_path_factory.mktemp("cli"))
     yield cluster.addresses[0]
     assert cluster.stop() == [0]
 

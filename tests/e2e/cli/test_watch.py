@@ -15,12 +15,14 @@ from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
-from tests.e2e.processes import DEADLINE_SECONDS, ClusterProcesses, PatientCluster
+from cacheservice.testing import ProcessCluster
+from cacheservice.testing.processes import DEADLINE_SECONDS
+from tests.e2e.processes import patient_cluster
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    made = PatientCluster(tmp_path, 2)
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    made = patient_cluster(tmp_path, 2)
     yield made
     made.stop()
 
@@ -40,7 +42,7 @@ def lines_of(target: str, *arguments: str) -> Iterator[str]:
                 process.kill()
 
 
-def test_watch_prints_what_happens_on_all_nodes(cluster: ClusterProcesses) -> None:
+def test_watch_prints_what_happens_on_all_nodes(cluster: ProcessCluster) -> None:
     address = cluster.nodes[0].address
     lines, plain = lines_of(address, "--json", "cli:"), lines_of(address, "cli:")
     gap: dict[str, Any] = json.loads(next(lines))

@@ -23,9 +23,9 @@ from urllib.request import Request, urlopen
 import pytest
 import yaml
 
+from cacheservice.testing import free_port, wait_until
 from tests.certificates import Authority
 from tests.e2e.deploy.rendering import Object
-from tests.e2e.processes import free_port, wait_until
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl")
 SECONDS = 240

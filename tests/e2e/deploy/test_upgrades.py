@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from cacheservice.testing import wait_until
 from tests.e2e.deploy.control_plane import SECONDS, ControlPlane, control_plane
 from tests.e2e.deploy.rendering import CHART, K8S, Object, Tool
-from tests.e2e.processes import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from cacheservice import SyncClient
+from cacheservice.testing import NodeProcess
 from tests.e2e.importers.servers import RedisProcess
-from tests.e2e.processes import NodeProcess, emptied_client
+from tests.e2e.processes import emptied_client
 
 
 @pytest.fixture

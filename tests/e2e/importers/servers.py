@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import redis
 
+from cacheservice.testing import free_port, wait_until
 from tests.e2e.importers.contents import Contents
-from tests.e2e.processes import free_port, wait_until
 
 STRINGS: dict[bytes, bytes] = {
     b"text": b"hello " * 100,

@@ -17,6 +17,7 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS
+from cacheservice.testing import NodeProcess
 from cacheservice.tools.importers.importer import Importer
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.packing import NAME_NOT_UTF8, NAME_SIZE, TOO_MANY, TOO_MANY_BYTES
@@ -27,7 +28,6 @@ from cacheservice.tools.importers.tally import KeyTally, Named
 from cacheservice.tools.importers.writer import EntryWriter
 from tests.e2e.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.e2e.importers.servers import RedisProcess
-from tests.e2e.processes import NodeProcess
 
 NUMBERS = [
     sign * 2**bits + by for bits in (0, 4, 7, 12, 15, 23, 31, 62) for sign in (1, -1) for by in (-1, 0)

@@ -17,13 +17,14 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import ManualClock, SystemClock
 from cacheservice.errors import LoadFailed, Unavailable
+from cacheservice.testing import NodeProcess, free_port, wait_until
 from cacheservice.tools.importers import importer as module
 from cacheservice.tools.importers.importer import BEING_LOADED, NOT_UTF8, Importer
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.tools.importers.tally import KeyTally, Named
 from cacheservice.tools.importers.writer import ABOVE_MESSAGE, EntryWriter
-from tests.e2e.processes import NodeProcess, free_port, short_leases, wait_until
+from tests.e2e.processes import short_leases
 
 MAX_VALUE_BYTES = 100_000
 
@@ -253,7 +254,7 @@ def test_a_node_that_pauses_costs_nothing(node: NodeProcess, cache: SyncClient) 
 
     def meanwhile() -> None:
         if not paused:
-            node.signal(signal.SIGSTOP)
+            node.pause()
             paused.append(Timer(1.5, node.signal, (signal.SIGCONT,)))
             paused[0].start()
 

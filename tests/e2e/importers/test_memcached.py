@@ -10,6 +10,7 @@ import pytest
 
 from cacheservice.address import split_address
 from cacheservice.clock import SystemClock
+from cacheservice.testing import free_port
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.memcached import (
     CLIENT_FLAGS,
@@ -21,7 +22,6 @@ from cacheservice.tools.importers.memcached import (
 from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.tools.importers.tally import KeyTally
 from tests.e2e.importers.servers import MemcachedProcess
-from tests.e2e.processes import free_port
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import signal
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -15,6 +14,8 @@ import redis
 
 from cacheservice import SyncClient
 from cacheservice.client import Client
+from cacheservice.testing import NodeProcess, free_port
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.mirror import Mirror
 from cacheservice.tools.importers.redis_connection import redis_client
@@ -22,7 +23,6 @@ from cacheservice.tools.importers.redis_stream import KeyChanges, RedisCommands,
 from cacheservice.tools.importers.source import SourceFailed, SourceRefused
 from tests.e2e.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.e2e.importers.servers import RedisProcess
-from tests.e2e.processes import DEADLINE_SECONDS, NodeProcess, free_port
 from tests.waiting import until
 
 MAX_VALUE_BYTES = 100_000
@@ -338,11 +338,11 @@ async def test_a_node_that_pauses_delays_changes(
 ) -> None:
     async with following(node, server) as followed:
         await followed.catch_up()
-        node.signal(signal.SIGSTOP)
+        node.pause()
         server.client.set("k", "v")
         await asyncio.sleep(1)
         assert (followed.mirror.lag_seconds or 0) > 0.9
-        node.signal(signal.SIGCONT)
+        node.resume()
         await followed.catch_up()
         assert cache.get("k") == b"v"
 

@@ -14,11 +14,11 @@ import pytest
 import redis
 from hiredis import pack_command
 
+from cacheservice.testing import wait_until
 from cacheservice.tools.importers.source import SourceFailed
 from tests.e2e.importers.contents import Contents, field_times, in_server, unpacked
 from tests.e2e.importers.servers import EXPIRES_MS, RedisProcess
 from tests.e2e.importers.test_rdb import NOW_MS, SAMPLES, WALL_MS, opened, read
-from tests.e2e.processes import wait_until
 
 COMMANDS = """
     SET s v; SET s 5 PXAT T; SET s v KEEPTTL; SET s v NX; SETEX s 9000 7; MSET s 1 s 2; SETNX s v; GETSET s 3;

@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from cacheservice.clock import SystemClock
+from cacheservice.testing import free_port, wait_until
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.packing import TOO_MANY_BYTES
 from cacheservice.tools.importers.redis_server import RedisSource
@@ -36,7 +37,6 @@ from tests.e2e.importers.servers import (
     RedisProcess,
     fill,
 )
-from tests.e2e.processes import free_port, wait_until
 
 
 def read(

@@ -28,11 +28,12 @@ from playwright.async_api import Page
 from cacheservice import SyncClient, Tls
 from cacheservice.certificates import Certificates
 from cacheservice.errors import PermissionDenied, Unavailable
+from cacheservice.testing import NodeProcess, free_port, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import NAME, Authority
 from tests.e2e.monitoring.drawing import drawn, lines_of
-from tests.e2e.processes import DEADLINE_SECONDS, NodeProcess, free_port, wait_until
 from tests.programs import installed
 
 pytestmark = pytest.mark.slow

@@ -19,8 +19,7 @@ from opentelemetry.util._once import Once
 
 from cacheservice.client import Client
 from cacheservice.otel import sdk
-from cacheservice.server.app import NodeServer
-from cacheservice.server.config import Settings
+from cacheservice.testing import LocalCluster
 
 DEADLINE_SECONDS = 20
 
@@ -98,11 +97,8 @@ def application_fixture(monkeypatch: pytest.MonkeyPatch) -> Application:
 
 @pytest.fixture(name="address")
 async def address_fixture(stack: AsyncExitStack) -> str:
-    node = NodeServer(Settings(listen="127.0.0.1:0", drain_seconds=0))
-    address = await node.start()
-    await node.join()
-    stack.push_async_callback(node.stop)
-    return address
+    cluster = await stack.enter_async_context(LocalCluster())
+    return cluster.addresses[0]
 
 
 @pytest.fixture(name="cache")

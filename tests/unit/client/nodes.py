@@ -13,14 +13,12 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.server.app import NodeServer
-from cacheservice.server.config import Settings
+from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import add_CacheServiceServicer_to_server
-from cacheservice.v1.cluster_pb2 import DescribeRequest
-from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub, add_ClusterServiceServicer_to_server
+from cacheservice.v1.cluster_pb2_grpc import add_ClusterServiceServicer_to_server
 from cacheservice.wire import to_status
 from tests.unit.client.scripted import Answer, Script, ScriptedNode, Teller
-from tests.unit.server.serving import OF_TESTS
 from tests.waiting import until
 
 
@@ -70,33 +68,12 @@ def connect_fixture(stack: AsyncExitStack) -> Connect:
 
 
 async def cluster(stack: AsyncExitStack, count: int, **settings: Any) -> list[NodeServer]:
-    servers: list[NodeServer] = []
-    seeds: tuple[str, ...] = ()
+    """Starts a cluster of n0, n1 and so on, which stops with the stack."""
+    local = await stack.enter_async_context(LocalCluster(0, **settings))
     for number in range(count):
-        server = NodeServer(Settings(**{**OF_TESTS, "node_id": f"n{number}", "seeds": seeds, **settings}))
-        address = await server.start()
-        stack.push_async_callback(server.stop)
-        await server.join()
-        seeds = seeds or (address,)
-        servers.append(server)
-    await agreed(servers)
-    await warmed(*servers)
-    return servers
-
-
-async def agreed(servers: Sequence[NodeServer]) -> None:
-    """Waits until each of the servers knows all of them."""
-    for server in servers:
-        async with grpc.aio.insecure_channel(address_of(server)) as channel, asyncio.timeout(20):
-            stub = ClusterServiceStub(channel)
-            while len((await stub.Describe(DescribeRequest())).topology.members) != len(servers):
-                await asyncio.sleep(0.01)
-
-
-async def warmed(*servers: NodeServer) -> None:
-    """Waits until each has got from the others what it owns. Earlier ones warm again when one joins."""
-    for server in reversed(servers):
-        await server.until_ready()
+        await local.add(f"n{number}")
+    await local.wait_converged()
+    return list(local.servers.values())
 
 
 def address_of(server: NodeServer) -> str:

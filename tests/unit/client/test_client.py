@@ -26,11 +26,11 @@ from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.server import Server
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer, add_CacheServiceServicer_to_server
 from cacheservice.wire import STATUS_DETAILS_KEY, to_status
 from tests.unit.client.conftest import DIRECT, PROXY, Connect, Start, Way, in_ways
-from tests.unit.server.serving import OF_TESTS
 
 pytest_generate_tests = in_ways(*DIRECT, *PROXY)
 
@@ -166,7 +166,7 @@ async def test_a_target_that_is_down_is_passed_over(start: Start, connect: Conne
 
 @pytest.mark.parametrize("way", DIRECT, indirect=True, ids=" over ".join)
 async def test_other_nodes_are_learnt_and_take_over(start: Start, connect: Connect, way: Way) -> None:
-    first = NodeServer(Settings(**OF_TESTS, **way.settings))
+    first = NodeServer(Settings(**TEST_SETTINGS, **way.settings))
     address = await first.start()
     await first.join()
     await start(node_id="n2", seeds=(address,))
@@ -183,7 +183,7 @@ async def test_other_nodes_are_learnt_and_take_over(start: Start, connect: Conne
 
 @pytest.mark.parametrize("way", DIRECT, indirect=True, ids=" over ".join)
 async def test_calls_of_their_own_learn_the_other_nodes_too(start: Start, connect: Connect, way: Way) -> None:
-    first = NodeServer(Settings(**OF_TESTS, **way.settings))
+    first = NodeServer(Settings(**TEST_SETTINGS, **way.settings))
     address = await first.start()
     await first.join()
     await start(node_id="n2", seeds=(address,))

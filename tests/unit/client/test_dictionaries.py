@@ -20,6 +20,7 @@ from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.shard.compression import MAX_NAMESPACES, learn_at_once
 from cacheservice.server.app import NodeServer
 from cacheservice.store import Dictionary, is_compressed, number_in
+from cacheservice.testing.relay import Relay
 from cacheservice.v1 import cache_pb2 as pb
 from tests.certificates import NAME, Authority, settings_of
 from tests.steady_time import SteadyTime
@@ -28,7 +29,6 @@ from tests.unit.client.nodes import Play, hits, play_fixture  # noqa: F401
 from tests.unit.client.scripted import Answer
 from tests.unit.frontends.grpc.test_exchange import exchange, reads
 from tests.unit.node.shard.test_compression import record
-from tests.unit.rpc.relay import Relay
 from tests.unit.server.auth.test_access import hashed
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
 from tests.waiting import until

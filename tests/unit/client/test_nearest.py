@@ -15,12 +15,10 @@ from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.app import NodeServer
-from cacheservice.server.config import Settings
+from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cluster_pb2
 from cacheservice.v1.admin_pb2 import StatsRequest
 from tests.unit.client.leaving import TIMES, pending, taken
-from tests.unit.client.nodes import warmed
-from tests.unit.server.serving import OF_TESTS
 
 ZONES = {"n1": "a", "n2": "b", "n3": "b"}
 RING = Ring([RingMember(name, zone) for name, zone in ZONES.items()])
@@ -33,16 +31,11 @@ Connect = Callable[..., Awaitable[Client]]
 
 @pytest.fixture
 async def servers(stack: AsyncExitStack) -> dict[str, NodeServer]:
-    nodes: dict[str, NodeServer] = {}
-    seeds: tuple[str, ...] = ()
+    cluster = await stack.enter_async_context(LocalCluster(0))
     for name, zone in ZONES.items():
-        nodes[name] = NodeServer(Settings(**{**OF_TESTS, "node_id": name, "seeds": seeds, "zone": zone}))
-        address = await nodes[name].start()
-        stack.push_async_callback(nodes[name].stop)
-        await nodes[name].join()
-        seeds = seeds or (address,)
-    await warmed(*nodes.values())
-    return nodes
+        await cluster.add(name, zone=zone)
+    await cluster.wait_converged()
+    return dict(cluster.servers)
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from cacheservice.contrib import shared_client
-from tests.e2e.processes import NodeProcess
+from cacheservice.testing import NodeProcess
 
 
 @pytest.fixture(scope="module", autouse=True)

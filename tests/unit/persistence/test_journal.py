@@ -25,9 +25,10 @@ from cacheservice.persistence.restorer import Restorer
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.server.from_settings import persistence_config
+from cacheservice.testing.local import TEST_SETTINGS
 from tests.resource_limits import limited
 from tests.unit.persistence.test_snapshots import snapshot
-from tests.unit.server.serving import OF_TESTS, address_of, started
+from tests.unit.server.serving import address_of, started
 from tests.waiting import until
 
 KEYS = [f"cart:{number}" for number in range(300)]
@@ -260,7 +261,7 @@ async def test_a_node_whose_journal_has_a_gap_lets_others_ahead_until_it_has_a_s
         restorer._found.close()
         return restorer.snapshot_ms
 
-    settings = Settings(**OF_TESTS)
+    settings = Settings(**TEST_SETTINGS)
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder, journal="write")
         with limited(resource.RLIMIT_FSIZE, 0):

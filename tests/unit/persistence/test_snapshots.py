@@ -22,10 +22,11 @@ from cacheservice.persistence.format import SnapshotReader
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1.admin_pb2 import HotKeysRequest, SnapshotRequest, SnapshotResponse
 from cacheservice.wire import from_call
 from tests.resource_limits import limited
-from tests.unit.server.serving import OF_TESTS, address_of, started
+from tests.unit.server.serving import address_of, started
 from tests.waiting import until
 
 KEYS = [f"schlüssel:{number}" for number in range(3_000)]
@@ -115,10 +116,10 @@ async def test_a_node_that_is_stopped_while_it_waits_for_a_later_snapshot_keeps_
     await use(tmp_path, fill, node_id="n2")
     before = files_in(tmp_path)
     async with AsyncExitStack() as stack:
-        ahead = NodeServer(Settings(**{**OF_TESTS, "node_id": "n2", "data_dir": tmp_path}))
+        ahead = NodeServer(Settings(**{**TEST_SETTINGS, "node_id": "n2", "data_dir": tmp_path}))
         seeds = (await ahead.start(),)
         stack.push_async_callback(ahead.stop)
-        waiting = NodeServer(Settings(**{**OF_TESTS, "data_dir": tmp_path, "seeds": seeds}))
+        waiting = NodeServer(Settings(**{**TEST_SETTINGS, "data_dir": tmp_path, "seeds": seeds}))
         await waiting.start()
         stack.push_async_callback(waiting.stop)
         joining = asyncio.create_task(waiting.join())

@@ -2,13 +2,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
+from typing import Any
 
 import grpc
 import pytest
 
-from cacheservice.server.app import NodeServer
-from cacheservice.server.config import Settings
-from tests.unit.server.serving import OF_TESTS
+from tests.unit.server.serving import address_of, started
 
 StartNode = Callable[..., Awaitable[grpc.aio.Channel]]
 
@@ -44,11 +43,8 @@ async def start_node() -> AsyncIterator[StartNode]:
     """Starts a real server in this process, with the given settings, and gives a channel to it."""
     async with AsyncExitStack() as stack:
 
-        async def start(**settings: object) -> grpc.aio.Channel:
-            server = NodeServer(Settings(**{**OF_TESTS, **settings}))
-            address = await server.start()
-            await server.join()
-            stack.push_async_callback(server.stop)
+        async def start(**settings: Any) -> grpc.aio.Channel:
+            address = address_of(await started(stack, **settings))
             options = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
             return await stack.enter_async_context(grpc.aio.insecure_channel(address, options=options))
 

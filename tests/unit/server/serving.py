@@ -1,8 +1,8 @@
-"""Methods served at a free port, and a channel of grpcio's to it; and whole nodes."""
+"""Shorthands for serving RPC methods, or whole nodes of a LocalCluster, on the test's event loop."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
@@ -11,19 +11,10 @@ import grpc
 from cacheservice.rpc.http2.server import Server
 from cacheservice.rpc.methods import Methods
 from cacheservice.server.app import NodeServer
-from cacheservice.server.config import Settings
+from cacheservice.testing import LocalCluster
 from tests.waiting import until
 
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
-OF_TESTS: Mapping[str, Any] = {
-    "node_id": "n1",
-    "listen": "127.0.0.1:0",
-    "drain_seconds": 0,
-    "default_timeout_seconds": 60,
-    "forward_timeout_seconds": 20,
-    "replication_timeout_seconds": 20,
-}
-"""Settings of nodes that wait for each other however busy the machine is."""
 
 
 @asynccontextmanager
@@ -39,32 +30,22 @@ async def serving(methods: Methods, **options: Any) -> AsyncIterator[grpc.aio.Ch
         await server.close()
 
 
-async def started(stack: AsyncExitStack, *siblings: str, **settings: Any) -> NodeServer:
-    """A node in this process that is ready, and stops with the stack."""
-    server = NodeServer(Settings(**{**OF_TESTS, **settings}), siblings)
-    await server.start()
-    await server.join()
-    await server.until_ready()
-    stack.push_async_callback(server.stop)
-    return server
+async def started(stack: AsyncExitStack, node_id: str = "n1", **settings: Any) -> NodeServer:
+    """Starts one node, which joins others only if the settings name `seeds`. It stops with the stack."""
+    cluster = await stack.enter_async_context(LocalCluster(0))
+    await cluster.add(node_id, **settings)
+    return cluster.servers[node_id]
 
 
 async def settled(*servers: NodeServer) -> None:
-    """Waits until each node has all in its ring, and none is warming. One is ready before the others know."""
-
-    def is_settled(server: NodeServer) -> bool:
-        view = server._node.peers.view
-        return len(view.ring.members) == len(servers) and view.before is None and not server._node.awaited()
-
-    await until(lambda: all(map(is_settled, servers)))
+    """Waits until nodes that were started one by one agree on the ring, and none is warming up."""
+    await until(lambda: all(server.has_stable_ring(len(servers)) for server in servers))
 
 
 async def two_settled(stack: AsyncExitStack, **settings: Any) -> list[NodeServer]:
-    """A cluster of n1 and n2."""
-    first = await started(stack, node_id="n1", **settings)
-    second = await started(stack, node_id="n2", seeds=(address_of(first),), **settings)
-    await settled(first, second)
-    return [first, second]
+    """Starts a cluster of n1 and n2, which stops with the stack."""
+    cluster = await stack.enter_async_context(LocalCluster(2, **settings))
+    return list(cluster.servers.values())
 
 
 async def channel_to(stack: AsyncExitStack, server: NodeServer) -> grpc.aio.Channel:

@@ -16,9 +16,9 @@ from cacheservice.frontends.grpc.health import Health
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.server.readiness import LIVENESS, READINESS, Readiness
+from cacheservice.testing import free_port
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import free_port
 from tests.unit.server.serving import address_of, started
 
 CACHE = "cacheservice.v1.CacheService"

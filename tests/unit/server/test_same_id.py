@@ -15,10 +15,11 @@ from cacheservice.errors import NotReady
 from cacheservice.membership.messages import SeedsResolved
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1.cache_pb2 import GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.grpcio import from_rpc_error
-from tests.unit.server.serving import OF_TESTS, address_of, settled, started
+from tests.unit.server.serving import address_of, settled, started
 
 ENTRIES = {f"k{number}": f"{number}".encode() for number in range(1_000)}
 
@@ -42,7 +43,7 @@ async def test_a_second_process_gives_way_each_time_and_changes_nothing(
     async with Client(seeds, timeout=20) as cache:
         await cache.set_many(ENTRIES)
         for _ in range(2):
-            second = NodeServer(Settings(**OF_TESTS, replication_factor=1, seeds=tuple(seeds)))
+            second = NodeServer(Settings(**TEST_SETTINGS, replication_factor=1, seeds=tuple(seeds)))
             await second.start()
             joining = asyncio.create_task(second.join())
             assert await second.name_taken == address_of(first)

@@ -18,10 +18,12 @@ from cacheservice.certificates import Certificates, Tls
 from cacheservice.client import Client
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
+from cacheservice.server.config import Settings
 from cacheservice.server.readiness import READINESS
+from cacheservice.testing import free_port
+from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1.cache_pb2 import GetRequest
 from tests.certificates import NAME, Authority, settings_of
-from tests.e2e.processes import free_port
 from tests.grpcio import open_channel
 from tests.unit.server.serving import address_of, started
 
@@ -41,7 +43,7 @@ def tls(authority: Authority, tmp_path: Path) -> Tls:
 
 @pytest.fixture
 def start(stack: AsyncExitStack, tls: Tls) -> Start:
-    return lambda *siblings, **settings: started(stack, *siblings, **{**settings_of(tls), **settings})
+    return lambda **settings: started(stack, **{**settings_of(tls), **settings})
 
 
 async def status(address: str, tls: Tls | None) -> int:
@@ -116,14 +118,18 @@ async def test_nodes_may_all_have_one_name_instead_of_their_addresses(
 
 @pytest.mark.parametrize("is_sibling", [False, True])
 async def test_nodes_are_found_by_names_that_their_certificates_have(
-    start: Start, authority: Authority, tmp_path: Path, is_sibling: bool
+    start: Start, stack: AsyncExitStack, authority: Authority, tmp_path: Path, is_sibling: bool
 ) -> None:
     """Not by the addresses behind the names, which the certificates have not."""
     files = settings_of(authority.issue(tmp_path / "named", "localhost"))
     first = await start(node_id="n1", listen="localhost:0", **files)
     at = f"localhost:{first.port}"
     siblings, seeds = ((at,), ()) if is_sibling else ((), (at,))
-    await start(*siblings, node_id="n2", listen="localhost:0", seeds=seeds, **files)
+    settings: dict[str, Any] = {**TEST_SETTINGS, **files, "node_id": "n2", "listen": "localhost:0"}
+    second = NodeServer(Settings(**settings, seeds=seeds), siblings)
+    await second.start()
+    stack.push_async_callback(second.stop)
+    await second.join()
     client = authority.issue(tmp_path / "client", "client")
     async with Client(at, tls=client, timeout=20) as cache:
         await replicated(cache, 2)

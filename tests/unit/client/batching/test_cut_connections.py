@@ -12,9 +12,9 @@ from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.connection import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
+from cacheservice.testing.relay import Relay
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Connect
-from tests.unit.rpc.relay import Relay
 
 NAME = "what-is-cut"
 Call = Callable[[Client], Awaitable[object]]

@@ -25,6 +25,7 @@ from cacheservice.errors import (
 from cacheservice.rpc.http2 import protocol
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.testing.relay import Relay
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cluster_pb2 import (
     MEMBER_STATE_ALIVE,
@@ -49,7 +50,6 @@ from tests.unit.client.nodes import (
     timeout_for,
 )
 from tests.unit.client.scripted import Answer, Script, ScriptedNode, Teller
-from tests.unit.rpc.relay import Relay
 from tests.waiting import until
 
 

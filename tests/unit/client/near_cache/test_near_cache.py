@@ -20,7 +20,6 @@ from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
-from tests.unit.client.nodes import warmed
 from tests.unit.server.serving import started
 
 NAMES = ("n1", "n2", "n3")
@@ -39,7 +38,8 @@ class Cluster:
         for name in names:
             seeds = tuple(f"127.0.0.1:{server.port}" for server in self.servers.values())
             self.servers[name] = await started(self._stack, node_id=name, seeds=seeds, zone=name)
-        await warmed(*self.servers.values())
+        for server in reversed(self.servers.values()):
+            await server.until_ready()
 
     def address(self, name: str) -> str:
         return f"127.0.0.1:{self.servers[name].port}"

@@ -23,12 +23,12 @@ from cacheservice.rpc.streams import Streams
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import Settings
+from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.wire import EXCHANGE, from_status
 from tests.grpcio import from_rpc_error
 from tests.unit.server.conftest import StartNode
-from tests.unit.server.serving import OF_TESTS
 from tests.unit.server.serving import serving as serving_methods
 
 MiB = 1024 * 1024
@@ -362,7 +362,7 @@ async def serving(
     if admission is None:
         admission = Admission(1_000)
         admission.is_open = True
-    settings, bounds = Settings(**OF_TESTS), Bounds(1 << 20, 2)
+    settings, bounds = Settings(**TEST_SETTINGS), Bounds(1 << 20, 2)
     shared: Any = buffers or MemoryBudget()
     exchange = Exchange(batches, admission, settings, bounds, lambda: 1, shared)  # type: ignore[arg-type]
     methods = Methods()

@@ -15,55 +15,31 @@ from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Ov
 from cacheservice.frontends.grpc.watch import HEARTBEAT_MS
 from cacheservice.node.shard import events as events_module
 from cacheservice.ring import Ring, RingMember
-from cacheservice.server.app import NodeServer
-from cacheservice.server.config import Settings
+from cacheservice.testing import LocalCluster
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.grpcio import from_rpc_error
-from tests.unit.server.serving import OF_TESTS
 
 DEADLINE_SECONDS = 20
 
 
 class Nodes:
-    """Real servers in this process, that can be started and stopped one by one."""
+    """A LocalCluster with a grpcio channel to each node."""
 
-    def __init__(self, stack: AsyncExitStack) -> None:
+    def __init__(self, stack: AsyncExitStack, cluster: LocalCluster) -> None:
         self._stack = stack
-        self.servers: dict[str, NodeServer] = {}
+        self.cluster = cluster
+        self.servers = cluster.servers
         self.channels: dict[str, grpc.aio.Channel] = {}
-        self._seeds: tuple[str, ...] = ()
 
     async def start(self, *node_ids: str) -> None:
         for node_id in node_ids:
-            settings = Settings(**{**OF_TESTS, "node_id": node_id, "seeds": self._seeds})
-            server = self.servers[node_id] = NodeServer(settings)
-            address = await server.start()
-            self._stack.push_async_callback(server.stop)
-            await server.join()
-            self._seeds = self._seeds or (address,)
+            address = await self.cluster.add(node_id)
             self.channels[node_id] = await self._stack.enter_async_context(grpc.aio.insecure_channel(address))
-        await self.agree()
-
-    async def stop(self, node_id: str) -> None:
-        await self.servers.pop(node_id).stop()
-        del self.channels[node_id]
-
-    async def agree(self) -> None:
-        """Until all see all that run as serving: while one warms, earlier owners get writes too."""
-        alive = cluster_pb2.MEMBER_STATE_ALIVE
-        serving = dict.fromkeys(self.channels, cluster_pb2.MEMBER_PHASE_SERVING)
-        async with asyncio.timeout(DEADLINE_SECONDS):
-            for channel in self.channels.values():
-                while True:
-                    described = await ClusterServiceStub(channel).Describe(cluster_pb2.DescribeRequest())
-                    found = {m.node_id: m.phase for m in described.topology.members if m.state == alive}
-                    if found == serving:
-                        break
-                    await asyncio.sleep(0.01)
+        await self.cluster.wait_converged()
 
     def cache(self, node_id: str) -> Any:
         return CacheServiceStub(self.channels[node_id])
@@ -123,7 +99,7 @@ class Watch:
 @pytest.fixture
 async def nodes() -> AsyncIterator[Nodes]:
     async with AsyncExitStack() as stack:
-        yield Nodes(stack)
+        yield Nodes(stack, await stack.enter_async_context(LocalCluster(0)))
 
 
 async def test_a_stream_begins_with_a_heartbeat_and_has_all_that_follows(nodes: Nodes) -> None:
@@ -211,8 +187,8 @@ async def test_nodes_that_come_and_go_are_followed(nodes: Nodes) -> None:
     changed = [message for message in watch.seen if message.node == "n1"][-1]
     assert changed.ring_epoch != before
     await watch.hears("n1", "n2", "n3")
-    await nodes.stop("n2")
-    await nodes.agree()
+    await nodes.cluster.remove("n2")
+    await nodes.cluster.wait_converged()
     epochs = {before, changed.ring_epoch, 0}
     await watch.until(lambda message: message.node == "n1" and message.ring_epoch not in epochs)
     start = len(watch.seen)

@@ -18,9 +18,9 @@ from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, END, UNAVAILABLE, 
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.http2.server import Server
 from cacheservice.rpc.http2.stream import Stream
+from cacheservice.testing.relay import Relay
 from tests.loop_time import let_pass
 from tests.unit.rpc.echo import MAX_MESSAGE_BYTES
-from tests.unit.rpc.relay import Relay
 from tests.waiting import until
 
 METHOD = "/test.Test/Ask"

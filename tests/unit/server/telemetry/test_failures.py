@@ -11,8 +11,8 @@ import trustme
 
 from cacheservice.certificates import expiry_of
 from cacheservice.server.app import NodeServer
+from cacheservice.testing import NodeProcess, free_port, wait_until
 from tests.certificates import NAME, Authority, put, settings_of
-from tests.e2e.processes import NodeProcess, free_port, wait_until
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import samples_of
 from tests.waiting import until

@@ -13,7 +13,7 @@ import pytest
 
 from cacheservice.server.telemetry import otlp
 from cacheservice.server.telemetry.otlp import exporter_of_environment
-from tests.e2e.processes import NodeProcess
+from cacheservice.testing import NodeProcess
 from tests.unit.server.serving import started
 from tests.unit.server.telemetry.collector import Collector, collector_fixture  # noqa: F401
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.tools.loadgen.plan import Plan, Share
 from cacheservice.tools.loadgen.report import Interval
 from cacheservice.tools.loadgen.worker import GO, STOP, Filling, Ready, work
-from tests.e2e.processes import NodeProcess, wait_until
 
 SECONDS = 30.0
 KEYS, WRITERS = 1_000, 4

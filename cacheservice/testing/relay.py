@@ -1,4 +1,4 @@
-"""A firewall or load balancer that can forget or cut its connections."""
+"""A TCP proxy that injects faults, for this project's tests and benchmarks. Not part of the public API."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 
 
 class Relay:
-    """Passes bytes on to a port. What was sent while it `swallows` is lost, and so is that connection."""
+    """Forwards TCP connections to a local port. One that sends while `swallows` is set goes silent."""
 
     def __init__(self, to: int) -> None:
         self.to = to
@@ -15,10 +15,10 @@ class Relay:
         self.port = 0
         self.connections = 0
         self.asked_bytes = self.answered_bytes = 0
-        """Number of bytes that have come back from the port."""
+        """Bytes sent by the clients, and by the server."""
         self.swallows = False
         self.cuts = 0
-        """How many connections it is yet to cut, each when the bytes `cuts_at` pass."""
+        """Number of connections still to close, each when its data contains `cuts_at`."""
         self.cuts_at = b""
         self._times_forgotten = 0
 
@@ -31,7 +31,7 @@ class Relay:
         return relay
 
     def forget(self) -> None:
-        """Lets the open connections swallow everything from now on. New ones work."""
+        """Drops all further data on open connections, like a firewall that lost its state. New ones work."""
         self._times_forgotten += 1
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

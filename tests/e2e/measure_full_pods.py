@@ -14,7 +14,6 @@ import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.harness.steady_load import print_table
 from tests.e2e.deploy.rendering import charted
 from tests.e2e.full_caches import update_full_pods
 from tests.e2e.pods import Kubernetes
@@ -53,12 +52,10 @@ def main() -> None:
     parser.add_argument("--source", type=Path)
     options = parser.parse_args()
     source = options.source.resolve() if options.source else None
-    print_table(
-        {
-            f"{size:,} bytes": asyncio.run(measure(size, options.memory, source))
-            for size in options.value_bytes
-        }
-    )
+    for size in options.value_bytes:
+        print(f"Values of {size:,} bytes")
+        for name, figure in asyncio.run(measure(size, options.memory, source)).items():
+            print(f"  {name:32}{figure:>10}")
 
 
 if __name__ == "__main__":

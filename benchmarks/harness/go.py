@@ -1,0 +1,25 @@
+"""Builds the Go programs that benchmarks use as load generators and as a reference server."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+REFERENCE_SERVER = ROOT / "tests" / "e2e" / "go_client"
+"""Sources of a program whose command `serve ADDRESS` runs a minimal cache on grpc-go."""
+
+
+def build_go(folder: Path, sources: Path, *packages: Path) -> Path:
+    """Builds `sources` in a new folder, with generated stubs and the `packages`. Returns the executable."""
+    shutil.copytree(sources, folder)
+    for package in packages:
+        shutil.copytree(package, folder / package.name)
+    protoc = (ROOT / ".venv-proto/bin/python", "-m", "grpc_tools.protoc", "-I", ROOT / "proto")
+    generate = (*protoc, "--go_out=.", "--go-grpc_out=.", *ROOT.glob("proto/cacheservice/v1/*.proto"))
+    environment = {**os.environ, "PATH": f"{ROOT / '.tools'}:{os.environ['PATH']}", "GOWORK": "off"}
+    for command in (generate, ("go", "build", "-buildvcs=false", "-o", "program")):
+        subprocess.run(command, cwd=folder, env=environment, check=True)
+    return folder / "program"

@@ -1,0 +1,13 @@
+"""Real cache clusters for tests: in the test's own process, or as separate processes. See docs/testing.md.
+
+The pytest fixtures are in `cacheservice.testing.fixtures`.
+"""
+
+try:
+    from cacheservice.testing.local import LocalCluster
+    from cacheservice.testing.processes import NodeProcess, ProcessCluster, free_port, wait_until
+except ModuleNotFoundError as error:
+    error.add_note("cacheservice.testing runs cache nodes: pip install 'cacheservice[server]'")
+    raise
+
+__all__ = ["LocalCluster", "NodeProcess", "ProcessCluster", "free_port", "wait_until"]

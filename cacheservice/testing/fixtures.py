@@ -1,0 +1,65 @@
+"""A pytest plugin whose fixtures give each test an empty cache. Enable it in the top-level conftest.py:
+
+    pytest_plugins = ["cacheservice.testing.fixtures"]
+
+It has no entry point on purpose: pytest would load it, and rewrite the assertions of this whole package, in
+every project that merely uses the client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+
+from cacheservice.client import Client, SyncClient
+from cacheservice.testing.local import LocalCluster
+
+try:
+    from pytest_asyncio import fixture as asyncio_fixture
+except ModuleNotFoundError:
+    from pytest import fixture as asyncio_fixture  # type: ignore[assignment]  # noqa: PT013
+
+_TIMEOUT_SECONDS = 30
+
+
+@pytest.fixture
+def cacheservice_settings() -> dict[str, Any]:
+    """Keyword arguments for the test's LocalCluster. Override this fixture to change them."""
+    return {}
+
+
+@pytest.fixture
+def cacheservice_cluster(cacheservice_settings: dict[str, Any]) -> Iterator[LocalCluster]:
+    """A new, empty LocalCluster that runs in a background thread until the test ends."""
+    with LocalCluster(**cacheservice_settings) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def sync_cache(cacheservice_cluster: LocalCluster) -> Iterator[SyncClient]:
+    """A SyncClient connected to the test's own empty cache."""
+    with SyncClient(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS) as client:
+        yield client
+
+
+@pytest.fixture
+def async_cache(request: pytest.FixtureRequest, cacheservice_cluster: LocalCluster) -> Client:  # noqa: ARG001
+    """A Client connected to the test's own empty cache, for tests run by pytest-asyncio or AnyIO."""
+    # Each of the two plugins has its own event loop, and the client must be closed on the test's loop.
+    runner = "anyio" if "anyio_backend" in request.fixturenames else "asyncio"
+    client: Client = request.getfixturevalue(f"_cacheservice_{runner}_client")
+    return client
+
+
+@asyncio_fixture
+async def _cacheservice_asyncio_client(cacheservice_cluster: LocalCluster) -> AsyncIterator[Client]:
+    async with Client(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS) as client:
+        yield client
+
+
+@pytest.fixture
+async def _cacheservice_anyio_client(cacheservice_cluster: LocalCluster) -> AsyncIterator[Client]:
+    async with Client(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS) as client:
+        yield client

@@ -1,0 +1,46 @@
+"""The pytest plugin, in a project that has none of this repository's configuration."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+TESTS = """
+import pytest
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+def test_sync(sync_cache):
+    assert sync_cache.incr("visits") == 1
+
+@pytest.mark.asyncio
+async def test_both_clients_share_a_cache(async_cache, sync_cache):
+    assert await async_cache.incr("visits") == 1
+    assert sync_cache.incr("visits") == 2
+
+@pytest.mark.anyio
+async def test_anyio(async_cache):
+    assert await async_cache.incr("visits") == 1
+
+@pytest.mark.parametrize("cacheservice_settings", [{"nodes": 2}])
+def test_settings(cacheservice_cluster):
+    assert len(cacheservice_cluster.addresses) == 2
+"""
+
+
+def test_each_test_gets_an_empty_cache(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["cacheservice.testing.fixtures"]')
+    (tmp_path / "test_application.py").write_text(TESTS)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "asyncio", "-p", "anyio"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "4 passed" in done.stdout
