@@ -1,4 +1,8 @@
-"""What calls wait for: results that depend on other nodes, and for how long which of them did."""
+"""Results that may have to wait for other nodes or the disk.
+
+Most requests complete without waiting, and an asyncio task would cost more than their work. Functions on the
+request path therefore return either the result itself or a `Deferred`.
+"""
 
 from __future__ import annotations
 
@@ -8,28 +12,38 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
-Result_co = TypeVar("Result_co", covariant=True)
 T = TypeVar("T")
+U = TypeVar("U")
+T_co = TypeVar("T_co", covariant=True)
 
 
-class Deferred(Generic[Result_co]):
-    """A result that is available once `future` is done; `step`, if given, converts it."""
+class Deferred(Generic[T_co]):
+    """A result that is available once `future` is done. `steps` convert the future's value, in order."""
 
-    __slots__ = ("_step", "future")
+    __slots__ = ("future", "steps")
 
-    def __init__(self, future: Future[Any], step: Callable[[Any], Any] | None = None) -> None:
+    def __init__(self, future: Future[Any], steps: tuple[Callable[[Any], Any], ...] = ()) -> None:
         self.future = future
-        self._step = step
+        self.steps = steps
 
-    def result(self) -> Result_co:
-        """Returns the result. Must be called once, when `future` is done; raises its error."""
-        result: Any = self.future.result()
-        got: Result_co = result if self._step is None else self._step(result)
-        return got
+    def result(self) -> T_co:
+        """Returns the result, or raises the future's error. Call it once, after `future` is done."""
+        result: T_co = self.future.result()
+        for step in self.steps:
+            result = step(result)
+        return result
 
 
 MaybeDeferred: TypeAlias = T | Deferred[T]
-"""A result that is available now, or one that depends on other nodes."""
+"""A result that is available now, or a `Deferred` for it."""
+
+
+def then(pending: MaybeDeferred[T], step: Callable[[T], U]) -> MaybeDeferred[U]:
+    """Applies `step` to a result: at once, or when the deferred result is read."""
+    if isinstance(pending, Deferred):
+        return Deferred(pending.future, (*pending.steps, step))
+    return step(pending)
+
 
 QUEUE: Final = 0
 """Waiting until this node begins the call."""

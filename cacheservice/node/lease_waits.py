@@ -3,70 +3,81 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from cacheservice.clock import Clock
-from cacheservice.node.budgets import Budgets
 from cacheservice.node.deferred import LOAD, WaitingFor
 from cacheservice.node.operations import Get, GetResult, Result
-from cacheservice.node.shard.leases import Leases
+from cacheservice.node.shard.response_size import within
+from cacheservice.node.shard.shard import Shard
 
 WAITER_BYTES = 8 * 1024
 """Approximate size of a wait, with its task and the longest key."""
-FIRST_LOOK_MS = 5
-LAST_LOOK_MS = 250
-LONGER_EACH_TIME = 1.5
+FIRST_POLL_MS = 5
+MAX_POLL_MS = 250
+BACKOFF_FACTOR = 1.5
 GOLDEN_RATIO = 0.618034
-"""Its multiples modulo 1 are spread evenly, however many there are."""
+"""Spreads the first polls evenly: multiples of the golden ratio modulo 1 never cluster."""
 LONGEST_SLEEP_MS = 1_000
 """Maximum time between two reads if this node granted the lease: the key may have moved since."""
 MARGIN_MS = 50
-"""Part of a caller's time that is reserved for sending the answer."""
+"""Part of a caller's time that is reserved for sending the response."""
 
 
-class _Look:
-    """The reads of one caller, for all who wait for the same key on this node."""
+class _Poll:
+    """The polling of one key, shared by all callers on this node that wait for it."""
 
     __slots__ = ("done", "latest")
 
     def __init__(self) -> None:
         self.done: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
-        """The answer, if it is good for all of them."""
+        """The final result; None if it is for the polling caller alone, such as the lease."""
         self.latest: Result | None = None
 
 
 class LeaseWaits:
-    """Makes callers wait for the value of a key. Those on the same node share one read of its owner.
+    """Lets callers wait while another caller loads a key. Waiters on one node share their reads.
 
-    The owner is polled, instead of holding a request open. So a wait survives the death of the owner, and
-    does not block other requests between the nodes. If this node granted the lease itself, it is notified
-    when the lease ends.
+    The owner is polled instead of holding a request open, so a wait survives the owner's death and does not
+    block other requests between the nodes. A lease that this node granted wakes its waiters directly.
     """
 
     def __init__(
         self,
         execute: Callable[[Get, int], Awaitable[Result]],
-        leases: Leases,
+        shard: Shard,
         clock: Clock,
-        most_waiting: int,
-        budgets: Budgets,
+        max_lease_waiters: int,
     ) -> None:
         self.waiting = 0
         self._execute = execute
-        self._leases = leases
+        self._shard = shard
         self._clock = clock
-        self._budgets = budgets
-        self._budget = budgets.add("lease waiters", most_waiting * WAITER_BYTES)
-        self._looks: dict[str, _Look] = {}
-        self._begun = 0
+        self._budget = shard.budgets.add("lease waiters", max_lease_waiters * WAITER_BYTES)
+        self._polls: dict[str, _Poll] = {}
+        self._polls_started = 0
+
+    async def wait_for_loads(
+        self, reads: Sequence[Get], results: Sequence[Result], wait_ms: int, timeout_ms: int
+    ) -> list[Result]:
+        """Returns the results of the reads, after calling `wait` for each miss that did not get its lease."""
+
+        async def final(read: Get, result: Result) -> Result:
+            if not (read.lease and isinstance(result, GetResult) and result.is_awaited):
+                return result
+            return await self.wait(read, wait_ms, timeout_ms) or result
+
+        if not wait_ms:
+            return list(results)
+        return within(reads, await asyncio.gather(*map(final, reads, results)), self._shard.max_answer_bytes)
 
     async def wait(self, read: Get, wait_ms: int, timeout_ms: int) -> Result | None:
         """Repeats a read that wants the lease, until the value, the lease or a failure is returned.
 
-        After `wait_ms`, or shortly before `timeout_ms` have passed, returns the last answer, which says what
+        After `wait_ms`, or shortly before `timeout_ms` have passed, returns the last result, which says what
         the caller is waiting for. Returns None at once if the key's account has no room for a wait.
         """
-        account = self._budgets.accounts.of(read.key)
+        account = self._shard.budgets.accounts.of(read.key)
         if self._budget.room(account) < WAITER_BYTES:
             return None
         self.waiting += 1
@@ -76,51 +87,51 @@ class LeaseWaits:
         finally:
             self.waiting -= 1
 
-    async def _wait(self, read: Get, until: int) -> Result | None:
+    async def _wait(self, read: Get, deadline: int) -> Result | None:
         latest = None
-        while (left_ms := until - self._clock.now_ms()) > 0:
-            look = self._looks.get(read.key)
-            if look is None:
-                return await self._look(read, until)
+        while (left_ms := deadline - self._clock.now_ms()) > 0:
+            poll = self._polls.get(read.key)
+            if poll is None:
+                return await self._poll(read, deadline)
             try:
                 async with asyncio.timeout(left_ms / 1_000):
-                    answer = await asyncio.shield(look.done)
+                    result = await asyncio.shield(poll.done)
             except TimeoutError:
-                return look.latest
-            if answer is not None:
-                return answer
-            latest = look.latest
+                return poll.latest
+            if result is not None:
+                return result
+            latest = poll.latest
         return latest
 
-    async def _look(self, read: Get, until: int) -> Result | None:
-        look = self._looks[read.key] = _Look()
-        for_all = None
+    async def _poll(self, read: Get, deadline: int) -> Result | None:
+        poll = self._polls[read.key] = _Poll()
+        shared = None
         try:
-            answer = await self._until_loaded(read, until, look)
-            if not (isinstance(answer, GetResult) and (answer.lease or answer.is_awaited)):
-                for_all = answer
-            return answer
+            result = await self._until_loaded(read, deadline, poll)
+            if not (isinstance(result, GetResult) and (result.lease or result.is_awaited)):
+                shared = result
+            return result
         finally:
-            del self._looks[read.key]
-            look.done.set_result(for_all)
+            del self._polls[read.key]
+            poll.done.set_result(shared)
 
-    async def _until_loaded(self, read: Get, until: int, look: _Look) -> Result | None:
-        # Those who begin together must not always look together: only one of them would get a turn to load.
-        self._begun += 1
-        pause_ms = FIRST_LOOK_MS * LONGER_EACH_TIME ** (self._begun * GOLDEN_RATIO % 1)
-        while (left_ms := until - self._clock.now_ms()) > 0:
+    async def _until_loaded(self, read: Get, deadline: int, poll: _Poll) -> Result | None:
+        # Jitter: under a load limit, only one of several simultaneous polls would get a lease.
+        self._polls_started += 1
+        pause_ms = FIRST_POLL_MS * BACKOFF_FACTOR ** (self._polls_started * GOLDEN_RATIO % 1)
+        while (left_ms := deadline - self._clock.now_ms()) > 0:
             if not await self._lease_ended(read.key, min(left_ms, LONGEST_SLEEP_MS)):
                 await asyncio.sleep(min(pause_ms, left_ms) / 1_000)
-                pause_ms = min(pause_ms * LONGER_EACH_TIME, LAST_LOOK_MS)
-            answer = await self._execute(Get(read.key, lease=read.lease), max(1, left_ms) + MARGIN_MS)
-            if not (isinstance(answer, GetResult) and answer.is_awaited):
-                return answer
-            look.latest = answer
-        return look.latest
+                pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
+            result = await self._execute(Get(read.key, lease=read.lease), max(1, left_ms) + MARGIN_MS)
+            if not (isinstance(result, GetResult) and result.is_awaited):
+                return result
+            poll.latest = result
+        return poll.latest
 
     async def _lease_ended(self, key: str, timeout_ms: int) -> bool:
         """Waits up to `timeout_ms` until a lease granted here ends or expires; False if there is none."""
-        end = self._leases.end_of(key)
+        end = self._shard.leases.end_of(key)
         if end is None:
             return False
         ended, left_ms = end

@@ -195,7 +195,7 @@ class WriteCollection:
     """Returns the response if the write does not take place."""
     request: Any
     """See ReadCollection."""
-    may_repeat: bool
+    idempotent: bool
     ttl_ms: int = 0
     renews: bool = False
     """Whether the time to live of a collection that exists begins anew."""
@@ -216,7 +216,7 @@ class WriteCollection:
         write: Callable[[Held], tuple[Edit | None, Any]],
         show: Callable[[Held], Any],
         request: Any,
-        may_repeat: bool,
+        idempotent: bool,
         ttl_ms: int = 0,
         renews: bool = False,
         tags: tuple[str, ...] = (),
@@ -230,7 +230,7 @@ class WriteCollection:
         self.show = show
         self.is_pop = False
         self.request = request
-        self.may_repeat = may_repeat
+        self.idempotent = idempotent
         self.ttl_ms = ttl_ms
         self.renews = renews
         self.tags = tags
@@ -488,7 +488,7 @@ def bytes_in(changes: Sequence[Change]) -> int:
     return sum(Change.sizes(changes))
 
 
-def may_repeat(operation: Operation) -> bool:
+def is_idempotent(operation: Operation) -> bool:
     """Whether the operation is idempotent: executing it twice has the same effect as once.
 
     Other operations must not be tried on a second node if the first one may have executed them.
@@ -503,7 +503,7 @@ def may_repeat(operation: Operation) -> bool:
         case Delete(if_version=if_version):
             return not if_version
         case WriteCollection():
-            return operation.may_repeat
+            return operation.idempotent
         case Get() | Touch() | Release() | Renew() | ReadCollection():
             return True
 

@@ -18,7 +18,7 @@ from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
-from cacheservice.node.shard.journal import Notes
+from cacheservice.node.shard.journal import PendingRecords
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -190,7 +190,7 @@ def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[H
     return recent, older
 
 
-def blocks_of(notes: Notes) -> Iterator[SnapshotBlock]:
+def blocks_of(notes: PendingRecords) -> Iterator[SnapshotBlock]:
     """Yields what has to be written down of a journal's notes."""
     of_kinds: tuple[tuple[str, Iterator[SnapshotRow]], ...] = (
         (FENCES, map(fence_row, notes.fences)),

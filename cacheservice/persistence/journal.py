@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from cacheservice.clock import Clock
-from cacheservice.node.shard.journal import Journal, Notes
+from cacheservice.node.shard.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
 from cacheservice.persistence.files import DataFolder, VolumeFull, number_of
 from cacheservice.persistence.format import JournalWriter, SnapshotWriter
@@ -103,7 +103,7 @@ class JournalFlusher:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_SECONDS):
-                    await self._journal.is_awaited.wait()
+                    await self._journal.sync_requested.wait()
             await self._flush()
 
     async def close(self) -> None:
@@ -129,10 +129,10 @@ class JournalFlusher:
                 self._failed(TimeoutError(f"no answer within {STUCK_SECONDS:g} s"))
                 self._drop(notes)
                 done, _ = await asyncio.wait((committing,), timeout=FLUSH_SECONDS)
-                notes = Notes() if done else self._journal.take()
+                notes = PendingRecords() if done else self._journal.take()
             committing.result()
 
-    async def _commit(self, notes: Notes) -> None:
+    async def _commit(self, notes: PendingRecords) -> None:
         try:
             async with self._lock:
                 await self._append(notes)
@@ -152,7 +152,7 @@ class JournalFlusher:
     async def _mark_gap(self) -> None:
         await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
 
-    async def _append(self, notes: Notes) -> None:
+    async def _append(self, notes: PendingRecords) -> None:
         if self._writer is not None:
             try:
                 await self._write(self._writer, notes)
@@ -170,7 +170,7 @@ class JournalFlusher:
         if self._writer is not None:
             await self._write(self._writer, notes)
 
-    async def _write(self, writer: JournalWriter, notes: Notes) -> None:
+    async def _write(self, writer: JournalWriter, notes: PendingRecords) -> None:
         before = writer.size
         needed = self._held_bytes() + notes.size
 
@@ -209,6 +209,6 @@ class JournalFlusher:
         self._stats.is_failing = True
         self._retry_at = asyncio.get_running_loop().time() + RETRY_SECONDS
 
-    def _drop(self, notes: Notes) -> None:
+    def _drop(self, notes: PendingRecords) -> None:
         self._stats.lost += len(notes.entries) + len(notes.removals) + len(notes.fences)
         notes.settle(self._journal.failure)

@@ -27,7 +27,6 @@ from cacheservice.frontends.grpc.pubsub import TopicServicer
 from cacheservice.frontends.grpc.scan import ClusterScan
 from cacheservice.frontends.grpc.watch import Watches
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
-from cacheservice.node.batches import Batches
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
@@ -371,7 +370,7 @@ class NodeServer:
         settings, node, clock = self._settings, self._node, self._clock
         admission, slow_calls = self._admission, self._telemetry.slow_calls
         cluster_scan = ClusterScan(settings.node_id, node, self._transport, settings.max_message_bytes, clock)
-        batches = Batches(node)
+        batches = node.coordinator
         exchange = Exchange(
             batches,
             admission,
@@ -468,7 +467,7 @@ class NodeServer:
         try:
             async with asyncio.timeout_at(self._drains_until) as self._drain_limit:
                 await (handoff.give_way() if self.name_taken.done() else handoff.completed())
-                await self._node.owner.replay_hints()
+                await self._node.repair.replay_hints()
         except TimeoutError:
             _log.warning("drain timed out")
         except PeerUnreachable as failure:

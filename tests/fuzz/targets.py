@@ -15,7 +15,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import requests
 from cacheservice.membership import Member, Membership, MembershipConfig
 from cacheservice.membership.messages import Received
-from cacheservice.node.operations import Change
+from cacheservice.node.operations import Change, Delete
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -73,7 +73,8 @@ def exchange(message: pb.ExchangeRequest) -> None:
                     _, _, changes = shard.set_many(rows, with_changes=True)
                     replication.fill(peer_pb2.Copies(), changes, NOW)
                 case "delete":
-                    shard.delete_many(columns.keys(request.delete.keys).keys)
+                    for key in columns.keys(request.delete.keys).keys:
+                        shard.apply(Delete(key))
                 case "operations":
                     operations = request.operations.operations
                     batch = decode.Decoded(operations, lambda item: operation_from_proto(item, BOUNDS))

@@ -160,7 +160,7 @@ class Disks:
         while journal is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_SECONDS):
-                    await journal.is_awaited.wait()
+                    await journal.sync_requested.wait()
             notes = journal.take()
             blocks = [(block.kind, pack_rows(block.rows)) for block in blocks_of(notes)]
             await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from random import Random
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.batches import Batches
 from cacheservice.node.operations import (
     Delete,
     DeleteResult,
@@ -23,7 +22,7 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 from cacheservice.node.routing import MAX_HOPS
-from cacheservice.node.scatter_gather import there
+from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.tombstones import (
     FENCE_BYTES,
     MAX_FENCE_BYTES,
@@ -31,6 +30,7 @@ from cacheservice.node.shard.tombstones import (
     TOMBSTONE_BYTES,
     FenceKind,
 )
+from cacheservice.node.tasks import resolve
 from tests.simulation.world import SimNode, World
 
 TIMEOUT_MS = 5_000
@@ -172,12 +172,14 @@ class ModelClient:
         by_columns = self._random.random() < 0.5
         match operation:
             case Get(key) if by_columns:
-                reads = await there(Batches(node.node).get([key], TIMEOUT_MS))
+                reads = await resolve(node.node.coordinator.get_many([key], TIMEOUT_MS))
                 assert reads.versions is not None
                 read = GetResult(GetOutcome(reads.outcomes[0] or 1), reads.values[0], reads.versions[0])
                 return [reads.errors.get(0, read)]
             case Set(key, value, tags=()) if by_columns:
-                writes = await there(Batches(node.node).set([key], [bytes(value)], [], [], TIMEOUT_MS))
+                writes = await resolve(
+                    node.node.coordinator.set_many(rows_of([key], [bytes(value)], [], []), TIMEOUT_MS)
+                )
                 return [writes.errors.get(0, SetResult(True, writes.versions[0], writes.replicas[0]))]
             case _:
                 return await node.serve(operation, TIMEOUT_MS)

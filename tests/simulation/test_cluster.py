@@ -98,7 +98,7 @@ def test_losing_a_node_loses_no_acknowledged_write_and_fails_no_request(seed: in
 
         async def write(key: str, value: bytes) -> None:
             via = world.rng.choice([node for node in nodes if node.node_id != "n3"])
-            [answer] = await via.node.execute([Set(key, value)], timeout_ms=TIMEOUT_MS)
+            [answer] = await via.node.forwarder.execute([Set(key, value)], timeout_ms=TIMEOUT_MS)
             assert isinstance(answer, SetResult), answer
             assert answer.stored
             latest[key] = value
@@ -115,12 +115,12 @@ def test_losing_a_node_loses_no_acknowledged_write_and_fails_no_request(seed: in
             await write(key, b"second")
         for key in entries:
             via = world.rng.choice([node for node in nodes if node.node_id != "n3"])
-            [answer] = await via.node.execute([Get(key)], timeout_ms=TIMEOUT_MS)
+            [answer] = await via.node.forwarder.execute([Get(key)], timeout_ms=TIMEOUT_MS)
             assert isinstance(answer, GetResult), answer
             assert answer.outcome is GetOutcome.HIT, key
             assert answer.value == latest[key]
         await world.until_whole(20)
-        answers = await nodes[0].node.execute([Get(key) for key in entries], timeout_ms=TIMEOUT_MS)
+        answers = await nodes[0].node.forwarder.execute([Get(key) for key in entries], timeout_ms=TIMEOUT_MS)
         expected = [latest[key] for key in entries]
         assert [answer.value for answer in answers if isinstance(answer, GetResult)] == expected
 
@@ -142,7 +142,7 @@ def test_a_node_that_hung_for_a_while_does_not_bring_back_what_it_missed(seed: i
         await asyncio.sleep(5)
         await world.until_whole(30)
         for node in world.nodes.values():
-            answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
+            answers = await node.node.forwarder.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
             values = {answer.value for answer in answers if isinstance(answer, GetResult)}
             assert values == {b"new"}
 
@@ -161,7 +161,7 @@ def test_an_invalidation_does_not_wait_for_a_node_that_stands_still(seed: int) -
         assert done.unreachable == ("n3",)
         await standing_still
         for node in (stopped, *world.nodes.values()):
-            answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
+            answers = await node.node.forwarder.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
             assert {getattr(answer, "outcome", answer) for answer in answers} == {GetOutcome.MISS}
 
     simulate(seed, 4, scenario)
@@ -171,13 +171,15 @@ def test_an_invalidation_does_not_wait_for_a_node_that_stands_still(seed: int) -
 def test_a_node_that_comes_back_empty_serves_what_its_replicas_hold(seed: int) -> None:
     async def scenario(world: World) -> None:
         keys = [f"key:{number}" for number in range(60)]
-        await world.nodes["n1"].node.execute([Set(key, b"v") for key in keys], timeout_ms=TIMEOUT_MS)
+        await world.nodes["n1"].node.forwarder.execute(
+            [Set(key, b"v") for key in keys], timeout_ms=TIMEOUT_MS
+        )
         world.crash("n2")
         await world.until_whole(20)
         world.start("n2")
         await world.until_whole(20)
         for node in world.nodes.values():
-            answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
+            answers = await node.node.forwarder.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
             assert [answer.value for answer in answers if isinstance(answer, GetResult)] == [b"v"] * 60
 
     simulate(seed, 4, scenario)

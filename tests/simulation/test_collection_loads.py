@@ -28,13 +28,15 @@ async def call(world: World, request: Any, *, reaches_owner: bool = True) -> Any
     owner, replica = world.nodes["n1"].ring.owners(KEY, 2)
     unreachable = frozenset(() if reaches_owner else (owner,))
     node = world.nodes[replica].node
-    [answer] = await node.execute([codec.decode(request)], timeout_ms=TIMEOUT_MS, unreachable=unreachable)
+    [answer] = await node.forwarder.execute(
+        [codec.decode(request)], timeout_ms=TIMEOUT_MS, unreachable=unreachable
+    )
     return answer
 
 
 async def begin_load(world: World) -> pb.SetAddRequest:
     """Takes the lease, and returns the request that ends the load."""
-    [answer] = await world.nodes["n1"].node.execute([Get(KEY, lease=True)], timeout_ms=TIMEOUT_MS)
+    [answer] = await world.nodes["n1"].node.forwarder.execute([Get(KEY, lease=True)], timeout_ms=TIMEOUT_MS)
     assert isinstance(answer, GetResult)
     assert answer.lease is not None
     return pb.SetAddRequest(

@@ -37,7 +37,7 @@ def simulate(story: Callable[[World], Awaitable[None]], **options: Any) -> None:
 
 async def call(world: World, request: Any) -> Any:
     node = next(iter(world.nodes.values())).node
-    [answer] = await node.execute([codec.decode(request)], timeout_ms=TIMEOUT_MS)
+    [answer] = await node.forwarder.execute([codec.decode(request)], timeout_ms=TIMEOUT_MS)
     assert isinstance(answer, CollectionRead | CollectionWritten), answer
     return answer.response
 
@@ -94,7 +94,9 @@ def test_their_elements_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
             pb.ListPushRequest(key="list", elements=[b"more"]),
             pb.SetAddRequest(key="set", members=["more"]),
         ):
-            [answer] = await world.nodes["n1"].node.execute([codec.decode(request)], timeout_ms=TIMEOUT_MS)
+            [answer] = await world.nodes["n1"].node.forwarder.execute(
+                [codec.decode(request)], timeout_ms=TIMEOUT_MS
+            )
             assert isinstance(answer, CollectionTooLarge)
             assert "101 elements, but may have at most 100" in answer.message
         await expect(world, MEMBERS)

@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
-from cacheservice.node.batches import Batches
 from cacheservice.node.operations import Change, GetOutcome
-from cacheservice.node.scatter_gather import there
+from cacheservice.node.shard.columns import rows_of
+from cacheservice.node.tasks import resolve
 from cacheservice.store import Entry
 from cacheservice.store.entry import cost_in_bytes, pack
 from tests.simulation.virtual_time import run
@@ -31,10 +31,12 @@ async def read(world: World, random: Random) -> None:
     """Reads a hundred keys, by Zipf's law, through some node, and writes those that are missing."""
     node = random.choice(list(world.nodes.values()))
     keys = list({KEYS[bisect(WEIGHTS, random.random() * WEIGHTS[-1])]: None for _ in range(100)})
-    found = await there(Batches(node.node).get(keys, TIMEOUT_MS))
+    found = await resolve(node.node.coordinator.get_many(keys, TIMEOUT_MS))
     missing = [key for key, outcome in zip(keys, found.outcomes, strict=True) if outcome != GetOutcome.HIT]
     if missing:
-        await there(Batches(node.node).set(missing, [VALUE] * len(missing), [], [], TIMEOUT_MS))
+        await resolve(
+            node.node.coordinator.set_many(rows_of(missing, [VALUE] * len(missing), [], []), TIMEOUT_MS)
+        )
 
 
 async def full_world() -> World:

@@ -63,7 +63,7 @@ def is_reading(world: World) -> bool:
 
 
 async def do(world: World, operations: Sequence[Operation], via: str = "n1") -> None:
-    answers = await world.nodes[via].node.execute(operations, timeout_ms=TIMEOUT_MS)
+    answers = await world.nodes[via].node.forwarder.execute(operations, timeout_ms=TIMEOUT_MS)
     assert not any(isinstance(answer, Exception) for answer in answers), answers
 
 

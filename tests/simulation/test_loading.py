@@ -145,8 +145,8 @@ class Caller:
         return self._random.choice(running) if running else None
 
     async def _read(self, node: SimNode, read: Get) -> list[Result]:
-        answers = await node.node.execute([read], timeout_ms=TIMEOUT_MS)
-        return await node.node.await_leases([read], answers, WAIT_MS, WAIT_MS + TIMEOUT_MS)
+        answers = await node.node.forwarder.execute([read], timeout_ms=TIMEOUT_MS)
+        return await node.node.lease_waits.wait_for_loads([read], answers, WAIT_MS, WAIT_MS + TIMEOUT_MS)
 
     async def _load(self, key: str, token: bytes) -> int | None:
         value = self._origin.load(key)
@@ -166,7 +166,7 @@ class Caller:
     async def _do(self, node: SimNode | None, operation: Operation) -> Result | None:
         if node is None:
             return None
-        done = await self._on(node, node.node.execute([operation], timeout_ms=TIMEOUT_MS))
+        done = await self._on(node, node.node.forwarder.execute([operation], timeout_ms=TIMEOUT_MS))
         return done[0] if done else None
 
     async def _on(self, node: SimNode, work: Coroutine[Any, Any, T]) -> T | None:

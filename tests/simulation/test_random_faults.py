@@ -91,7 +91,7 @@ async def scenario(seed: int, skew_ms: int) -> list[str]:
         for key, possible in client.possible.items():
             seen = set()
             for node in world.nodes.values():
-                [answer] = await node.node.execute([Get(key)], timeout_ms=TIMEOUT_MS)
+                [answer] = await node.node.forwarder.execute([Get(key)], timeout_ms=TIMEOUT_MS)
                 assert isinstance(answer, GetResult)
                 seen.add(None if answer.outcome is GetOutcome.MISS else answer.value)
             assert len(seen) == 1, f"{key}: nodes answer {seen}"

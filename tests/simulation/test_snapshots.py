@@ -63,7 +63,7 @@ async def write(world: World, keys: Sequence[str], value: bytes, tags: tuple[str
 
 
 async def read(node: SimNode, keys: Sequence[str] = KEYS) -> list[bytes | None]:
-    answers = await node.node.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
+    answers = await node.node.forwarder.execute([Get(key) for key in keys], timeout_ms=TIMEOUT_MS)
     assert all(isinstance(answer, GetResult) for answer in answers), answers
     return [
         bytes(answer.value).removesuffix(padding(key)) if answer.outcome is GetOutcome.HIT else None
@@ -295,7 +295,7 @@ def test_nodes_that_went_one_after_the_other_bring_nothing_back(
             await world.until_whole(30)
             brief = [Set(key, b"brief", ttl_ms=1_000) for key in KEYS[first : first + 25]]
             deleted = map(Delete, KEYS[first + 25 : first + 50])
-            await world.nodes["n1"].node.execute([*brief, *deleted], timeout_ms=TIMEOUT_MS)
+            await world.nodes["n1"].node.forwarder.execute([*brief, *deleted], timeout_ms=TIMEOUT_MS)
             await asyncio.sleep(2)
         await stop_all(world, pause=0)
         await come_back(world, names)
@@ -336,14 +336,16 @@ def test_snapshots_count_if_they_have_what_those_who_stayed_never_got(seed: int,
         if is_parted:
             world.network.part([first.address], [other.address for other in others])
             await asyncio.sleep(30)
-            await first.node.execute([Set(key, b"v") for key in KEYS], timeout_ms=TIMEOUT_MS)
+            await first.node.forwarder.execute([Set(key, b"v") for key in KEYS], timeout_ms=TIMEOUT_MS)
         else:
             await write(world, KEYS, b"v")
             await snapshot_all(world)
             world.crash("n1")
             world.crash("n2")
             await world.until_whole(90)
-        await others[-1].node.execute([Set(f"other:{key}", b"v") for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await others[-1].node.forwarder.execute(
+            [Set(f"other:{key}", b"v") for key in KEYS], timeout_ms=TIMEOUT_MS
+        )
         await snapshot_all(world)
         crash_all(world)
         world.network.cut.clear()
@@ -373,7 +375,7 @@ def test_a_node_that_starts_empty_waits_for_the_one_that_knows_better(seed: int)
             world.start(name)
         while not (serving := [node for node in world.nodes.values() if node.is_open]):
             await asyncio.sleep(0.01)
-        await serving[0].node.execute([Increment(key, 1) for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await serving[0].node.forwarder.execute([Increment(key, 1) for key in KEYS], timeout_ms=TIMEOUT_MS)
         await world.until_whole(60)
         assert await read(serving[0]) == [b"42"] * len(KEYS)
 
@@ -393,7 +395,7 @@ def test_snapshots_count_until_those_who_stayed_have_written_theirs(
         names = list(world.nodes)
         await drain_with_writes(world, names[1:])
         brief = [Set(key, b"brief", ttl_ms=1) for key in KEYS[:100]]
-        await world.nodes["n1"].node.execute(brief, timeout_ms=TIMEOUT_MS)
+        await world.nodes["n1"].node.forwarder.execute(brief, timeout_ms=TIMEOUT_MS)
         await asyncio.sleep(2 + seconds)
         crash_all(world)
         await come_back(world, names)
@@ -424,7 +426,9 @@ def test_a_node_that_crashed_before_its_first_snapshot_does_not_restore_the_one_
         await write(world, KEYS, b"old")
         names = list(world.nodes)
         await drain_with_writes(world, ["n3"])
-        await world.nodes["n1"].node.execute([Set(key, b"", ttl_ms=1) for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await world.nodes["n1"].node.forwarder.execute(
+            [Set(key, b"", ttl_ms=1) for key in KEYS], timeout_ms=TIMEOUT_MS
+        )
         await come_back(world, ["n3"])
         await asyncio.sleep(3)
         world.crash("n3")
@@ -446,7 +450,9 @@ def test_the_workers_of_a_crashed_host_bring_nothing_back() -> None:
         world.crash("n5")
         world.crash("n6")
         await world.until_whole(60)
-        await world.nodes["n1"].node.execute([Set(key, b"", ttl_ms=1) for key in KEYS], timeout_ms=TIMEOUT_MS)
+        await world.nodes["n1"].node.forwarder.execute(
+            [Set(key, b"", ttl_ms=1) for key in KEYS], timeout_ms=TIMEOUT_MS
+        )
         await stop_all(world, pause=0)
         for name in names:
             world.start(name)

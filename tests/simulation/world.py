@@ -28,20 +28,18 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
-from cacheservice.node.batches import LocalBatches
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.forwarding import Forwarding
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.replication.replica import Replica
-from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.tasks import resolve
 from cacheservice.persistence.recovery import BackgroundRestore
 from cacheservice.ring import Ring
 from cacheservice.store import Store
@@ -108,7 +106,6 @@ class SimNode:
             lambda failed: self.handle(PeerFailed(failed)),
             lambda: asyncio.get_running_loop().call_soon(self._settled),
         )
-        self.forwarding = Forwarding(self.node)
         self.addresses: dict[str, str] = {}
         self.is_open = False
         """Whether it serves clients."""
@@ -126,8 +123,7 @@ class SimNode:
 
     async def serve(self, operation: Operation, timeout_ms: int) -> list[Result]:
         """Executes a client's operation, as servers do."""
-        done = self.node.begin((operation,), timeout_ms)
-        return await there(self.forwarding.begin(operation, timeout_ms) if done is None else done)
+        return await resolve(self.node.coordinator.execute((operation,), timeout_ms))
 
     def forward(
         self, node_id: str, operations: Sequence[Operation], **options: Any
@@ -145,12 +141,7 @@ class SimNode:
         alone: bool = False,
     ) -> list[Result]:
         async def work(node: Node) -> list[Result]:
-            done = node.begin(operations, timeout_ms, unreachable)
-            if done is not None:
-                return await there(done)
-            return await node.execute(
-                operations, timeout_ms=timeout_ms, hops_left=hops_left, unreachable=unreachable
-            )
+            return await resolve(node.coordinator.route(operations, timeout_ms, hops_left, unreachable))
 
         return await self._call(node_id, timeout_ms, work)
 
@@ -158,12 +149,12 @@ class SimNode:
         self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
     ) -> Reads | None:
         return await self._ask(
-            node_id, timeout_ms, lambda node: LocalBatches(node).get(list(keys), values_only=values_only)
+            node_id, timeout_ms, lambda node: node.primary.get_many(list(keys), values_only=values_only)
         )
 
     async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
         async def write(node: Node) -> Writes | None:
-            return await there(LocalBatches(node).set(rows, timeout_ms))
+            return await resolve(node.primary.set_many(rows, timeout_ms))
 
         return await self._call(node_id, timeout_ms, write)
 
@@ -223,7 +214,7 @@ class SimNode:
 
     async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Node], MaybeDeferred[T]]) -> T:
         async def at_once(node: Node) -> T:
-            return await there(work(node))
+            return await resolve(work(node))
 
         return await self._call(node_id, timeout_ms, at_once)
 
@@ -242,7 +233,7 @@ class SimNode:
         del self.world.network.hosts[self.address]
         if self._alarm is not None:
             self._alarm.cancel()
-        for task in [*self.tasks, *self.forwarding.taken_over]:
+        for task in [*self.tasks, *self.node.coordinator.tasks]:
             task.cancel()
 
     async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
@@ -287,7 +278,7 @@ class SimNode:
         try:
             async with asyncio.timeout(seconds):
                 await self.node.handoff.completed()
-                await self.node.owner.replay_hints()
+                await self.node.repair.replay_hints()
                 if self.world.disks.are_there:
                     await self.world.disks.write(self.node, self.clock)
                     # Others may have come back meanwhile.

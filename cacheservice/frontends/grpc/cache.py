@@ -165,8 +165,8 @@ class CacheServicer(CacheServiceServicer):
         """Executes the reads. Callers that wait for another's load do not count as in progress."""
         timeout_ms = time_left_ms(context, self._default_timeout_ms)
         with self._admission:
-            answers = await self._node.execute(reads, timeout_ms=timeout_ms)
-        answers = await self._node.await_leases(
+            answers = await self._node.forwarder.execute(reads, timeout_ms=timeout_ms)
+        answers = await self._node.lease_waits.wait_for_loads(
             reads, answers, wait_ms, time_left_ms(context, self._default_timeout_ms)
         )
         if not self._access.may_read(stream_of(context), ""):
@@ -212,7 +212,7 @@ class CacheServicer(CacheServiceServicer):
         permit = self._single.permit(context, len(items))
         batch = decode.Decoded(items, lambda item: permit(to_operation(item)), field)
         with self._admission:
-            answers = await self._node.execute(
+            answers = await self._node.forwarder.execute(
                 batch.operations, timeout_ms=time_left_ms(context, self._default_timeout_ms)
             )
         return batch.with_refusals(answers)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from cacheservice.frontends.grpc.single_operations import SingleOperations
-from cacheservice.node.batches import Batches
+from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.node import Node
-from cacheservice.node.scatter_gather import there
+from cacheservice.node.tasks import resolve
 from cacheservice.rpc.context import Context, stream_of, time_left_ms
 from cacheservice.rpc.requests import Admission
 from cacheservice.rpc.statuses import no_room
@@ -20,7 +20,7 @@ from cacheservice.v1.collections_pb2_grpc import CollectionServiceServicer
 
 class CollectionServicer(CollectionServiceServicer):
     def __init__(
-        self, node: Node, batches: Batches, settings: Settings, admission: Admission, access: Access
+        self, node: Node, batches: Coordinator, settings: Settings, admission: Admission, access: Access
     ) -> None:
         self._batches = batches
         self._max_collection_bytes = node.shard.max_collection_bytes
@@ -50,5 +50,5 @@ class CollectionServicer(CollectionServiceServicer):
         operation = self._single.permit(context)(codec.decode(request))
         timeout_ms = time_left_ms(context, self._default_timeout_ms)
         with self._admission:
-            answers = await there(self._batches.execute((operation,), timeout_ms))
+            answers = await resolve(self._batches.execute((operation,), timeout_ms))
         return self._single.answer(answers, codec.response)

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from itertools import chain
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from google.rpc.status_pb2 import Status
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.frontends.grpc.exchange_caller import Denied, ExchangeCaller, Rights, SentDictionaries
 from cacheservice.limits import MAX_COMBINED
+from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
-from cacheservice.node.shard.columns import Errors, Reads, Removals, Writes
+from cacheservice.node.operations import Delete, GetResult, ReleaseResult, Result
+from cacheservice.node.shard.columns import Errors, Reads, Writes, rows_of
 from cacheservice.node.shard.response_size import pop_limit, without_reads
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.http2.memory_budget import SMALL_BYTES, MemoryBudget
@@ -40,35 +41,6 @@ def requests(message: pb.ExchangeRequest) -> Iterable[pb.ExchangeRequest]:
     """Returns the requests in a message, in order. A message may contain further ones in `more`."""
     more = message.more
     return chain((message,), chain.from_iterable(map(requests, more))) if more else (message,)
-
-
-class BatchExecutor(Protocol):
-    """Executes batches; see `Batches`."""
-
-    def get(
-        self,
-        keys: list[str],
-        timeout_ms: int,
-        *,
-        values_only: bool,
-        nearest: bool,
-        lease: bool,
-        wait_ms: int,
-        as_held: bool,
-    ) -> MaybeDeferred[Reads]: ...
-
-    def set(
-        self,
-        keys: Sequence[str],
-        values: Sequence[bytes],
-        ttl_ms: Sequence[int],
-        stale_ms: Sequence[int],
-        timeout_ms: int,
-    ) -> MaybeDeferred[Writes]: ...
-
-    def delete(self, keys: Sequence[str], timeout_ms: int) -> MaybeDeferred[Removals]: ...
-
-    def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]: ...
 
 
 class Encoded:
@@ -99,7 +71,7 @@ class Exchange:
 
     def __init__(
         self,
-        batches: BatchExecutor,
+        batches: Coordinator,
         admission: Admission,
         settings: Settings,
         bounds: Bounds,
@@ -159,7 +131,7 @@ class Exchange:
         if kind == "set" and not (request.set.keys or request.set.values):
             return Writes([], []), {}, _encode_writes
         if kind == "delete" and not request.delete.keys:
-            return Removals([], []), {}, _encode_removals
+            return [], {}, partial(_encode_removals, {})
         denied = None if rights is None else _denied(request, rights.denied)
         match kind:
             case "get":
@@ -167,7 +139,7 @@ class Exchange:
                 keys = codec.keys(columns.keys, denied)
                 is_leased = columns.HasField("lease")
                 sent = caller.dictionaries
-                reads = self._batches.get(
+                reads = self._batches.get_many(
                     keys.keys,
                     timeout_ms,
                     values_only=columns.values_only,
@@ -179,13 +151,17 @@ class Exchange:
                 return reads, keys.refused, _encode_reads if sent is None else partial(_encode_held, sent)
             case "set":
                 entries = codec.entries(request.set, self._bounds, denied)
-                writes = self._batches.set(
-                    entries.keys, entries.values, entries.ttl_ms, entries.stale_ms, timeout_ms
+                writes = self._batches.set_many(
+                    rows_of(entries.keys, entries.values, entries.ttl_ms, entries.stale_ms), timeout_ms
                 )
                 return writes, entries.refused, _encode_writes
             case "delete":
                 keys = codec.keys(request.delete.keys, denied)
-                return self._batches.delete(keys.keys, timeout_ms), keys.refused, _encode_removals
+                return (
+                    self._batches.execute([Delete(key) for key in keys.keys], timeout_ms),
+                    {},
+                    partial(_encode_removals, keys.refused),
+                )
             case _:
                 raise InvalidArgument.of("batch", "present", "none")
 
@@ -253,8 +229,10 @@ def _encode_writes(writes: Writes) -> Encoded:
     return Encoded(codec.writes(writes))
 
 
-def _encode_removals(removals: Removals) -> Encoded:
-    return Encoded(codec.removals(removals))
+def _encode_removals(refused: Errors, results: list[Result]) -> Encoded:
+    for row in sorted(refused):
+        results.insert(row, refused[row])
+    return Encoded(codec.deletions(results))
 
 
 def _encode_answers(batch: decode.Decoded, rights: Rights | None, answers: Sequence[Result]) -> Encoded:

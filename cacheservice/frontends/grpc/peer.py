@@ -8,7 +8,6 @@ from typing import Any
 from cacheservice.clock import Clock
 from cacheservice.frontends.grpc.peer_exchange import OwnedExchange, PeerExchange
 from cacheservice.frontends.grpc.scan import ClusterScan
-from cacheservice.node.batches import LocalBatches
 from cacheservice.node.node import Node
 from cacheservice.rpc.context import Context, stream_of
 from cacheservice.rpc.requests import Admission
@@ -44,7 +43,7 @@ class PeerServicer(PeerServiceServicer):
         self._bounds = bounds
         self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
         slow = {"invalidate": self._invalidate, "scan": self._scan}
-        owned = OwnedExchange(LocalBatches(node), settings, bounds)
+        owned = OwnedExchange(node.primary, settings, bounds)
         self.requests = PeerExchange(node, gossip, clock, settings, bounds, admission, owned, slow, topics)
 
     Exchange: Any = None

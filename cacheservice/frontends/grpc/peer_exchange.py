@@ -20,10 +20,10 @@ from cacheservice.errors import (
     NodeIdMismatch,
     WrongOwner,
 )
-from cacheservice.node.batches import LocalBatches
-from cacheservice.node.deferred import Deferred, MaybeDeferred
+from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Result
+from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import Errors, Writes, rows_of
 from cacheservice.node.shard.response_size import beyond
@@ -47,7 +47,7 @@ from cacheservice.wire import to_status
 class OwnedExchange:
     """Executes batches only if this node owns all their keys."""
 
-    def __init__(self, batches: LocalBatches, settings: Settings, bounds: Bounds) -> None:
+    def __init__(self, batches: Primary, settings: Settings, bounds: Bounds) -> None:
         self._batches = batches
         self._bounds = bounds
 
@@ -60,7 +60,7 @@ class OwnedExchange:
             case "get":
                 keys = codec.keys(batch.get.keys)
                 _check(keys.refused)
-                reads = self._batches.get(keys.keys, values_only=batch.get.values_only)
+                reads = self._batches.get_many(keys.keys, values_only=batch.get.values_only)
                 if reads is None:
                     return _wrong_owner()
                 return codec.reads(reads)
@@ -68,7 +68,7 @@ class OwnedExchange:
                 entries = codec.entries(batch.set, self._bounds)
                 _check(entries.refused)
                 rows = rows_of(entries.keys, entries.values, entries.ttl_ms, entries.stale_ms)
-                writes = self._batches.set(rows, timeout_ms)
+                writes = self._batches.set_many(rows, timeout_ms)
                 if writes is None:
                     return _wrong_owner()
                 return writes if isinstance(writes, Deferred) else codec.writes(writes)
@@ -219,7 +219,7 @@ class PeerExchange:
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         hops_left = min(forward.hops_left, MAX_HOPS - 1)
         tried = frozenset(codec.listed(forward.unreachable))
-        done = self._node.start(batch.operations, timeout_ms, hops_left, tried)
+        done = self._node.coordinator.route(batch.operations, timeout_ms, hops_left, tried)
         if isinstance(done, Deferred):
             return self._pending(request, done, partial(_forwarded, batch))
         return self._addressed(request, _forwarded(batch, done))
@@ -349,9 +349,7 @@ def _take(
     held = take(kept)
     if len(kept) == len(changes):
         return held
-    if isinstance(held, Deferred):
-        return Deferred(held.future, lambda _: _with_refused(changes, held.result()))
-    return _with_refused(changes, held)
+    return then(held, partial(_with_refused, changes))
 
 
 def _known(versions: list[int]) -> _Response:

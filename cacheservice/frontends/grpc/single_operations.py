@@ -8,7 +8,6 @@ from typing import Any, TypeAlias
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.forwarding import Forwarding
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Get, GetResult, Operation, Result
 from cacheservice.node.rebalancing.ownership import Ownership
@@ -36,7 +35,6 @@ class SingleOperations:
         self._access = access
         self._is_limited: bool = access.is_limited
         self._default_timeout_ms = default_timeout_ms
-        self._forwarding = Forwarding(node)
         self._headers: dict[str, str] = {}
         """Those of the last call. Most calls of a connection share theirs."""
         self._caller = ""
@@ -62,13 +60,8 @@ class SingleOperations:
         else:
             self._name_caller(stream_of(context))
         self._admission.check()
-        is_own = self._ownership.owns([operation.key])
-        if is_own and isinstance(operation, Get) and not operation.lease:
-            return encode(self._shard.get(operation), self._ownership.ring_epoch())
         timeout_ms = time_left_ms(context, self._default_timeout_ms)
-        done = self._node.begin((operation,), timeout_ms) if is_own else None
-        if done is None:
-            done = self._forwarding.begin(operation, timeout_ms)
+        done = self._node.coordinator.execute((operation,), timeout_ms)
         if isinstance(done, Deferred):
             self._admission.goes_on()
             return PendingResponse(done.future, partial(self._completed, done, encode))

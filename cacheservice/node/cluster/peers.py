@@ -140,13 +140,13 @@ def timeout_for_size_ms(limit_ms: int, size: int) -> int:
     return limit_ms + (size >> 20) * 1_000
 
 
-def attempt_ms(left_ms: int, limit_ms: int, size: int = 0, *, may_repeat: bool = True) -> int:
+def attempt_ms(left_ms: int, limit_ms: int, size: int = 0, *, idempotent: bool = True) -> int:
     """Returns the time for one attempt to send `size` bytes: at most half of what is left.
 
     So another owner can still be asked if the attempt fails. What must not be repeated gets all but the time
     to tell the caller: to give up earlier would only leave its outcome unknown.
     """
-    return max(1, min(timeout_for_size_ms(limit_ms, size), left_ms // 2 if may_repeat else left_ms * 9 // 10))
+    return max(1, min(timeout_for_size_ms(limit_ms, size), left_ms // 2 if idempotent else left_ms * 9 // 10))
 
 
 class RequestBudget:

@@ -8,7 +8,7 @@ cannot be reached get the fence later; nodes that are new or were away get all f
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from cacheservice.clock import Clock
@@ -53,9 +53,7 @@ class Invalidations:
         clock: Clock,
         hints: Hints,
         handoff: Handoff,
-        on_removed: Callable[[Fence], None],
     ) -> None:
-        self._on_removed = on_removed
         self._hints = hints
         self._handoff = handoff
         self._clock = clock
@@ -135,7 +133,7 @@ class Invalidations:
     def _fate(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
         """Tells whether the fence that was recorded just now gets to the disk; see Journal.fate."""
         journal = self._shard.journal
-        return None if journal is None else journal.fate(fence, timeout_ms)
+        return None if journal is None else journal.wait_for_fence(fence, timeout_ms)
 
     def _remove(self, fence: Fence) -> asyncio.Future[int]:
         """Removes what the fence covers, even if the caller is cancelled.
@@ -168,7 +166,7 @@ class Invalidations:
         try:
             return await self._sweeps.remove(fence, removed)
         finally:
-            self._on_removed(fence)
+            self._shard.changes.invalidated(fence)
 
     async def learn(self, timeout_ms: int) -> bool:
         """Fetches the fences of another node; returns False if none answers.

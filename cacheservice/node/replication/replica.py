@@ -52,16 +52,15 @@ class Replica:
         counts as not stored.
         """
         journal = self._shard.journal
-        noted = 0 if journal is None else journal.awaited
         self._look_for_strays(changes)
         if ring_epoch == self._peers.view.ring.epoch:
             versions = self._shard.merge_many(changes)
         else:
             versions = self._merge_and_hint(changes, sender)
-        if journal is None or journal.awaited == noted:
-            return versions
         keys = [change.key for change in changes]
-        return journal.hold(versions, timeout_ms, partial(_without_unsafe, journal, keys))
+        if journal is None or not journal.needs_sync(keys):
+            return versions
+        return journal.wait_durable(versions, timeout_ms, partial(_without_unsafe, journal, keys))
 
     def _merge_and_hint(self, changes: Sequence[Change], sender: str) -> list[int]:
         view = self._peers.view
@@ -109,9 +108,9 @@ class Replica:
         Whoever asks may drop these entries then.
         """
         journal = self._shard.journal
-        if journal is None or not journal.hastens(keys):
+        if journal is None or not journal.request_sync(keys):
             return versions
-        return journal.hold(versions, timeout_ms, partial(_without_unsafe, journal, keys))
+        return journal.wait_durable(versions, timeout_ms, partial(_without_unsafe, journal, keys))
 
     def replay(self, changes: Sequence[Change]) -> list[int]:
         """Stores what was in this node's journal; returns versions like `apply_replicated`.
@@ -172,5 +171,5 @@ class Replica:
 
 def _without_unsafe(journal: Journal, keys: Sequence[str], versions: list[int], failure: str) -> list[int]:
     """Returns 0 for entries that should be on the disk, and are not."""
-    unsafe = journal.lost(keys, failure)
+    unsafe = journal.errors(keys, failure)
     return [0 if row in unsafe else version for row, version in enumerate(versions)]

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
-from cacheservice.clock import Clock
 from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import CALL_WAITS, REPLICAS
@@ -18,11 +17,11 @@ from cacheservice.node.shard.shard import Shard
 
 
 @dataclass(slots=True, init=False)
-class CopyCounts:
-    """State of the copies of one change.
+class ReplicaStatus:
+    """The replicas' responses to one change.
 
-    `count` replicas hold it or something later, those in `missed` did not answer, and `latest` is the highest
-    version found.
+    `count` replicas hold the change or a later one, the nodes in `missed` did not respond, and `latest` is
+    the highest version reported.
     """
 
     count: int
@@ -36,9 +35,9 @@ class CopyCounts:
 
 
 class Replicator:
-    """Sends changes to replicas, in one request per replica, and counts the copies.
+    """Sends changes to replicas, in one request per replica, and collects their responses.
 
-    A replica that does not answer in time, or is avoided, does not fail the write: it gets a hint, and
+    A replica that does not respond in time, or is avoided, does not fail the write: it gets a hint, and
     receives the write later (hinted handoff). Changes that have a patch are sent as such first, and as a
     whole to replicas that lack the version before.
     """
@@ -46,7 +45,7 @@ class Replicator:
     def __init__(self, transport: Transport, peers: Peers) -> None:
         self.failures = 0
         self.hints = Hints()
-        self.has_news = asyncio.Event()
+        self.has_async_writes = asyncio.Event()
         """Set when there are hints that can be sent at once."""
         self._transport = transport
         self._peers = peers
@@ -59,8 +58,8 @@ class Replicator:
         unreachable: Collection[str] = (),
         *,
         hints: bool = True,
-    ) -> asyncio.Future[list[CopyCounts]]:
-        """Sends each change to its targets; done when all have answered, after at most `timeout_ms`.
+    ) -> asyncio.Future[list[ReplicaStatus]]:
+        """Sends each change to its targets; done when all have responded, after at most `timeout_ms`.
 
         Targets in `unreachable` are not tried. Without `hints`, missed changes are not remembered. The
         changes are already applied here, so replication continues even if nobody waits for it any more.
@@ -69,7 +68,7 @@ class Replicator:
         for position, node_ids in enumerate(targets):
             for node_id in node_ids:
                 by_node.setdefault(node_id, []).append(position)
-        sending = _Sending(changes, timeout_ms, hints)
+        sending = _Round(changes, timeout_ms, hints)
         for node_id, positions in by_node.items():
             if node_id in unreachable or self._peers.is_avoided(node_id):
                 self._missed(sending, node_id, positions)
@@ -77,33 +76,33 @@ class Replicator:
             some = changes if len(positions) == len(changes) else [changes[row] for row in positions]
             self._send(sending, node_id, positions, [change.brief or change for change in some])
         if not sending.left:
-            sending.done.set_result(sending.copies)
+            sending.done.set_result(sending.statuses)
         elif sending.waits is not None:
             sending.waits.begin(REPLICAS)
         return sending.done
 
-    def tell_later(self, node_ids: Sequence[str], key: str) -> None:
-        """Adds hints for the key that are sent soon."""
+    def replicate_async(self, node_ids: Sequence[str], key: str) -> None:
+        """Replicates a key asynchronously: adds hints for the nodes, and wakes the hinted handoff."""
         for node_id in node_ids:
             self.hints.add(node_id, key)
-        self.has_news.set()
+        self.has_async_writes.set()
 
-    def _send(self, sending: _Sending, node_id: str, positions: list[int], changes: Sequence[Change]) -> None:
+    def _send(self, sending: _Round, node_id: str, positions: list[int], changes: Sequence[Change]) -> None:
         sending.left += 1
-        asked = self._transport.replicate(node_id, changes, timeout_ms=sending.timeout_ms)
-        answer = asked if isinstance(asked, asyncio.Future) else asyncio.create_task(asked)
-        answer.add_done_callback(partial(self._answered, sending, node_id, positions, changes))
+        request = self._transport.replicate(node_id, changes, timeout_ms=sending.timeout_ms)
+        response = request if isinstance(request, asyncio.Future) else asyncio.create_task(request)
+        response.add_done_callback(partial(self._on_response, sending, node_id, positions, changes))
 
-    def _answered(
+    def _on_response(
         self,
-        sending: _Sending,
+        sending: _Round,
         node_id: str,
         positions: list[int],
         changes: Sequence[Change],
-        answer: asyncio.Future[list[int]],
+        response: asyncio.Future[list[int]],
     ) -> None:
-        error = asyncio.CancelledError() if answer.cancelled() else answer.exception()
-        versions = answer.result() if error is None else []
+        error = asyncio.CancelledError() if response.cancelled() else response.exception()
+        versions = response.result() if error is None else []
         if len(versions) == len(positions):
             self._peers.answered(node_id)
             self._confirmed(sending, node_id, positions, changes, versions)
@@ -119,18 +118,18 @@ class Replicator:
         if sending.waits is not None:
             sending.waits.end(REPLICAS)
         if not sending.done.done():
-            sending.done.set_result(sending.copies)
+            sending.done.set_result(sending.statuses)
 
-    def _missed(self, sending: _Sending, node_id: str, positions: list[int]) -> None:
+    def _missed(self, sending: _Round, node_id: str, positions: list[int]) -> None:
         for position in positions:
-            sending.copies[position].missed += (node_id,)
+            sending.statuses[position].missed += (node_id,)
             if sending.hints:
                 self.failures += 1
                 self.hints.add(node_id, sending.changes[position].key)
 
     def _confirmed(
         self,
-        sending: _Sending,
+        sending: _Round,
         node_id: str,
         positions: list[int],
         changes: Sequence[Change],
@@ -138,10 +137,10 @@ class Replicator:
     ) -> None:
         unpatched: list[int] = []
         for position, change, version in zip(positions, changes, versions, strict=True):
-            made = sending.copies[position]
+            status = sending.statuses[position]
             if version >= change.version:
-                made.count += 1
-                made.latest = max(made.latest, version)
+                status.count += 1
+                status.latest = max(status.latest, version)
             elif change.patch is not None:
                 unpatched.append(position)
             else:
@@ -150,131 +149,127 @@ class Replicator:
             self._send(sending, node_id, unpatched, [sending.changes[position] for position in unpatched])
 
 
-class _Sending:
-    """A replication in progress: the changes, and what is known of their copies."""
+class _Round:
+    """One round of requests to replicas, and the responses so far."""
 
     def __init__(self, changes: Sequence[Change], timeout_ms: int, hints: bool) -> None:
         self.changes = changes
         self.timeout_ms = timeout_ms
         self.hints = hints
         self.left = 0
-        """Number of replicas that have not answered yet."""
-        self.copies = [CopyCounts() for _ in changes]
+        """Number of replicas that have not responded yet."""
+        self.statuses = [ReplicaStatus() for _ in changes]
         self.waits = CALL_WAITS.get()
-        """Those of the call that made the changes."""
-        self.done: asyncio.Future[list[CopyCounts]] = asyncio.get_running_loop().create_future()
+        """Latency accounting of the request that wrote the changes."""
+        self.done: asyncio.Future[list[ReplicaStatus]] = asyncio.get_running_loop().create_future()
 
 
-Written: TypeAlias = list[tuple[int, int]]
-"""For each change, its final version, and how many replicas hold it or something later."""
+Ack: TypeAlias = tuple[int, int]
+"""The final version of a write, and the number of nodes, this one included, that hold it or a later one."""
 
 
-class Sent:
-    """Changes that are being sent to `targets`."""
+class InFlightWrite:
+    """Changes that wait for their replicas. `targets` lists the replicas of each change."""
 
     def __init__(
         self,
-        call: RequestBudget,
+        budget: RequestBudget,
         changes: Sequence[Change],
         targets: list[list[str]],
         unreachable: frozenset[str],
         fills: Collection[str],
     ) -> None:
-        self.call = call
+        self.budget = budget
         self.changes = changes
         self.targets = targets
         self.unreachable = unreachable
         self.fills = fills
-        self.written: asyncio.Future[Written] = asyncio.get_running_loop().create_future()
+        self.acks: asyncio.Future[list[Ack]] = asyncio.get_running_loop().create_future()
 
 
-Mend = Callable[[Sent, list[CopyCounts]], Coroutine[Any, Any, Written]]
+RepairReplicas = Callable[[InFlightWrite, list[ReplicaStatus]], Coroutine[Any, Any, list[Ack]]]
 
 
 class ReplicatedWrites:
-    """Replicates changes within `timeout_ms`; calls `mend` if a replica fails or has a later version."""
+    """Chooses the replicas of each write and waits up to `timeout_ms` for them.
+
+    Calls `repair` if a replica fails or has a later version.
+    """
 
     def __init__(
         self,
-        node_id: str,
         timeout_ms: int,
         shard: Shard,
-        clock: Clock,
         peers: Peers,
         replicator: Replicator,
-        mend: Mend,
+        repair: RepairReplicas,
     ) -> None:
-        self._node_id = node_id
+        self._node_id = peers.node_id
         self._timeout_ms = timeout_ms
         self._namespaces = shard.namespaces
         self._any_async = shard.namespaces.any_async
-        self._clock = clock
         self._peers = peers
         self._replicator = replicator
-        self._mend = mend
-        self._mending: set[asyncio.Task[Written]] = set()
+        self._repair = repair
+        self._repairs: set[asyncio.Task[list[Ack]]] = set()
 
-    def within(self, changes: Sequence[Change], timeout_ms: int) -> asyncio.Future[Written]:
-        """Like `make`, for a request that starts now and has `timeout_ms`."""
-        return self.make(RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0), changes)
-
-    def make(
+    def replicate(
         self,
-        call: RequestBudget,
+        budget: RequestBudget,
         changes: Sequence[Change],
         unreachable: frozenset[str] = NOWHERE,
-        waited_for: Collection[str] = (),
+        synchronous: Collection[str] = (),
         fills: Collection[str] = (),
-    ) -> asyncio.Future[Written]:
-        """Replicates the changes, except to nodes in `unreachable`.
+    ) -> asyncio.Future[list[Ack]]:
+        """Sends the changes to the replicas of their keys. Replicas in `unreachable` get hints instead.
 
-        For namespaces with asynchronous replication it does not wait for the copies, unless the key is in
-        `waited_for`. `fills` are keys whose values were loaded; see `Owner.mend`.
+        In a namespace with asynchronous replication, it waits only for the keys in `synchronous`. `fills`
+        are the keys whose values were loaded under a lease; see `Repair.repair_replicas`.
         """
-        targets = self._targets([change.key for change in changes], waited_for)
-        sent = Sent(call, changes, targets, unreachable, fills)
-        timeout_ms = call.attempt_ms(self._timeout_ms, bytes_in(changes))
-        copied = self._replicator.replicate(changes, targets, timeout_ms, unreachable)
-        copied.add_done_callback(partial(self._copied, sent))
-        return sent.written
+        targets = self._targets([change.key for change in changes], synchronous)
+        write = InFlightWrite(budget, changes, targets, unreachable, fills)
+        timeout_ms = budget.attempt_ms(self._timeout_ms, bytes_in(changes))
+        replicated = self._replicator.replicate(changes, targets, timeout_ms, unreachable)
+        replicated.add_done_callback(partial(self._on_replicated, write))
+        return write.acks
 
-    def _copied(self, sent: Sent, copied: asyncio.Future[list[CopyCounts]]) -> None:
-        error = copied.exception()
+    def _on_replicated(self, write: InFlightWrite, replicated: asyncio.Future[list[ReplicaStatus]]) -> None:
+        error = replicated.exception()
         if error is not None:
-            _fail(sent.written, error)
+            _fail(write.acks, error)
             return
-        copies = copied.result()
-        written: Written = []
-        for change, made in zip(sent.changes, copies, strict=True):
-            if made.missed or made.latest > change.version:
-                mending = asyncio.create_task(self._mend(sent, copies))
-                self._mending.add(mending)
-                mending.add_done_callback(partial(self._mended, sent))
+        statuses = replicated.result()
+        acks: list[Ack] = []
+        for change, status in zip(write.changes, statuses, strict=True):
+            if status.missed or status.latest > change.version:
+                task = asyncio.create_task(self._repair(write, statuses))
+                self._repairs.add(task)
+                task.add_done_callback(partial(self._on_repaired, write))
                 return
-            written.append((change.version, made.count))
-        if not sent.written.done():
-            sent.written.set_result(written)
+            acks.append((change.version, 1 + status.count))
+        if not write.acks.done():
+            write.acks.set_result(acks)
 
-    def _mended(self, sent: Sent, mending: asyncio.Task[Written]) -> None:
-        self._mending.discard(mending)
-        if mending.cancelled():
-            sent.written.cancel()
-        elif (error := mending.exception()) is not None:
-            _fail(sent.written, error)
-        elif not sent.written.done():
-            sent.written.set_result(mending.result())
+    def _on_repaired(self, write: InFlightWrite, task: asyncio.Task[list[Ack]]) -> None:
+        self._repairs.discard(task)
+        if task.cancelled():
+            write.acks.cancel()
+        elif (error := task.exception()) is not None:
+            _fail(write.acks, error)
+        elif not write.acks.done():
+            write.acks.set_result(task.result())
 
-    def _targets(self, keys: Sequence[str], waited_for: Collection[str]) -> list[list[str]]:
+    def _targets(self, keys: Sequence[str], synchronous: Collection[str]) -> list[list[str]]:
         """Returns the other holders of each key; none if it is replicated asynchronously, by hints."""
         targets = self._peers.view.other_holders(keys, self._node_id)
         if self._any_async:
             for position, key in enumerate(keys):
-                if key not in waited_for and self._namespaces.of(key).is_async:
-                    self._replicator.tell_later(targets[position], key)
+                if key not in synchronous and self._namespaces.of(key).is_async:
+                    self._replicator.replicate_async(targets[position], key)
                     targets[position] = []
         return targets
 
 
-def _fail(written: asyncio.Future[Written], error: BaseException) -> None:
-    if not written.done():
-        written.set_exception(error)
+def _fail(acks: asyncio.Future[list[Ack]], error: BaseException) -> None:
+    if not acks.done():
+        acks.set_exception(error)

@@ -8,12 +8,12 @@ Reads and Writes define `__init__` themselves, because it is compiled then; that
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import repeat
 from typing import TypeVar
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.operations import DeleteResult, Failure, GetResult, Lease, Result, SetResult
+from cacheservice.node.operations import Failure, GetResult, Lease, Result, SetResult
 from cacheservice.node.shard.response_size import ROW_BYTES, beyond, too_large
 from cacheservice.store import Dictionary
 
@@ -203,33 +203,6 @@ class Writes:
             _spread(self.versions, refused, 0),
             _spread(self.replicas, refused, 0),
             _spread_errors(self.errors, len(self.versions), refused),
-        )
-
-
-@dataclass(slots=True)
-class Removals:
-    """Results of plain deletions."""
-
-    outcomes: list[int]
-    """DeleteOutcome of each key."""
-    versions: list[int]
-    errors: Errors = field(default_factory=dict)
-
-    @classmethod
-    def of(cls, answers: Sequence[Result]) -> Removals:
-        done = [answer if isinstance(answer, DeleteResult) else None for answer in answers]
-        return cls(
-            [removal.outcome if removal else 0 for removal in done],
-            [removal.version if removal else 0 for removal in done],
-            _errors(answers),
-        )
-
-    def with_refused(self, refused: Errors) -> Removals:
-        """Returns these results with the refused deletions inserted at their positions in the whole batch."""
-        return Removals(
-            _spread(self.outcomes, refused, 0),
-            _spread(self.versions, refused, 0),
-            _spread_errors(self.errors, len(self.outcomes), refused),
         )
 
 

@@ -183,8 +183,9 @@ class Events:
         stream_bytes = STREAM_BYTES + sum([PREFIX_BYTES + 3 * text_bytes(prefix) for prefix in given])
         size = max(WATCHER_BYTES, (1 + relays) * stream_bytes)
         self._budget.take(account, size)
+        if not self._watchers:
+            self._shard.changes.listeners.append(self)
         self._watchers.setdefault(watched, []).append(backlog)
-        self._shard.on_change = self._changed
         try:
             yield
         finally:
@@ -193,23 +194,21 @@ class Events:
             if not self._watchers[watched]:
                 del self._watchers[watched]
             if not self._watchers:
-                self._shard.on_change = None
+                self._shard.changes.listeners.remove(self)
 
     def alive(self) -> News:
         """Returns a message that nothing else has happened until now."""
         return self._news(None)
 
-    def fenced(self, fence: Fence) -> None:
+    def invalidated(self, fence: Fence) -> None:
         """Reports an invalidation. Must be called when everything that the fence covers has been removed."""
-        if not self._watchers:
-            return
         news = self._news(ChangeEvent(fence.kind, fence.pattern, fence.version))
         for prefixes, backlogs in self._watchers.items():
             if fence.kind is FenceKind.TAG or any(_overlap(prefix, fence.pattern) for prefix in prefixes):
                 for backlog in backlogs:
                     backlog.add(news)
 
-    def _changed(self, key: str, version: int) -> None:
+    def key_changed(self, key: str, version: int) -> None:
         news = None
         for prefixes, backlogs in self._watchers.items():
             if key.startswith(prefixes):

@@ -1,7 +1,7 @@
-"""What this node has to write down at once: changes in namespaces that have a journal.
+"""Buffers the journal's records until they are written, and lets writes wait until they are durable.
 
-The shard notes each of them here. The server puts the notes on the disk, and reports when they are there
-(server/snapshots/journal.py). Nothing here does I/O.
+The shard adds a record for each change in a journaled namespace. `cacheservice.persistence` writes the
+records with group commit. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from cacheservice.node.deferred import CALL_WAITS, DISK, Deferred, MaybeDeferred
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 
-MAX_NOTED_BYTES: Final = 32 << 20
-"""Size of the notes from which on every write waits for the disk, so that they cannot fill the memory."""
-NOTE_BYTES: Final = 100
-"""Approximate size of a note without its value, in bytes."""
+MAX_PENDING_BYTES: Final = 32 << 20
+"""Size of the pending records above which every journaled write waits for the disk."""
+RECORD_BYTES: Final = 100
+"""Approximate size of a record without its value, in bytes."""
 
 
-class Notes:
-    """Changes that are put on the disk together, the last one of each key.
+class PendingRecords:
+    """The records of one group commit: the latest change of each key.
 
-    Versions decide between entries and removals. An entry counts more than that an earlier one was let go.
+    On replay, the higher version wins between an entry and a tombstone. An entry also wins over the record
+    that an earlier version was dropped.
     """
 
     __slots__ = ("entries", "fences", "let_go", "on_disk", "removals", "size")
@@ -43,70 +44,67 @@ class Notes:
         """Exists if a caller waits. The result is the reason why the changes are not on the disk, or ""."""
 
     def settle(self, failure: str = "") -> None:
-        """Must be called once the changes are on the disk, or with the reason why they are not."""
+        """Wakes the waiting writes. `failure` is empty if the records are durable, or else the reason."""
         if self.on_disk is not None and not self.on_disk.done():
             self.on_disk.set_result(failure)
 
 
 class Journal:
-    """Collects notes until `take` is called, which must happen at least every second."""
+    """Collects records until the writer calls `take`, which it must do at least once a second."""
 
     def __init__(self, node_id: str, namespaces: Namespaces) -> None:
         self.failure = ""
-        """Why nothing can be put on the disk at present; "" if it can."""
-        self.awaited = 0
-        """Number of changes so far whose callers wait until they are on the disk."""
-        self.is_awaited = asyncio.Event()
-        """Set while there are such changes among the notes."""
+        """The current disk error; empty while the journal can be written."""
+        self.sync_requested = asyncio.Event()
+        """Set while a caller waits for the pending records to become durable."""
         self._node_id = node_id
         self._namespaces = namespaces
-        self._notes = Notes()
+        self._pending = PendingRecords()
 
     def wrote(self, key: str, packed: bytes) -> None:
-        """Notes an entry, if its namespace has a journal."""
+        """Records an entry, if its namespace has a journal."""
         mode = self._namespaces.of(key).journal
         if mode:
-            self._notes.entries[key] = packed
-            self._noted(mode, len(packed))
+            self._pending.entries[key] = packed
+            self._account(mode, len(packed))
 
     def removed(self, key: str, version: int) -> None:
-        """Notes that the key was removed at that version, if its namespace has a journal."""
+        """Records that the key was removed at that version, if its namespace has a journal."""
         mode = self._namespaces.of(key).journal
         if mode:
-            self._notes.removals[key] = version
-            self._noted(mode, 0)
+            self._pending.removals[key] = version
+            self._account(mode, 0)
 
     def let_go(self, key: str, version: int) -> None:
-        """Notes that the entry is no longer here, if its namespace has a journal."""
+        """Records that the entry is no longer here, if its namespace has a journal."""
         if self._namespaces.of(key).journal:
-            self._notes.entries.pop(key, None)
-            self._notes.let_go[key] = version
-            self._notes.size += NOTE_BYTES
+            self._pending.entries.pop(key, None)
+            self._pending.let_go[key] = version
+            self._pending.size += RECORD_BYTES
 
     def fenced(self, fence: Fence) -> None:
-        """Notes an invalidation, if it may concern a namespace with a journal."""
+        """Records an invalidation, if it may concern a namespace with a journal."""
         mode = self._mode_of(fence)
         if mode:
-            self._notes.fences.append(fence)
-            self._noted(mode, 0)
+            self._pending.fences.append(fence)
+            self._account(mode, 0)
 
     def _mode_of(self, fence: Fence) -> JournalMode:
         return self._namespaces.strictest_journal(fence.pattern if fence.kind is FenceKind.PREFIX else "")
 
-    def _noted(self, mode: JournalMode, size: int) -> None:
-        self._notes.size += NOTE_BYTES + size
-        if mode is JournalMode.WRITE or self._notes.size > MAX_NOTED_BYTES:
-            self.awaited += 1
-            self.is_awaited.set()
+    def _account(self, mode: JournalMode, size: int) -> None:
+        self._pending.size += RECORD_BYTES + size
+        if mode is JournalMode.WRITE or self._pending.size > MAX_PENDING_BYTES:
+            self.sync_requested.set()
 
-    def take(self) -> Notes:
-        """Removes and returns the notes. Their `settle` must be called."""
-        notes, self._notes = self._notes, Notes()
-        self.is_awaited.clear()
-        return notes
+    def take(self) -> PendingRecords:
+        """Removes and returns the pending records. The caller must write them and call their `settle`."""
+        records, self._pending = self._pending, PendingRecords()
+        self.sync_requested.clear()
+        return records
 
     def refuses(self, keys: Sequence[str]) -> bool:
-        """Whether any of the keys cannot be written at present, because it could not be put on the disk."""
+        """Whether the disk is failing, and any of the keys needs `journal = "write"` durability."""
         return bool(self.failure) and any(map(self._namespaces.awaits_disk, keys))
 
     def check(self, key: str) -> None:
@@ -114,74 +112,83 @@ class Journal:
         if self.refuses((key,)):
             raise NotOnDisk(f"not written, because the disk of {self._node_id} fails: {self.failure}")
 
-    def lost(self, keys: Sequence[str], failure: str) -> dict[int, NotOnDisk]:
-        """Returns the errors of writes that were made, but are not on the disk, by position."""
+    def errors(self, keys: Sequence[str], failure: str) -> dict[int, NotOnDisk]:
+        """Returns an error, by position, for each applied write that had to be durable and is not."""
         error = NotOnDisk(f"written, but not to the disk of {self._node_id}: {failure}")
         return {row: error for row, key in enumerate(keys) if self._namespaces.awaits_disk(key)}
 
-    def hastens(self, keys: Sequence[str]) -> bool:
-        """Makes sure that all notes are put on the disk at once, if any of the keys has a journal.
+    def needs_sync(self, keys: Sequence[str]) -> bool:
+        """Whether a write of the keys must wait for the next sync before it is acknowledged."""
+        pending = self._pending
+        is_full = pending.size > MAX_PENDING_BYTES
+        return self.sync_requested.is_set() and any(
+            (key in pending.entries or key in pending.removals)
+            and (is_full or self._namespaces.awaits_disk(key))
+            for key in keys
+        )
 
-        Returns whether one has. `hold` then waits for that.
-        """
+    def request_sync(self, keys: Sequence[str]) -> bool:
+        """Requests an immediate sync if any of the keys is journaled, and returns whether it did."""
         is_concerned = any(self._namespaces.of(key).journal for key in keys)
         if is_concerned:
-            self.is_awaited.set()
+            self.sync_requested.set()
         return is_concerned
 
-    def hold(self, done: MaybeDeferred[T], timeout_ms: int, without: Callable[[T, str], T]) -> Deferred[T]:
-        """Defers the result of changes that were noted just now until they are on the disk.
+    def wait_durable(
+        self, done: MaybeDeferred[T], timeout_ms: int, on_failure: Callable[[T, str], T]
+    ) -> Deferred[T]:
+        """Defers the result `done` until the pending records are durable.
 
-        If they are not there after three quarters of `timeout_ms`, which leaves time to say so, or cannot be
-        put there, `without` gets the result and the reason, and returns what the caller is told instead.
+        If the sync fails, or takes three quarters of `timeout_ms`, the result is replaced by
+        `on_failure(result, reason)`. The last quarter is left for the response.
         """
-        notes = self._notes
-        if notes.on_disk is None:
-            notes.on_disk = asyncio.get_running_loop().create_future()
-        held = _HeldResult(done, notes.on_disk, max(1, timeout_ms * 3 // 4), without)
-        return Deferred(held.ready, held.result)
+        records = self._pending
+        if records.on_disk is None:
+            records.on_disk = asyncio.get_running_loop().create_future()
+        wait = _DurabilityWait(done, records.on_disk, max(1, timeout_ms * 3 // 4), on_failure)
+        return Deferred(wait.ready, (wait.result,))
 
-    def fate(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
-        """Defers the reason why a fence that was noted just now is not on the disk: "" if it is there.
+    def wait_for_fence(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
+        """Waits until a fence that was just recorded is durable; the result is the disk error, or empty.
 
-        Returns None if it need not be there yet.
+        Returns None unless the fence may cover a namespace with `journal = "write"`.
         """
         if self._mode_of(fence) is not JournalMode.WRITE:
             return None
-        return self.hold("", timeout_ms, lambda _, failure: failure)
+        return self.wait_durable("", timeout_ms, lambda _, failure: failure)
 
 
-class _HeldResult:
+class _DurabilityWait:
     """A result that waits for the disk, and perhaps for other nodes."""
 
     def __init__(
         self,
         done: Any,
         on_disk: asyncio.Future[str],
-        timeout_for_size_ms: int,
-        without: Callable[[Any, str], Any],
+        timeout_ms: int,
+        on_failure: Callable[[Any, str], Any],
     ) -> None:
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[None] = loop.create_future()
         self._done = done
-        self._without = without
+        self._on_failure = on_failure
         self._failure = ""
         self._waits_for_disk = True
         self._waits = CALL_WAITS.get()
         if self._waits is not None:
             self._waits.begin(DISK)
         self._timer = loop.call_later(
-            timeout_for_size_ms / 1_000, self._disk_settled, f"no answer within {timeout_for_size_ms:,} ms"
+            timeout_ms / 1_000, self._disk_settled, f"no answer within {timeout_ms:,} ms"
         )
-        on_disk.add_done_callback(self._told)
+        on_disk.add_done_callback(self._on_sync)
         if isinstance(done, Deferred):
             done.future.add_done_callback(self._finish)
 
     def result(self, _: object) -> Any:
         result = self._done.result() if isinstance(self._done, Deferred) else self._done
-        return self._without(result, self._failure) if self._failure else result
+        return self._on_failure(result, self._failure) if self._failure else result
 
-    def _told(self, on_disk: asyncio.Future[str]) -> None:
+    def _on_sync(self, on_disk: asyncio.Future[str]) -> None:
         self._disk_settled("the node stops" if on_disk.cancelled() else on_disk.result())
 
     def _disk_settled(self, failure: str) -> None:

@@ -61,6 +61,7 @@ from cacheservice.node.operations import (
     Value,
     WriteCollection,
 )
+from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
@@ -129,8 +130,7 @@ class Shard:
         self.fences = Fences(clock, self.budgets)
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
-        self.on_change: Callable[[str, int], None] | None = None
-        """Called with the key and version after each write and removal here."""
+        self.changes = ChangeFeed()
         self.journal: Journal | None = None
         """Notes them, if any namespace has a journal."""
         self._clock = clock
@@ -299,18 +299,6 @@ class Shard:
             if with_changes:
                 changes.append(Change(key, version, held))
         return versions, errors, changes
-
-    def delete_many(self, keys: Sequence[str]) -> tuple[list[int], list[Change]]:
-        """Removes the keys; returns the outcomes, and the changes for the replicas."""
-        outcomes: list[int] = []
-        changes: list[Change] = []
-        self._traffic.changed(keys, DELETE, self._clock.now_ms())
-        for key in keys:
-            result, change = self._delete(Delete(key))
-            outcomes.append(result.outcome)
-            if change is not None:
-                changes.append(change)
-        return outcomes, changes
 
     def apply(self, operation: Operation) -> tuple[Success, Change | None]:
         """Executes the operation as the owner of the key; the change, if any, is for the replicas.
@@ -595,8 +583,7 @@ class Shard:
             tombstones.written(key, version)
             if self.journal is not None:
                 self.journal.wrote(key, packed)
-            if self.on_change is not None:
-                self.on_change(key, version)
+            self.changes.key_changed(key, version)
             return 0
         return version
 
@@ -733,16 +720,14 @@ class Shard:
             self.leases.settle(key)
         if self.journal is not None:
             self.journal.wrote(key, packed)
-        if self.on_change is not None:
-            self.on_change(key, version)
+        self.changes.key_changed(key, version)
         return packed if held is packed else compression.expand_later(held)
 
     def remove(self, key: str, version: int) -> None:
         """Removes the entry, if there is one, at a new version."""
         self.store.delete(key)
         self.add_tombstone(key, version)
-        if self.on_change is not None:
-            self.on_change(key, version)
+        self.changes.key_changed(key, version)
 
     def add_tombstone(self, key: str, version: int) -> None:
         """Records a tombstone for the key."""
@@ -865,9 +850,8 @@ class Collections:
         if self._voids_load(operation):
             ids = held.ids_with(b"")
             return self._put(operation, held, ids, now)[0] if ids else self._remove(operation.key)
-        on_change = self._shard.on_change
-        if on_change is not None:
-            on_change(operation.key, self._shard.reading())
+        if self._shard.changes.listeners:
+            self._shard.changes.key_changed(operation.key, self._shard.reading())
         return None
 
     def _voids_load(self, operation: WriteCollection) -> bool:

@@ -134,7 +134,7 @@ def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
         edit, added, changed = _sorted_set(held).add(scores, rule, keep=keep)
         return edit, pb.SortedSetAddResponse(added=added, changed=changed)
 
-    return _write(request, write, may_repeat=True)
+    return _write(request, write, idempotent=True)
 
 
 def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollection:
@@ -148,7 +148,7 @@ def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollect
         [score] = _sorted_set(held).scores_of([member])
         return pb.SortedSetIncrementResponse(score=score or 0.0)
 
-    return _write(request, write, show=show, may_repeat=False)
+    return _write(request, write, show=show, idempotent=False)
 
 
 def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
@@ -166,7 +166,7 @@ def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
         edit, removed = remove(_sorted_set(held))
         return edit, pb.SortedSetRemoveResponse(removed=removed)
 
-    return _write(request, write, may_repeat=which != "ranks")
+    return _write(request, write, idempotent=which != "ranks")
 
 
 def _sorted_set_range(request: pb.SortedSetRangeRequest) -> ReadCollection:
@@ -241,7 +241,7 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
         edit, added = _hash(held).set(values, if_absent=if_absent)
         return edit, pb.HashSetResponse(added=added)
 
-    return _write(request, write, may_repeat=True)
+    return _write(request, write, idempotent=True)
 
 
 def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
@@ -268,7 +268,7 @@ def _hash_remove(request: pb.HashRemoveRequest) -> WriteCollection:
         edit, removed = _hash(held).remove(names)
         return edit, pb.HashRemoveResponse(removed=removed)
 
-    return _write(request, write, may_repeat=True)
+    return _write(request, write, idempotent=True)
 
 
 def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
@@ -282,7 +282,7 @@ def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
         _, [value] = _hash(held).increment({name: 0}, initial)
         return pb.HashIncrementResponse(value=value)
 
-    return _write(request, write, show=show, may_repeat=False)
+    return _write(request, write, show=show, idempotent=False)
 
 
 def _list_push(request: pb.ListPushRequest) -> WriteCollection:
@@ -294,7 +294,7 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
         push = found.push_front if at_front else found.push_back
         return push(elements, keep=keep), pb.ListPushResponse()
 
-    return _write(request, write, may_repeat=False)
+    return _write(request, write, idempotent=False)
 
 
 def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
@@ -315,7 +315,7 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
             elements=elements, has_more=has_more, ttl_seconds=ttl, tags=tags_of(held.packed)
         )
 
-    pop = _write(request, write, may_repeat=False)
+    pop = _write(request, write, idempotent=False)
     pop.is_pop = True
     return pop
 
@@ -353,7 +353,7 @@ def _set_add(request: pb.SetAddRequest) -> WriteCollection:
         edit, added = _set(held).add(members)
         return edit, pb.SetAddResponse(added=added)
 
-    return _write(request, write, may_repeat=True)
+    return _write(request, write, idempotent=True)
 
 
 def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
@@ -363,7 +363,7 @@ def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
         edit, removed = _set(held).remove(members)
         return edit, pb.SetRemoveResponse(removed=removed)
 
-    return _write(request, write, may_repeat=True)
+    return _write(request, write, idempotent=True)
 
 
 def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
@@ -438,13 +438,13 @@ def _read(request: Any, read: Callable[[Held], tuple[Any, int]]) -> ReadCollecti
 
 
 def _write(
-    request: Any, write: _Write, *, may_repeat: bool, show: Callable[[Held], Any] | None = None
+    request: Any, write: _Write, *, idempotent: bool, show: Callable[[Held], Any] | None = None
 ) -> WriteCollection:
-    """`may_repeat`: whether the write is idempotent if it has neither conditions nor a request_id."""
+    """`idempotent`: whether the write is idempotent if it has neither conditions nor a request_id."""
     kind = _RESPONSES[type(request)]
     show = show or (lambda _: kind())
     if not request.HasField("terms"):
-        return WriteCollection(key_(request.key), write, show, request, may_repeat)
+        return WriteCollection(key_(request.key), write, show, request, idempotent)
     terms: pb.CollectionTerms = request.terms
     if len(terms.request_id) > MAX_REQUEST_ID_BYTES:
         bound = f"at most {MAX_REQUEST_ID_BYTES} bytes"
@@ -455,7 +455,7 @@ def _write(
         write,
         show,
         request,
-        bool(terms.request_id) or (may_repeat and not is_conditional),
+        bool(terms.request_id) or (idempotent and not is_conditional),
         milliseconds("terms.ttl_seconds", terms.ttl_seconds),
         terms.renews,
         tags(terms.tags) if terms.tags else (),

@@ -11,8 +11,8 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
-from cacheservice.node.operations import Result
-from cacheservice.node.shard.columns import Errors, Reads, Removals, Writes
+from cacheservice.node.operations import DeleteResult, Result
+from cacheservice.node.shard.columns import Errors, Reads, Writes
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2 as pb
@@ -162,9 +162,14 @@ def writes(result: Writes) -> pb.ExchangeResponse:
     return pb.ExchangeResponse(set=columns, errors=_errors(result.errors))
 
 
-def removals(result: Removals) -> pb.ExchangeResponse:
-    columns = pb.DeleteResultColumns(outcomes=result.outcomes, versions=result.versions)  # type: ignore[arg-type]
-    return pb.ExchangeResponse(delete=columns, errors=_errors(result.errors))
+def deletions(results: Sequence[Result]) -> pb.ExchangeResponse:
+    """Encodes the results of `Delete` operations as columns."""
+    columns = pb.DeleteResultColumns(
+        outcomes=[each.outcome if isinstance(each, DeleteResult) else 0 for each in results],  # type: ignore[misc]
+        versions=[each.version if isinstance(each, DeleteResult) else 0 for each in results],
+    )
+    errors = {row: each for row, each in enumerate(results) if isinstance(each, CacheServiceError)}
+    return pb.ExchangeResponse(delete=columns, errors=_errors(errors))
 
 
 def results(answers: Iterable[Result]) -> pb.ExchangeResponse:

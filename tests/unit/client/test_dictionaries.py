@@ -17,6 +17,7 @@ from cacheservice.certificates import Tls
 from cacheservice.client.sync.lone_reads import FIRST_READS
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
+from cacheservice.node.operations import Delete
 from cacheservice.node.shard.compression import MAX_NAMESPACES, learn_at_once
 from cacheservice.server.app import NodeServer
 from cacheservice.store import Dictionary, is_compressed, number_in
@@ -72,7 +73,8 @@ class Compressing:
 
     def forget(self, entries: dict[str, bytes]) -> None:
         """Deletes the entries of a namespace, and has their dictionaries dropped."""
-        self.shard.delete_many(list(entries))
+        for key in list(entries):
+            self.shard.apply(Delete(key))
         self.compression._similar.clear()
         self.compression._wants_search = True
         while self.compression.upkeep():

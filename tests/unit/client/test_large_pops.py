@@ -83,7 +83,7 @@ async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_re
 async def test_many_small_pops_through_another_node_are_executed_in_one_batch_and_in_order() -> None:
     async with AsyncExitStack() as stack:
         first, second = await two_settled(stack, replication_factor=1)
-        key = next(key for key in ELEMENTS if second._node.is_primary(key))
+        key = next(key for key in ELEMENTS if second._node.router.is_primary(key))
         jobs = [str(number).encode() for number in range(200)]
         channel = await channel_to(stack, first)
         await CollectionServiceStub(channel).ListPush(typed.ListPushRequest(key=key, elements=jobs))

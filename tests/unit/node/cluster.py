@@ -9,16 +9,15 @@ from random import Random
 import pytest
 
 from cacheservice.clock import ManualClock
-from cacheservice.node.batches import LocalBatches
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change, Operation, Result
-from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Store
 from tests.unit.node.no_transport import NoTransport
@@ -62,7 +61,7 @@ class Cluster:
         )
 
     async def execute(self, via: str, *operations: Operation) -> list[Result]:
-        return await self.nodes[via].execute(operations, timeout_ms=TIMEOUT_MS)
+        return await resolve(self.nodes[via].coordinator.execute(operations, TIMEOUT_MS))
 
     async def one(self, via: str, operation: Operation) -> Result:
         [answer] = await self.execute(via, operation)
@@ -89,7 +88,7 @@ class _Transport(NoTransport):
         alone: bool = False,
     ) -> list[Result]:
         self._call(node_id, len(operations))
-        answers = await self._cluster.nodes[node_id].execute(
+        answers = await self._cluster.nodes[node_id].forwarder.execute(
             operations, timeout_ms=timeout_ms, hops_left=hops_left, unreachable=unreachable
         )
         self._answer(node_id)
@@ -101,13 +100,13 @@ class _Transport(NoTransport):
         self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
     ) -> Reads | None:
         self._call(node_id, len(keys))
-        reads = LocalBatches(self._cluster.nodes[node_id]).get(list(keys), values_only=values_only)
+        reads = self._cluster.nodes[node_id].primary.get_many(list(keys), values_only=values_only)
         self._answer(node_id)
         return reads
 
     async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
         self._call(node_id, len(rows))
-        writes = await there(LocalBatches(self._cluster.nodes[node_id]).set(rows, timeout_ms))
+        writes = await resolve(self._cluster.nodes[node_id].primary.set_many(rows, timeout_ms))
         self._answer(node_id)
         return writes
 

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
 from cacheservice.errors import EntryTooLarge, NoOwnerReachable
-from cacheservice.node.batches import Batches
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.operations import Change, Delete, Get, GetOutcome, Operation, Result, Set
-from cacheservice.node.scatter_gather import there
-from cacheservice.node.shard.columns import Reads, Removals, Writes
+from cacheservice.node.coordinator import Coordinator
+from cacheservice.node.operations import Change, Delete, Get, GetOutcome, Operation, Set
+from cacheservice.node.shard.columns import Reads, Writes, rows_of
+from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry
 from tests.unit.node.cluster import NAMES, RING, TIMEOUT_MS, Cluster, key_owned_by, outsider
@@ -27,16 +27,18 @@ operations = st.lists(
 )
 
 
-async def by_columns(batches: Batches, kind: str, keys: list[str], value: bytes) -> Any:
+async def by_columns(coordinator: Coordinator, kind: str, keys: list[str], value: bytes) -> Any:
     match kind:
         case "get":
-            return await there(batches.get(keys, TIMEOUT_MS))
+            return await resolve(coordinator.get_many(keys, TIMEOUT_MS))
         case "near":
-            return await there(batches.get(keys, TIMEOUT_MS, nearest=True))
+            return await resolve(coordinator.get_many(keys, TIMEOUT_MS, nearest=True))
         case "set":
-            return await there(batches.set(keys, [value] * len(keys), [60_000], [], TIMEOUT_MS))
+            return await resolve(
+                coordinator.set_many(rows_of(keys, [value] * len(keys), [60_000], []), TIMEOUT_MS)
+            )
         case _:
-            return await there(batches.delete(keys, TIMEOUT_MS))
+            return await resolve(coordinator.execute(list(map(Delete, keys)), TIMEOUT_MS))
 
 
 def one_by_one(kind: str, key: str, value: bytes) -> Operation:
@@ -51,26 +53,19 @@ def one_by_one(kind: str, key: str, value: bytes) -> Operation:
             return Delete(key)
 
 
-def columns(kind: str, answers: list[Result]) -> Reads | Writes | Removals:
-    match kind:
-        case "get" | "near":
-            return Reads.of(answers)
-        case "set":
-            return Writes.of(answers)
-        case _:
-            return Removals.of(answers)
-
-
 @given(steps=operations, names=st.sampled_from([NAMES[:1], NAMES[:2], NAMES]))
 async def test_as_one_by_one(steps: list[tuple[str, list[str]]], names: tuple[str, ...]) -> None:
     ring = Ring([RingMember(name) for name in names])
     in_columns, singly = Cluster(*names, ring=ring), Cluster(*names, ring=ring)
-    batches = Batches(in_columns.nodes[names[0]])
+    coordinator = in_columns.nodes[names[0]].coordinator
     for number, (kind, keys) in enumerate(steps):
         value = str(number).encode()
-        got = await by_columns(batches, kind, keys, value)
+        got = await by_columns(coordinator, kind, keys, value)
         answers = [await singly.one(names[0], one_by_one(kind, key, value)) for key in keys]
-        expected = columns(kind, answers)
+        if kind == "delete":
+            assert [each.outcome for each in got] == [each.outcome for each in answers]  # type: ignore[union-attr]
+            continue
+        expected = Writes.of(answers) if kind == "set" else Reads.of(answers)
         # Both give versions in the order of the writes, but not the same ones.
         if not isinstance(got, Reads):
             got.versions = expected.versions = []
@@ -82,17 +77,17 @@ async def test_as_one_by_one(steps: list[tuple[str, list[str]]], names: tuple[st
 
 async def test_own_keys_are_done_before_the_method_returns() -> None:
     cluster = Cluster()
-    batches = Batches(cluster.nodes["n1"])
+    coordinator = cluster.nodes["n1"].coordinator
     own = [key_owned_by("n1", other) for other in ("n2", "n3")]
-    writing: Any = batches.set(own, [b"1", b"2"], [], [], TIMEOUT_MS)
-    reading = batches.get(own, TIMEOUT_MS, values_only=True)
+    writing: Any = coordinator.set_many(rows_of(own, [b"1", b"2"], [], []), TIMEOUT_MS)
+    reading = coordinator.get_many(own, TIMEOUT_MS, values_only=True)
     assert reading == Reads([GetOutcome.HIT] * 2, [b"1", b"2"])
-    written = await there(writing)
+    written = await resolve(writing)
     assert written.replicas == [2, 2]
-    removing: Any = batches.delete(own, TIMEOUT_MS)
-    gone = batches.get(own, TIMEOUT_MS)
+    removing: Any = coordinator.execute(list(map(Delete, own)), TIMEOUT_MS)
+    gone = coordinator.get_many(own, TIMEOUT_MS)
     assert gone == Reads([GetOutcome.MISS] * 2, [b""] * 2, [0, 0], [0, 0])
-    assert min((await there(removing)).versions) > max(written.versions)
+    assert min(each.version for each in await resolve(removing)) > max(written.versions)
 
 
 async def test_a_key_that_is_written_twice_has_two_versions_even_after_a_clock_far_ahead() -> None:
@@ -100,7 +95,9 @@ async def test_a_key_that_is_written_twice_has_two_versions_even_after_a_clock_f
     shard = cluster.nodes["n1"].shard
     ahead = cluster.clock.wall_ms() + 10 * MAX_AHEAD_MS << LOGICAL_BITS
     shard.merge(Change.of("k", Entry(b"v", ahead, 0)))
-    written = await there(Batches(cluster.nodes["n1"]).set(["k", "k"], [b"1", b"2"], [], [], TIMEOUT_MS))
+    written = await resolve(
+        cluster.nodes["n1"].coordinator.set_many(rows_of(["k", "k"], [b"1", b"2"], [], []), TIMEOUT_MS)
+    )
     assert written.versions == [ahead + 1, ahead + 2]
 
 
@@ -108,24 +105,27 @@ async def test_replicas_that_are_down_are_hinted() -> None:
     cluster = Cluster()
     cluster.down.add("n2")
     key = key_owned_by("n1", "n2")
-    written = await there(Batches(cluster.nodes["n1"]).set([key], [b"v"], [], [], TIMEOUT_MS))
+    written = await resolve(
+        cluster.nodes["n1"].coordinator.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS)
+    )
     assert written.replicas == [2], "another node stands in"
     assert len(cluster.nodes["n1"].replicator.hints) == 1
 
 
 async def test_each_key_has_its_own_error() -> None:
     cluster = Cluster()
-    batches = Batches(cluster.nodes["n1"])
+    coordinator = cluster.nodes["n1"].coordinator
     small, large = key_owned_by("n1", "n2"), key_owned_by("n1", "n3")
-    written = await there(batches.set([small, large], [b"v", bytes(1 << 17)], [], [], TIMEOUT_MS))
+    written = await resolve(
+        coordinator.set_many(rows_of([small, large], [b"v", bytes(1 << 17)], [], []), TIMEOUT_MS)
+    )
     assert (written.replicas, written.versions[1]) == ([2, 0], 0)
     assert {row: type(error) for row, error in written.errors.items()} == {1: EntryTooLarge}
     cluster.down.update(NAMES[1:])
     lost = key_owned_by("n2", "n3")
     for result in (
-        await there(batches.get([small, lost], TIMEOUT_MS)),
-        await there(batches.set([small, lost], [b"v", b"v"], [], [], TIMEOUT_MS)),
-        await there(batches.delete([small, lost], TIMEOUT_MS)),
+        await resolve(coordinator.get_many([small, lost], TIMEOUT_MS)),
+        await resolve(coordinator.set_many(rows_of([small, lost], [b"v", b"v"], [], []), TIMEOUT_MS)),
     ):
         assert {row: type(error) for row, error in result.errors.items()} == {1: NoOwnerReachable}
 
@@ -142,26 +142,29 @@ def test_refused_rows_come_back_to_their_places(refused: set[int]) -> None:
     assert reads.from_replica == [bool(place) for place in places]
     assert reads.errors == dict.fromkeys(refused, error) | {places.index(2): other}
     writes = Writes([1, 2, 3], [1, 2, 3]).with_refused(dict.fromkeys(refused, error))
-    removals = Removals([1, 2, 3], [1, 2, 3]).with_refused(dict.fromkeys(refused, error))
-    assert writes.versions == writes.replicas == removals.outcomes == removals.versions == reads.outcomes
+    assert writes.versions == writes.replicas == reads.outcomes
 
 
 async def test_keys_of_others_are_forwarded() -> None:
     cluster = Cluster()
     key = key_owned_by("n2", "n3")
-    batches = Batches(cluster.nodes[outsider(key)])
-    assert (await there(batches.set([key], [b"v"], [], [], TIMEOUT_MS))).replicas == [2]
-    assert (await there(batches.get([key], TIMEOUT_MS, values_only=True))) == Reads([GetOutcome.HIT], [b"v"])
+    coordinator = cluster.nodes[outsider(key)].coordinator
+    assert (await resolve(coordinator.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS))).replicas == [2]
+    assert (await resolve(coordinator.get_many([key], TIMEOUT_MS, values_only=True))) == Reads(
+        [GetOutcome.HIT], [b"v"]
+    )
 
 
 async def test_a_batch_goes_out_in_one_call_to_each_owner() -> None:
     cluster = Cluster()
-    batches = Batches(cluster.nodes["n1"])
+    coordinator = cluster.nodes["n1"].coordinator
     keys = [f"k{number}" for number in range(100)]
-    written = await there(batches.set(keys, [key.encode() for key in keys], [], [], TIMEOUT_MS))
+    written = await resolve(
+        coordinator.set_many(rows_of(keys, [key.encode() for key in keys], [], []), TIMEOUT_MS)
+    )
     assert written.replicas == [2] * 100
     cluster.calls.clear()
-    found = await there(batches.get(keys, TIMEOUT_MS))
+    found = await resolve(coordinator.get_many(keys, TIMEOUT_MS))
     assert found.values == [key.encode() for key in keys]
     assert found.versions == written.versions
     assert sorted(target for _, target, _ in cluster.calls) == ["n2", "n3", "n4"]
@@ -172,14 +175,14 @@ async def test_a_batch_goes_out_in_one_call_to_each_owner() -> None:
 @pytest.mark.parametrize("fault", ["down", "mute"])
 async def test_the_next_owner_does_what_the_first_one_does_not_answer(fault: str) -> None:
     cluster = Cluster()
-    batches = Batches(cluster.nodes["n1"])
+    coordinator = cluster.nodes["n1"].coordinator
     keys = [key_owned_by("n2", "n3"), key_owned_by("n1", "n2"), key_owned_by("n3", "n4")]
-    await there(batches.set(keys, [b"1"] * 3, [], [], TIMEOUT_MS))
+    await resolve(coordinator.set_many(rows_of(keys, [b"1"] * 3, [], []), TIMEOUT_MS))
     getattr(cluster, fault).add("n2")
-    assert (await there(batches.get(keys, TIMEOUT_MS, values_only=True))).values == [b"1"] * 3
-    written = await there(batches.set(keys, [b"2"] * 3, [], [], TIMEOUT_MS))
+    assert (await resolve(coordinator.get_many(keys, TIMEOUT_MS, values_only=True))).values == [b"1"] * 3
+    written = await resolve(coordinator.set_many(rows_of(keys, [b"2"] * 3, [], []), TIMEOUT_MS))
     assert (written.errors, min(written.replicas) > 0) == ({}, True)
-    assert (await there(batches.get(keys, TIMEOUT_MS, values_only=True))).values == [b"2"] * 3
+    assert (await resolve(coordinator.get_many(keys, TIMEOUT_MS, values_only=True))).values == [b"2"] * 3
     assert set(cluster.reported) == {"n2"}
 
 
@@ -187,11 +190,11 @@ async def test_what_a_node_with_another_ring_refuses_goes_on_one_by_one() -> Non
     cluster = Cluster()
     key = key_owned_by("n2", "n3")
     cluster.nodes["n2"].set_view(ClusterView(Ring([RingMember("n3"), RingMember("n4")])))
-    batches = Batches(cluster.nodes["n1"])
-    written = await there(batches.set([key], [b"v"], [], [], TIMEOUT_MS))
+    coordinator = cluster.nodes["n1"].coordinator
+    written = await resolve(coordinator.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS))
     assert written.errors == {}
     cluster.calls.clear()
-    found = await there(batches.get([key], TIMEOUT_MS, values_only=True))
+    found = await resolve(coordinator.get_many([key], TIMEOUT_MS, values_only=True))
     assert (found.values, found.errors) == ([b"v"], {})
     assert [target for _, target, _ in cluster.calls if target == "n2"] == ["n2"] * 2
     assert cluster.reported == []

@@ -104,7 +104,8 @@ def test_a_table_evicts_only_from_accounts_above_an_equal_share(
 def test_a_deleted_value_stays_deleted_however_much_another_application_deletes(shard: Shard) -> None:
     _, late_copy = shard.apply(Set("shop:1", b"old"))
     shard.apply(Delete("shop:1"))
-    shard.delete_many([f"greedy:{number}" for number in range(MANY)])
+    for number in range(MANY):
+        shard.apply(Delete(f"greedy:{number}"))
     assert late_copy is not None
     shard.merge(late_copy)
     assert len(shard.tombstones) < MANY
@@ -161,7 +162,7 @@ async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budg
     async def never(_read: Get, _timeout_ms: int) -> Result:
         raise AssertionError(await asyncio.Event().wait())
 
-    waits = LeaseWaits(never, shard.leases, ManualClock(), 8, budgets)
+    waits = LeaseWaits(never, shard, ManualClock(), 8)
     keys = ["greedy:1"] * 8 + ["shop:1"]
     tasks = [asyncio.create_task(waits.wait(Get(key, lease=TO_LOAD), 60_000, 60_000)) for key in keys]
     await until(lambda: waits.waiting)
@@ -180,7 +181,8 @@ def test_slow_watchers_lose_only_their_own_events(shard: Shard, budgets: Budgets
     assert budgets.by_resource["watch events"].total <= LIMIT * 3 // 4
     shop = source.backlog(lambda: None, "shop")
     with source.watched(["shop:"], shop, "shop"):
-        shard.delete_many([f"shop:{number}" for number in range(20)])
+        for number in range(20):
+            shard.apply(Delete(f"shop:{number}"))
     assert [type(news.what) for news, _ in iter(shop.take, None)] == [ChangeEvent] * 20
     assert type(next(iter(slow[0].take, None))[0].what) is Lost
     for backlog in slow:

@@ -6,7 +6,6 @@ import asyncio
 
 from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, TooFewReplicas
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.forwarding import Forwarding
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.operations import (
     Change,
@@ -19,6 +18,7 @@ from cacheservice.node.operations import (
     SetResult,
 )
 from cacheservice.node.routing import MAX_HOPS
+from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Packed, unpack
 from tests.unit.node.cluster import (
@@ -80,11 +80,11 @@ async def test_a_replica_gets_what_it_missed_once_it_answers(cluster: Cluster) -
     await cluster.execute("n2", Set(key, b"new"), Delete(gone), Set(key, b"newest"))
     node = cluster.nodes["n2"]
     assert len(node.replicator.hints) == 2
-    await node.owner.replay_hints()
+    await node.repair.replay_hints()
     assert len(node.replicator.hints) == 2
     cluster.down.clear()
     cluster.clock.advance(NodeConfig("n2").breaker_pause_ms)
-    await node.owner.replay_hints()
+    await node.repair.replay_hints()
     assert len(node.replicator.hints) == 0
     held = cluster.nodes["n3"].shard.store
     entry = held.peek(key, cluster.clock.now_ms())
@@ -101,7 +101,7 @@ async def test_an_owner_gets_what_was_written_while_it_did_not_answer(cluster: C
     cluster.down.clear()
     for node in cluster.nodes.values():
         cluster.clock.advance(NodeConfig("n1").breaker_pause_ms)
-        await node.owner.replay_hints()
+        await node.repair.replay_hints()
     answer = await cluster.one("n2", Get(key))
     assert isinstance(answer, GetResult)
     assert (answer.value, answer.served_by) == (b"new", "n2")
@@ -176,11 +176,11 @@ async def test_a_silent_owner_may_have_done_it_so_only_what_may_repeat_is_repeat
 async def test_a_slow_owner_is_waited_for_where_no_other_may_be_asked(cluster: Cluster) -> None:
     key, node = key_owned_by("n2", "n3"), cluster.nodes["n3"]
     cluster.forward_ms = 800
-    [first] = await node.execute([Increment(key)], timeout_ms=1_000)
-    [second] = await Forwarding(node).begin(Increment(key), 1_000).future
+    [first] = await node.forwarder.execute([Increment(key)], timeout_ms=1_000)
+    [second] = await resolve(node.coordinator.execute([Increment(key)], 1_000))
     assert isinstance(first, IncrementResult)
     assert (first.value, second.value) == (1, 2)
-    [read] = await node.execute([Get(key)], timeout_ms=1_000)
+    [read] = await node.forwarder.execute([Get(key)], timeout_ms=1_000)
     assert isinstance(read, GetResult)
     assert read.served_by == "n3"
 
@@ -255,7 +255,7 @@ async def test_a_replica_that_is_down_does_not_fail_the_write_unless_asked_to(cl
 
 async def test_nobody_tries_again_what_the_sender_could_not_reach(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
-    await cluster.nodes["n3"].execute(
+    await cluster.nodes["n3"].forwarder.execute(
         [Set(key, b"v")], timeout_ms=TIMEOUT_MS, hops_left=MAX_HOPS - 1, unreachable=frozenset({"n2"})
     )
     stand_in = RING.owners(key, 3)[2]

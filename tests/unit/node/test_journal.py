@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import NotOnDisk, OutcomeUnknown
-from cacheservice.node.batches import LocalBatches
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.deferred import Deferred, T
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import (
     Change,
     Delete,
+    DeleteResult,
     Get,
     GetResult,
     Increment,
@@ -31,11 +31,11 @@ from cacheservice.node.operations import (
     SetResult,
     Touch,
 )
-from cacheservice.node.scatter_gather import there
-from cacheservice.node.shard.journal import MAX_NOTED_BYTES, Journal, Notes
+from cacheservice.node.shard.journal import MAX_PENDING_BYTES, Journal, PendingRecords
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.tasks import resolve
 from cacheservice.persistence.blocks import FENCES, JournalBlock, SnapshotBlock, SnapshotTime, blocks_of
 from cacheservice.persistence.recovery import restore
 from cacheservice.persistence.snapshot import capture
@@ -67,7 +67,7 @@ def with_journal(clock: ManualClock) -> tuple[Node, Journal]:
 
 
 async def one(node: Node, operation: Operation) -> Result:
-    [answer] = await node.execute((operation,), timeout_ms=TIMEOUT_MS)
+    [answer] = await node.forwarder.execute((operation,), timeout_ms=TIMEOUT_MS)
     return answer
 
 
@@ -111,7 +111,7 @@ class Disk:
         self.journal: list[JournalBlock] = []
         self.expected: Photograph = {}
 
-    def flush(self, notes: Notes, held: Photograph) -> None:
+    def flush(self, notes: PendingRecords, held: Photograph) -> None:
         self.journal += [(self.taken, block) for block in blocks_of(notes)]
         kept = {name: entry for name, entry in held.items() if not name.startswith("page:")}
         # Without a journal, an entry is as it was; but it is known that it was invalidated.
@@ -181,7 +181,7 @@ def test_another_process_has_what_was_flushed_last(
                 case str():
                     raise AssertionError(step)
                 case _:
-                    node.owner.begin(node.routing.new_call(TIMEOUT_MS, 0), (step,))
+                    node.primary.apply(node.router.new_budget(TIMEOUT_MS, 0), (step,))
         ends = clock.now_ms()
         later = ManualClock(began, clock.wall_ms() + away_ms)
         again = node_at(later)
@@ -202,29 +202,28 @@ def test_another_process_has_what_was_flushed_last(
 
 async def test_a_write_is_acknowledged_when_it_is_on_the_disk() -> None:
     node, journal = with_journal(ManualClock())
-    batches = LocalBatches(node)
-    written = batches.set([("cart:1", b"v", 0, 0), ("page:1", b"v", 0, 0)], TIMEOUT_MS)
-    removed = batches.delete(["cart:2"], TIMEOUT_MS)
-    counted = node.begin([Increment("cart:3")], TIMEOUT_MS)
+    written = node.primary.set_many([("cart:1", b"v", 0, 0), ("page:1", b"v", 0, 0)], TIMEOUT_MS)
+    removed = node.coordinator.execute([Delete("cart:2")], TIMEOUT_MS)
+    counted = node.coordinator.execute([Increment("cart:3")], TIMEOUT_MS)
     assert isinstance(written, Deferred)
     assert isinstance(removed, Deferred)
     assert isinstance(counted, Deferred)
     await asyncio.sleep(0)
-    assert journal.is_awaited.is_set()
+    assert journal.sync_requested.is_set()
     assert not written.future.done()
     journal.take().settle()
     assert (await later(written)).replicas == [1, 1]
-    assert (await later(removed)).errors == {}
+    assert isinstance((await later(removed))[0], DeleteResult)
     assert [type(answer) for answer in await later(counted)] == [IncrementResult]
-    assert not journal.is_awaited.is_set()
+    assert not journal.sync_requested.is_set()
 
 
 async def test_nobody_waits_for_other_namespaces() -> None:
     node, journal = with_journal(ManualClock())
     rows = [("seen:1", b"v", 0, 0), ("page:1", b"v", 0, 0)]
-    assert not isinstance(LocalBatches(node).set(rows, TIMEOUT_MS), Deferred)
-    assert not isinstance(node.begin([Delete("seen:1"), Get("cart:1")], TIMEOUT_MS), Deferred)
-    assert not journal.is_awaited.is_set()
+    assert not isinstance(node.primary.set_many(rows, TIMEOUT_MS), Deferred)
+    assert not isinstance(node.coordinator.execute([Delete("seen:1"), Get("cart:1")], TIMEOUT_MS), Deferred)
+    assert not journal.sync_requested.is_set()
     notes = journal.take()
     assert list(notes.entries) == ["seen:1"]
     assert list(notes.removals) == ["seen:1"]
@@ -232,60 +231,58 @@ async def test_nobody_waits_for_other_namespaces() -> None:
 
 async def test_a_disk_that_is_left_behind_is_waited_for_in_any_case() -> None:
     node, journal = with_journal(ManualClock())
-    value = bytes(MAX_NOTED_BYTES // 4)
-    done = [LocalBatches(node).set([(f"seen:{number}", value, 0, 0)], TIMEOUT_MS) for number in range(4)]
+    value = bytes(MAX_PENDING_BYTES // 4)
+    done = [node.primary.set_many([(f"seen:{number}", value, 0, 0)], TIMEOUT_MS) for number in range(4)]
     assert [isinstance(each, Deferred) for each in done] == [False, False, False, True]
     journal.take().settle("full")
     last = done[-1]
     assert last is not None
-    assert (await there(last)).errors == {}
+    assert (await resolve(last)).errors == {}
 
 
 async def test_writes_that_a_full_disk_could_not_take_are_errors_and_others_are_not() -> None:
     node, journal = with_journal(ManualClock())
-    batches = LocalBatches(node)
     keys = ["page:1", "cart:1", "seen:1"]
-    written = batches.set([(key, b"v", 0, 0) for key in keys], TIMEOUT_MS)
-    removed = batches.delete(keys, TIMEOUT_MS)
-    answered = node.begin([Set("page:1", b"v"), Set("cart:1", b"v"), Get("cart:2")], TIMEOUT_MS)
+    written = node.primary.set_many([(key, b"v", 0, 0) for key in keys], TIMEOUT_MS)
+    removed = node.coordinator.execute([Delete(key) for key in keys], TIMEOUT_MS)
+    answered = node.coordinator.execute([Set("page:1", b"v"), Set("cart:1", b"v"), Get("cart:2")], TIMEOUT_MS)
     assert written is not None
     assert removed is not None
     assert answered is not None
     journal.take().settle("no space left")
-    writes = await there(written)
+    writes = await resolve(written)
     assert list(writes.errors) == [1]
     assert "written, but not to the disk of n1: no space left" in str(writes.errors[1])
     assert [bool(version) for version in writes.versions] == [True, False, True]
-    assert list((await there(removed)).errors) == [1]
-    assert [type(answer) for answer in await there(answered)] == [SetResult, NotOnDisk, GetResult]
+    assert [isinstance(each, NotOnDisk) for each in await resolve(removed)] == [False, True, False]
+    assert [type(answer) for answer in await resolve(answered)] == [SetResult, NotOnDisk, GetResult]
 
 
 async def test_what_was_written_but_not_to_the_disk_is_not_to_be_repeated_blindly() -> None:
     """If the caller repeated an increment as one that was refused, it would count twice."""
     node, journal = with_journal(ManualClock())
     some = (Increment("cart:1"), Set("cart:2", b"v", if_absent=True), Touch("cart:2"))
-    answered = node.begin(some, TIMEOUT_MS)
+    answered = node.coordinator.execute(some, TIMEOUT_MS)
     assert answered is not None
     journal.take().settle("no space left")
-    answers = await there(answered)
+    answers = await resolve(answered)
     assert [type(answer) for answer in answers] == [OutcomeUnknown, OutcomeUnknown, NotOnDisk]
     assert "written, but not to the disk of n1: no space left" in str(answers[0])
 
 
 async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> None:
     node, journal = with_journal(ManualClock())
-    held = node.begin([Set(name, b"1") for name in ("cart:1", "page:1", "seen:1")], TIMEOUT_MS)
+    held = node.coordinator.execute([Set(name, b"1") for name in ("cart:1", "page:1", "seen:1")], TIMEOUT_MS)
     assert held is not None
     journal.take().settle()
-    await there(held)
+    await resolve(held)
     journal.failure = "no space left"
     for operation in (Set("cart:1", b"2"), Delete("cart:1"), Increment("cart:1"), Touch("cart:1")):
         refused = await one(node, operation)
         assert isinstance(refused, NotOnDisk)
         assert "not written, because the disk of n1 fails: no space left" in str(refused)
-    batches = LocalBatches(node)
-    assert batches.set([("cart:1", b"2", 0, 0), ("page:1", b"2", 0, 0)], TIMEOUT_MS) is None
-    assert batches.delete(["cart:1"], TIMEOUT_MS) is None
+    assert node.primary.set_many([("cart:1", b"2", 0, 0), ("page:1", b"2", 0, 0)], TIMEOUT_MS) is None
+    assert isinstance(await one(node, Delete("cart:1")), NotOnDisk)
     for name in ("page:1", "seen:1"):
         assert isinstance(await one(node, Set(name, b"2")), SetResult)
     found = [await one(node, Get(name)) for name in ("cart:1", "page:1", "seen:1")]
@@ -294,9 +291,9 @@ async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> No
 
 async def test_who_waits_for_a_disk_that_does_not_answer_is_told_in_time() -> None:
     node, _ = with_journal(ManualClock())
-    written = LocalBatches(node).set([("cart:1", b"v", 0, 0)], 40)
+    written = node.primary.set_many([("cart:1", b"v", 0, 0)], 40)
     assert written is not None
-    assert "no answer within 30 ms" in str((await there(written)).errors[0])
+    assert "no answer within 30 ms" in str((await resolve(written)).errors[0])
 
 
 async def test_a_copy_counts_once_it_is_on_the_disk() -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from cacheservice.node.batches import Batches
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
 from cacheservice.node.rebalancing.ownership import DOUBT_MS, STILL_MS
-from cacheservice.node.scatter_gather import there
 from cacheservice.node.shard.columns import Reads
+from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import RING as WITHOUT_ZONES
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster
@@ -123,7 +122,9 @@ async def test_a_replica_in_bad_standing_is_passed_over(cluster: Cluster) -> Non
 
 
 async def test_the_last_hop_is_not_spent_on_a_replica_that_could_not_pass_it_on(cluster: Cluster) -> None:
-    [found] = await cluster.nodes["n4"].execute([Get(KEY, nearest=True)], timeout_ms=TIMEOUT_MS, hops_left=1)
+    [found] = await cluster.nodes["n4"].forwarder.execute(
+        [Get(KEY, nearest=True)], timeout_ms=TIMEOUT_MS, hops_left=1
+    )
     assert result(found).served_by == "n1"
 
 
@@ -141,8 +142,8 @@ async def test_a_read_from_a_replica_says_so_when_the_primary_gave_no_answer(
 
 async def read(cluster: Cluster, keys: list[str], *, values_only: bool = False) -> tuple[Reads, bool]:
     """What a batch at n2 gives, and whether it was there at once."""
-    soon = Batches(cluster.nodes["n2"]).get(keys, TIMEOUT_MS, values_only=values_only, nearest=True)
-    return await there(soon), not isinstance(soon, Deferred)
+    soon = cluster.nodes["n2"].coordinator.get_many(keys, TIMEOUT_MS, values_only=values_only, nearest=True)
+    return await resolve(soon), not isinstance(soon, Deferred)
 
 
 async def test_a_batch_that_the_replica_holds_is_read_at_once(cluster: Cluster) -> None:

@@ -148,7 +148,7 @@ async def test_nodes_with_different_rings_never_loop() -> None:
     cluster.nodes["n1"].set_view(ClusterView(Ring([RingMember("n2")])))
     cluster.nodes["n2"].set_view(ClusterView(Ring([RingMember("n1")])))
     node = cluster.nodes["n1"]
-    [answer] = await node.execute([Set("a", b"v")], timeout_ms=100)
+    [answer] = await node.forwarder.execute([Set("a", b"v")], timeout_ms=100)
     assert isinstance(answer, WrongOwner)
     assert 2 <= len(cluster.calls) <= 2 * 10
     assert cluster.holders("a") == set()
@@ -172,7 +172,7 @@ async def test_a_replica_serves_what_may_not_be_passed_on(cluster: Cluster) -> N
     key = key_owned_by("n2", "n3")
     await cluster.one("n1", Set(key, b"v"))
     cluster.calls.clear()
-    [answer] = await cluster.nodes["n3"].execute([Get(key)], timeout_ms=TIMEOUT_MS, hops_left=0)
+    [answer] = await cluster.nodes["n3"].forwarder.execute([Get(key)], timeout_ms=TIMEOUT_MS, hops_left=0)
     assert isinstance(answer, GetResult)
     assert (answer.value, answer.served_by) == (b"v", "n3")
     assert cluster.calls == []

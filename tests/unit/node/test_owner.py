@@ -49,12 +49,12 @@ async def run_for(cluster: Cluster, ms: int) -> None:
         cluster.clock.advance(min(ms, STILL_MS // 2))
         ms -= STILL_MS // 2
         for node in cluster.nodes.values():
-            await node.owner.replay_hints()
+            await node.repair.replay_hints()
 
 
 async def do(node: Node, *operations: Operation) -> list[Result]:
     """Has the owner do them, as when they come from another node."""
-    return await node.execute(operations, timeout_ms=TIMEOUT_MS, hops_left=0)
+    return await node.forwarder.execute(operations, timeout_ms=TIMEOUT_MS, hops_left=0)
 
 
 def value(answer: Result) -> bytes:
@@ -104,7 +104,7 @@ async def test_one_that_paused_for_less_goes_on(cluster: Cluster) -> None:
 async def test_whoever_passed_the_write_on_turns_to_another_owner(cluster: Cluster) -> None:
     cluster.clock.advance(STILL_MS + 1)
     for node_id in ("n1", "n3", "n4"):
-        await cluster.nodes[node_id].owner.replay_hints()
+        await cluster.nodes[node_id].repair.replay_hints()
         cluster.nodes[node_id].ownership._refuses_until = 0
     answer = await cluster.one(outsider(KEY), Set(KEY, b"new"))
     assert isinstance(answer, SetResult)
@@ -199,11 +199,11 @@ async def test_copies_of_an_asynchronous_namespace_are_made_later(later: tuple[C
     assert cluster.calls == []
     assert cluster.holders(key) == {"n2"}
     cluster.down.clear()
-    await cluster.nodes["n2"].owner.replay_hints()
+    await cluster.nodes["n2"].repair.replay_hints()
     assert cluster.holders(key) == {"n2", "n3"}
     await cluster.one("n2", Delete(key))
     assert cluster.holders(key) == {"n3"}
-    await cluster.nodes["n2"].owner.replay_hints()
+    await cluster.nodes["n2"].repair.replay_hints()
     assert cluster.holders(key) == set()
 
 

@@ -202,11 +202,11 @@ async def test_only_the_primary_allows_a_copy_and_only_if_asked(cluster: Cluster
         for for_copy in (False, True):
             read = codec.decode(pb.ListRangeRequest(key=KEY, for_copy=for_copy))
             others = frozenset(cluster.servers) - {name}
-            [answer] = await server._node.execute([read], timeout_ms=10_000, unreachable=others)
+            [answer] = await server._node.forwarder.execute([read], timeout_ms=10_000, unreachable=others)
             assert isinstance(answer, CollectionRead)
             response = codec.response(answer)
             assert response.elements == [b"a"]
-            assert response.HasField("copy_terms") == (for_copy and server._node.is_primary(KEY))
+            assert response.HasField("copy_terms") == (for_copy and server._node.router.is_primary(KEY))
 
 
 @pytest.mark.parametrize(

@@ -322,7 +322,7 @@ class SlowBatches:
         self.timeouts_ms: dict[str, int] = {}
         """What each batch was allowed, by its first key."""
 
-    def get(
+    def get_many(
         self,
         keys: list[str],
         timeout_ms: int,

@@ -9,8 +9,8 @@ from cacheservice.clock import ManualClock
 from cacheservice.node.cluster.peers import ClusterView, Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
-from cacheservice.node.replication.owner import replay
-from cacheservice.node.replication.replicator import CopyCounts, Replicator
+from cacheservice.node.replication.repair import replay
+from cacheservice.node.replication.replicator import ReplicaStatus, Replicator
 from cacheservice.ring import Ring
 from cacheservice.store import Entry
 from tests.unit.node.no_transport import NoTransport
@@ -68,7 +68,7 @@ async def test_a_write_missed_while_an_older_one_is_replayed_is_hinted_anew(
     )
     await transport.started.wait()
     transport.is_down = True
-    assert await replicator.replicate([change("k", 2)], [["n2"]], 100) == [CopyCounts(missed=("n2",))]
+    assert await replicator.replicate([change("k", 2)], [["n2"]], 100) == [ReplicaStatus(missed=("n2",))]
     transport.let_go.set()
     await replaying
     assert len(replicator.hints) == 1
@@ -132,7 +132,7 @@ async def test_an_answer_that_lacks_versions_is_none(
     changes = [change("k", 1), change("l", 2)]
     async with asyncio.timeout(10):
         copies = await replicator.replicate(changes, [["n2"], ["n2"]], 100)
-    assert copies == [CopyCounts(missed=("n2",))] * 2
+    assert copies == [ReplicaStatus(missed=("n2",))] * 2
     assert replicator.hints.nodes() == ["n2"]
 
 

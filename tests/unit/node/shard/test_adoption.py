@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cacheservice.compressed import MAX_DICTIONARIES
-from cacheservice.node.operations import Get, Set
+from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard.compression import MAX_NAMESPACES, Learning
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.persistence.snapshot import capture
@@ -137,7 +137,8 @@ def test_all_namespaces_come_to_the_dictionaries_of_others_though_their_entries_
 async def test_a_snapshot_has_no_dictionary_of_a_namespace_without_entries() -> None:
     at = having_learned()
     at.write("b", range(20))
-    at.shard.delete_many([f"a:{number}" for number in range(20)])
+    for number in range(20):
+        at.shard.apply(Delete(f"a:{number}"))
     dictionaries: dict[str, Dictionary] = {}
     assert [block async for block in capture(at.shard, at.clock, dictionaries)]
     assert dictionaries == {"b": dictionary_of(at, "b")}

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.errors import AnswerTooLarge
-from cacheservice.node.batches import Batches
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Get, GetResult, Set
 from cacheservice.node.shard.columns import Reads
@@ -42,7 +41,7 @@ def cluster() -> Cluster:
 
 
 async def columns(cluster: Cluster, name: str, keys: list[str]) -> list[bytes | None]:
-    done = Batches(cluster.nodes[name]).get(keys, TIMEOUT_MS)
+    done = cluster.nodes[name].coordinator.get_many(keys, TIMEOUT_MS)
     if isinstance(done, Deferred):
         await done.future
         done = done.result()
@@ -54,7 +53,7 @@ async def columns(cluster: Cluster, name: str, keys: list[str]) -> list[bytes | 
 
 
 async def singly(cluster: Cluster, name: str, keys: list[str]) -> list[bytes | None]:
-    answers = await cluster.nodes[name].execute(list(map(Get, keys)), timeout_ms=TIMEOUT_MS)
+    answers = await cluster.nodes[name].forwarder.execute(list(map(Get, keys)), timeout_ms=TIMEOUT_MS)
     assert all(isinstance(answer, GetResult | AnswerTooLarge) for answer in answers)
     return [bytes(answer.value) if isinstance(answer, GetResult) else None for answer in answers]
 

@@ -166,7 +166,8 @@ def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch
     for namespaces in (COMPRESSED, Namespaces()):
         at = Fixture(namespaces, max_bytes=32_000)
         at.write("a", range(100))  # To learn from.
-        at.shard.delete_many([f"a:{number}" for number in range(100)])
+        for number in range(100):
+            at.shard.apply(Delete(f"a:{number}"))
         for number in [*range(400)] * 4:
             if not at.shard.get(Get(f"a:{number}")).value:
                 at.shard.apply(Set(f"a:{number}", record(number) * 3))
@@ -203,7 +204,8 @@ def test_other_values_get_another_dictionary_and_the_first_lives_as_long_as_it_i
     assert at.compression.dictionaries > 1
     assert first in at.compression._dictionaries.values()
     assert [at.shard.get(Get(f"a:{number}")).value for number in range(100)] == list(map(record, range(100)))
-    at.shard.delete_many([f"a:{number}" for number in range(500)])
+    for number in range(500):
+        at.shard.apply(Delete(f"a:{number}"))
     at.write("a", range(500, 1_500), "town")
     at.search()
     assert first not in at.compression._dictionaries.values()
@@ -214,7 +216,8 @@ def test_other_values_get_another_dictionary_and_the_first_lives_as_long_as_it_i
 def test_an_entry_that_has_left_the_store_can_be_read_after_its_dictionary_is_gone(at: Fixture) -> None:
     at.write("a", range(100))
     changes = [change for _, found in at.store.walk() for change in at.shard.changes_in(found)]
-    at.shard.delete_many([f"a:{number}" for number in range(100)])
+    for number in range(100):
+        at.shard.apply(Delete(f"a:{number}"))
     at.compression._dictionaries.clear()
     assert {change.key: change.entry and change.entry.value for change in changes} == {
         f"a:{number}": record(number) for number in range(100)

@@ -67,7 +67,8 @@ def test_each_write_and_removal_is_an_event(at: Fixture) -> None:
             at.do(Delete("a")),
         ]
         [batch], _, _ = at.shard.set_many([("a", b"v", 0, 0)], with_changes=False)
-        _, [removal] = at.shard.delete_many(["a"])
+        _, removal = at.shard.apply(Delete("a"))
+        assert removal is not None
         at.do(Get("a"))
     expected = [key("a", version) for version in (*versions, batch, removal.version)]
     assert told(backlog) == list(zip(expected, range(1, 8), strict=True))
@@ -121,9 +122,9 @@ def test_a_watcher_is_told_of_its_prefixes_alone(at: Fixture) -> None:
     ):
         for name in ("user:1", "user:2", "conf:1", "other"):
             at.do(Set(name, b"v"))
-        at.events.fenced(Fence(FenceKind.TAG, "t", 1))
+        at.events.invalidated(Fence(FenceKind.TAG, "t", 1))
         for pattern in ("", "use", "user:25", "elsewhere"):
-            at.events.fenced(Fence(FenceKind.PREFIX, pattern, 1))
+            at.events.invalidated(Fence(FenceKind.PREFIX, pattern, 1))
 
     def names(backlog: Backlog) -> list[str]:
         return [what.name for what, _ in told(backlog) if isinstance(what, ChangeEvent)]
@@ -149,8 +150,8 @@ def test_the_shard_tells_nobody_when_nobody_watches(at: Fixture) -> None:
         with at.events.watched(["a"], other):
             at.do(Set("a", b"v"))
         at.do(Set("a", b"v"))
-    assert at.shard.on_change is None
-    at.events.fenced(Fence(FenceKind.TAG, "t", 1))
+    assert at.shard.changes.listeners == []
+    at.events.invalidated(Fence(FenceKind.TAG, "t", 1))
     assert [len(told(backlog)) for backlog in (one, other)] == [2, 1]
 
 

@@ -198,7 +198,8 @@ def test_operations_of_all_kinds_count(at: HotShard, operation: Operation) -> No
 def test_batches_of_all_kinds_count(at: HotShard) -> None:
     at.shard.set_many([("set", b"v", 0, 0)] * 20_000, with_changes=False)
     at.shard.get_many(["get"] * 20_000)
-    at.shard.delete_many(["delete"] * 20_000)
+    for key in ["delete"] * 20_000:
+        at.shard.apply(Delete(key))
     rates = dict(at.shard.hot_keys(10))
     assert rates == {key: pytest.approx(4_000, rel=0.3) for key in ("set", "get", "delete")}
 

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from cacheservice.compressed import MAX_DICTIONARIES
-from cacheservice.node.operations import Get, Set
+from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard.compression import ENTRIES_PER_PAUSE, LEAST_PAUSE, MAX_NAMESPACES, Learning
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.store import Dictionary, learned
@@ -40,7 +40,8 @@ def with_an_earlier_dictionary(entries: int) -> Fixture:
 def test_an_earlier_dictionary_goes_some_time_after_its_last_entry_and_searches_end() -> None:
     at = with_an_earlier_dictionary(20)
     for left, dictionaries in ((1, 2), (0, 1)):
-        at.shard.delete_many([f"a:{number}" for number in range(left, 20)])
+        for number in range(left, 20):
+            at.shard.apply(Delete(f"a:{number}"))
         assert calls_until_search(at)
         at.search()
         assert at.compression.dictionaries == dictionaries

@@ -65,7 +65,8 @@ def test_writes_and_deletions_are_counted_once_however_they_come(shard: Shard) -
     shard.apply(Touch("a:1"))
     shard.set_many([("a:3", b"v", 0, 0)], with_changes=False)
     shard.apply(Delete("a:1"))
-    shard.delete_many(["a:2", "a:3"])
+    for key in ["a:2", "a:3"]:
+        shard.apply(Delete(key))
     counted = shard.traffic()["a"]
     assert (counted.writes, counted.deletes) == (4, 3)
 

@@ -50,7 +50,7 @@ VOIDING: list[Callable[[Fixture], object]] = [
     lambda at: at.do(Delete("a")),
     lambda at: at.do(Set("a", b"newer")),
     lambda at: at.do(Increment("a")),
-    lambda at: at.shard.delete_many(["a"]),
+    lambda at: at.shard.apply(Delete("a")),
     lambda at: at.shard.set_many([("a", b"newer", 0, 0)], with_changes=False),
     lambda at: at.shard.merge(Change("a", at.shard.reading(), None)),
     lambda at: at.shard.merge(Change.of("a", Entry(b"newer", at.shard.reading(), 0))),

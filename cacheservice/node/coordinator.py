@@ -1,0 +1,240 @@
+"""Routes requests: to this node's `Primary` if it owns all the keys, and otherwise to their owners.
+
+As in Dynamo (DeCandia et al., SOSP 2007), the node that receives a request coordinates it. The common cases
+need no asyncio task and are compiled. Retries and requests to several nodes run as tasks, in `Forwarder`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+from cacheservice.errors import AnswerTooLarge, WrongOwner
+from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.deferred import CALL_WAITS, OWNERS, CallWaits, Deferred, MaybeDeferred, T, then
+from cacheservice.node.forwarder import Forwarder
+from cacheservice.node.operations import (
+    CollectionRead,
+    Get,
+    Operation,
+    ReadCollection,
+    Result,
+    Set,
+    ValueJoin,
+    is_idempotent,
+)
+from cacheservice.node.primary import Primary
+from cacheservice.node.rebalancing.ownership import Ownership
+from cacheservice.node.routing import MAX_HOPS, Router, result_after_failure, result_from_peer
+from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tasks import chain
+
+
+class _Attempt:
+    """The first attempt to forward a single operation. `node_id` has `timeout_ms` to respond."""
+
+    def __init__(self, operation: Operation, node_id: str, budget: RequestBudget, timeout_ms: int) -> None:
+        self.operation = operation
+        self.node_id = node_id
+        self.budget = budget
+        self.timeout_ms = timeout_ms
+        self.waits: CallWaits | None = CALL_WAITS.get()
+        self.results: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
+
+
+class Coordinator:
+    """Executes operations on whichever nodes own their keys, within about `timeout_ms` milliseconds.
+
+    An operation that fails gets an error as its result, and does not affect the rest of its batch.
+    """
+
+    def __init__(
+        self,
+        shard: Shard,
+        ownership: Ownership,
+        router: Router,
+        transport: Transport,
+        primary: Primary,
+        forwarder: Forwarder,
+    ) -> None:
+        self._shard = shard
+        self._ownership = ownership
+        self._router = router
+        self._transport = transport
+        self._primary = primary
+        self._forwarder = forwarder
+        self.tasks: set[asyncio.Task[Any]] = set()
+        """The tasks in flight. The event loop itself holds only weak references to them."""
+
+    def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]:
+        """Routes a client's operations, then reads the values that their results refer to (`ValueJoin`)."""
+        results = self.route(operations, timeout_ms)
+        joins = [
+            (row, operation.join)
+            for row, operation in enumerate(operations)
+            if isinstance(operation, ReadCollection) and operation.join is not None
+        ]
+        if not joins:
+            return results
+        join = partial(self._join, joins, timeout_ms)
+        return self._spawn(chain(results, join)) if isinstance(results, Deferred) else join(results)
+
+    def route(
+        self,
+        operations: Sequence[Operation],
+        timeout_ms: int,
+        hops_left: int = MAX_HOPS,
+        unreachable: frozenset[str] = NOWHERE,
+    ) -> MaybeDeferred[list[Result]]:
+        """Has each operation applied by an owner of its key, and returns the results in order.
+
+        Operations on one key are applied in order, except for reads with `nearest`. A forwarded request
+        brings its own `hops_left`, and in `unreachable` the nodes that its sender has tried in vain.
+        """
+        budget = self._router.new_budget(timeout_ms, hops_left)
+        if self._ownership.owns([operation.key for operation in operations]):
+            return self._primary.apply(budget, operations, unreachable)
+        if len(operations) == 1 and hops_left == MAX_HOPS and not unreachable:
+            node_id = self._router.next_node(budget, operations[0], NOWHERE)
+            if node_id is not None and node_id != self._router.node_id:
+                return self._forward(operations[0], node_id, budget, timeout_ms)
+        return self._spawn(
+            self._forwarder.execute(
+                operations, timeout_ms=timeout_ms, hops_left=hops_left, unreachable=unreachable
+            )
+        )
+
+    def get_many(
+        self,
+        keys: list[str],
+        timeout_ms: int,
+        *,
+        values_only: bool = False,
+        nearest: bool = False,
+        lease: bool = False,
+        wait_ms: int = 0,
+        as_held: bool = False,
+    ) -> MaybeDeferred[Reads]:
+        """Reads the keys like `Get` operations, but returns columns instead of an object per key.
+
+        `values_only` omits versions and times to live. `nearest` lets a replica respond. With `lease`, a miss
+        asks for the lease, and waits up to `wait_ms` while another caller holds it. With `as_held`,
+        values that are read on this node are not decompressed.
+        """
+        if not (lease and (wait_ms or self._ownership.refusal())):
+            reads = self._primary.get_many(keys, values_only=values_only, lease=lease, as_held=as_held)
+            if reads is not None:
+                return reads
+        if not (nearest or lease):
+            return self._spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
+        if not lease and self._router.can_read_locally(keys):
+            reads = self._shard.get_many(keys, values_only=values_only, as_held=as_held)
+            if not values_only:
+                reads.from_replica = [not self._router.is_primary(key) for key in keys]
+            return reads
+        operations = [Get(key, nearest=nearest, lease=lease) for key in keys]
+        return self._spawn(
+            self._forwarder.get_each(operations, timeout_ms, values_only=values_only, wait_ms=wait_ms)
+        )
+
+    def set_many(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes]:
+        """Writes the rows like unconditional `Set` operations, but without an object per key."""
+        writes = self._primary.set_many(rows, timeout_ms)
+        return self._spawn(self._forwarder.set_many(rows, timeout_ms)) if writes is None else writes
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
+        task = asyncio.create_task(work)
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return Deferred(task)
+
+    def _forward(
+        self, operation: Operation, node_id: str, budget: RequestBudget, timeout_ms: int
+    ) -> Deferred[list[Result]]:
+        """Sends one operation to its owner, without a task. `Forwarder` takes over if the attempt fails."""
+        size = len(operation.value) if isinstance(operation, Set) else 0
+        limit_ms = self._router.attempt_timeout_ms(timeout_ms, size, is_idempotent(operation))
+        attempt = _Attempt(operation, node_id, budget, limit_ms)
+        if attempt.waits is not None:
+            attempt.waits.begin(OWNERS)
+        sent = self._transport.forward(
+            node_id, (operation,), hops_left=MAX_HOPS - 1, unreachable=NOWHERE, timeout_ms=limit_ms
+        )
+        (sent if isinstance(sent, asyncio.Future) else asyncio.ensure_future(sent)).add_done_callback(
+            partial(self._on_response, attempt)
+        )
+        return Deferred(attempt.results)
+
+    def _on_response(self, attempt: _Attempt, sent: asyncio.Future[list[Result]]) -> None:
+        if attempt.waits is not None:
+            attempt.waits.end(OWNERS)
+        if sent.cancelled():
+            attempt.results.cancel()
+            return
+        result: Result | None
+        try:
+            result = result_from_peer(sent.result()[0])
+            self._router.record_attempt(attempt.node_id, 1)
+        except PeerUnreachable as failure:
+            failure.__traceback__ = None  # A reference cycle through `sent` would keep the value in memory.
+            self._router.record_attempt(attempt.node_id, 1, attempt.timeout_ms, failure)
+            result = result_after_failure(attempt.operation, failure)
+        except Exception:
+            _copy_outcome(attempt.results, sent)
+            return
+        if attempt.results.done():
+            return
+        if result is not None and not isinstance(result, (AnswerTooLarge, WrongOwner)):
+            attempt.results.set_result([result])
+            return
+        unreachable = frozenset((attempt.node_id,)) if result is None else NOWHERE
+        left_ms = max(1, attempt.budget.deadline - attempt.budget.clock.now_ms())
+        work = self._forwarder.execute((attempt.operation,), timeout_ms=left_ms, unreachable=unreachable)
+        retry = self._spawn(work).future
+        retry.add_done_callback(partial(_copy_outcome, attempt.results))
+        attempt.results.add_done_callback(lambda _: retry.cancel())
+
+    def _join(
+        self, joins: Sequence[tuple[int, ValueJoin]], timeout_ms: int, results: list[Result]
+    ) -> MaybeDeferred[list[Result]]:
+        """Reads the keys that the results at the given positions name, and adds their values."""
+        keys: list[str] = []
+        targets = []
+        for row, join in joins:
+            result = results[row]
+            if isinstance(result, CollectionRead):
+                wanted = join.keys(result.response)
+                keys += wanted
+                targets.append((join, result, len(wanted)))
+        reads = self.get_many(keys, timeout_ms, values_only=True)
+        return then(reads, partial(_add_values, results, targets))
+
+
+def _add_values(
+    results: list[Result], targets: Sequence[tuple[ValueJoin, CollectionRead, int]], reads: Reads
+) -> list[Result]:
+    """Distributes the values in `reads` over the targets, each of which gives its number of keys."""
+    start = 0
+    for join, result, count in targets:
+        end = start + count
+        result.values = values = reads.values[start:end]
+        if not all(values):
+            errors = {row - start: error for row, error in reads.errors.items() if start <= row < end}
+            join.mark_lacking(result.response, reads.outcomes[start:end], errors)
+        start = end
+    return results
+
+
+def _copy_outcome(target: asyncio.Future[Any], source: asyncio.Future[Any]) -> None:
+    if target.done():
+        return
+    if source.cancelled():
+        target.cancel()
+    elif (error := source.exception()) is not None:
+        target.set_exception(error)
+    else:
+        target.set_result(source.result())

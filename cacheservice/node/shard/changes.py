@@ -1,0 +1,33 @@
+"""The change feed: notifies listeners of every write, deletion and invalidation in a shard."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from cacheservice.node.shard.tombstones import Fence
+
+
+class ChangeListener(Protocol):
+    """Is called synchronously, before the change is committed. It must not raise or modify the shard."""
+
+    def key_changed(self, key: str, version: int) -> None:
+        """Reports that a client or another node has written or deleted a key."""
+
+    def invalidated(self, fence: Fence) -> None:
+        """Reports that the entries with a tag or prefix have been removed."""
+
+
+class ChangeFeed:
+    """Passes the changes of one shard to any number of listeners. Expiry and eviction are not reported."""
+
+    def __init__(self) -> None:
+        self.listeners: list[ChangeListener] = []
+        """Append a listener to subscribe, and remove it to unsubscribe."""
+
+    def key_changed(self, key: str, version: int) -> None:
+        for listener in self.listeners:
+            listener.key_changed(key, version)
+
+    def invalidated(self, fence: Fence) -> None:
+        for listener in self.listeners:
+            listener.invalidated(fence)
