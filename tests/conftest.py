@@ -11,18 +11,34 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.effort import FULL_EXAMPLES
 from tests.steady_time import SteadyTime
 
 ROOT = Path(__file__).resolve().parents[1]
 
-# Who starts the tests in a shell's background has them, and the processes that they start, ignore it.
+# A shell starts background jobs with SIGINT ignored, and the tests' child processes would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# No deadline: the machine's speed is no property of the code. A failure prints what replays it.
+# No deadline, because machines differ in speed. A failure prints the line that reproduces it.
 settings.register_profile(
-    "cacheservice", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
+    "full",
+    max_examples=FULL_EXAMPLES,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    print_blob=True,
 )
-settings.load_profile("cacheservice")
+settings.register_profile("quick", settings.get_profile("full"), max_examples=10)
+settings.load_profile(os.environ.get("EXAMPLES", "quick"))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Marks all but the first `seed` of each parametrised test as slow, so `make test` runs it once."""
+    first_seeds: dict[str, object] = {}
+    for item in items:
+        seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
+        if seed != first_seeds.setdefault(item.nodeid.partition("[")[0], seed):
+            item.add_marker(pytest.mark.slow)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -18,6 +18,7 @@ from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
 from tests.e2e.importers.servers import RedisProcess
+from tests.effort import examples
 from tests.unit.node.collections.edits import expiring, made
 from tests.unit.node.collections.in_redis import RedisHash, RedisList, RedisSet, RedisSortedSet
 from tests.unit.node.collections.test_hashes import HashMachine
@@ -128,7 +129,9 @@ def test_both_answer_alike(
         def make_other(self) -> None:
             self.other = other(client)
 
-    run_state_machine_as_test(BesideRedis, settings=settings(max_examples=15, stateful_step_count=30))
+    run_state_machine_as_test(
+        BesideRedis, settings=settings(max_examples=examples(15), stateful_step_count=30)
+    )
 
 
 def test_the_documentation_lists_the_differences() -> None:

@@ -19,6 +19,7 @@ from cacheservice import Client, Codec, JsonCodec, MsgspecCodec, PickleCodec, Sy
 from cacheservice.client import Outcome
 from cacheservice.client.values.values import COMPRESSED, UNCHANGED, Values
 from cacheservice.errors import InvalidArgument, NotACounter, UndecodableValue
+from tests.effort import examples
 
 json_values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -85,7 +86,10 @@ def test_bytes_round_trips(value: bytes, above: int | None) -> None:
 
 
 @given(found=st.dictionaries(st.text(), json_values, max_size=10), above=limits)
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], max_examples=30)
+@settings(
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+    max_examples=examples(30),
+)
 async def test_round_trips_by_a_node(address: str, found: dict[str, Any], above: int | None) -> None:
     values = {f"k{key[:100]}": value for key, value in found.items()}
     async with Client(address, timeout=10, codec=JsonCodec(), compress_above=above) as cache:

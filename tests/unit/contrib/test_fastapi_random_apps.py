@@ -13,6 +13,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.effort import examples
+
 pytest.importorskip("fastapi")
 pytest.importorskip("httpx")
 
@@ -215,7 +217,7 @@ def calls_for(draw: st.DrawFn, plan: Plan) -> list[Call]:
     return draw(st.lists(call, min_size=2, max_size=5))
 
 
-@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(40), deadline=None, suppress_health_check=list(HealthCheck))
 @given(plan=PLANS, data=st.data())
 async def test_an_application_answers_as_without_the_cache(
     node: str, plan: Plan, data: st.DataObject

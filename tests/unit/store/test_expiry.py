@@ -7,6 +7,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from cacheservice.store.entry import MAX_TIME, Entry, pack
 from cacheservice.store.expiry import TICK_MS, ExpiryIndex
 from cacheservice.store.slots import FIRST_SLOT
+from tests.effort import examples
 
 SLOTS = st.integers(FIRST_SLOT, FIRST_SLOT + 20)
 LIFETIMES = st.integers(-5_000, 10_000) | st.integers(0, MAX_TIME)
@@ -63,7 +64,7 @@ class ExpiryAgainstDict(RuleBasedStateMachine):
         return sorted(slot for slot, time in self.dies.items() if time < self.now // TICK_MS * TICK_MS)
 
 
-ExpiryAgainstDict.TestCase.settings = settings(max_examples=100)
+ExpiryAgainstDict.TestCase.settings = settings(max_examples=examples(100))
 TestExpiryAgainstDict = ExpiryAgainstDict.TestCase
 
 

@@ -19,6 +19,7 @@ from cacheservice.store import POLICIES
 from cacheservice.store.lfu import LFU
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
 from cacheservice.store.s3fifo import LARGEST_SHARE, LEAST_SHARE, MAX_TURNS, S3FIFO, SMALL, Adaptive
+from tests.effort import examples
 from tests.unit.store.keyed import Keyed, Policy
 from tests.unit.store.naive import NAIVE, NaiveS3FIFO, keys_that_do_not_collide, make_room
 
@@ -94,7 +95,7 @@ def test_every_victim_is_that_of_the_naive_model(policy: str) -> None:
     class Machine(PolicyAgainstNaive):
         name = policy
 
-    run_state_machine_as_test(Machine, settings=settings(max_examples=60, stateful_step_count=30))
+    run_state_machine_as_test(Machine, settings=settings(max_examples=examples(60), stateful_step_count=30))
 
 
 @pytest.mark.parametrize("name", sorted(POLICIES))

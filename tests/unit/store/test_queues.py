@@ -6,6 +6,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.store.policy import QUEUES, Queues
 from cacheservice.store.slots import FIRST_SLOT, MAX_SLOTS
+from tests.effort import examples
 
 SLOTS = st.integers(FIRST_SLOT, FIRST_SLOT + 20) | st.just(MAX_SLOTS - 1)
 NUMBERS = st.integers(0, QUEUES - 1)
@@ -60,5 +61,5 @@ class QueuesAgainstLists(RuleBasedStateMachine):
         self.lists = [[other for other in slots if other != slot] for slots in self.lists]
 
 
-QueuesAgainstLists.TestCase.settings = settings(max_examples=60)
+QueuesAgainstLists.TestCase.settings = settings(max_examples=examples(60))
 TestQueuesAgainstLists = QueuesAgainstLists.TestCase

@@ -25,6 +25,7 @@ from cacheservice.store.entry import MAX_TIME, dead_at, version_of
 from cacheservice.store.expiry import TICK_MS
 from cacheservice.store.segment import HASH_BITS, Segment
 from cacheservice.store.store import FoundEntry, RemovedEntry
+from tests.effort import examples
 from tests.unit.store.books import SMALL_SEGMENT, check_books, places
 from tests.unit.store.naive import position_of
 
@@ -267,7 +268,9 @@ def machine_of(name: str) -> type[StoreAgainstDict]:
 
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 def test_the_store_beside_a_dict(policy: str) -> None:
-    run_state_machine_as_test(machine_of(policy), settings=settings(max_examples=25, stateful_step_count=30))
+    run_state_machine_as_test(
+        machine_of(policy), settings=settings(max_examples=examples(25), stateful_step_count=30)
+    )
 
 
 @pytest.mark.parametrize("policy", sorted(POLICIES))

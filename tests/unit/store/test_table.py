@@ -9,6 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.store.slots import FIRST_SLOT, MAX_SLOTS, PAGE_SLOTS
 from cacheservice.store.table import LONGEST_KEY_BYTES, SMALL_BYTES, Table
+from tests.effort import examples
 
 ALL_KEYS = ["", "\0", "ключ", "🔑", *("k" * length for length in range(1, 20))]
 KEYS = st.sampled_from(ALL_KEYS)
@@ -76,7 +77,7 @@ class TableAgainstDict(RuleBasedStateMachine):
         assert len(self.table._large) <= len(ALL_KEYS)
 
 
-TableAgainstDict.TestCase.settings = settings(max_examples=100)
+TableAgainstDict.TestCase.settings = settings(max_examples=examples(100))
 TestTableAgainstDict = TableAgainstDict.TestCase
 
 

@@ -5,6 +5,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.store.segment import TagIndex
+from tests.effort import examples
 
 SLOTS = st.integers(8, 13)
 TAGS = st.lists(st.sampled_from(["red", "green", "blue", "ä"]), max_size=4)
@@ -47,7 +48,7 @@ class TagsAgainstDict(RuleBasedStateMachine):
         assert len(self.index) == len({tag for tags in self.tags.values() for tag in tags})
 
 
-TagsAgainstDict.TestCase.settings = settings(max_examples=60)
+TagsAgainstDict.TestCase.settings = settings(max_examples=examples(60))
 TestTagsAgainstDict = TagsAgainstDict.TestCase
 
 

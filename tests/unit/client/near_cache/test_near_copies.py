@@ -16,6 +16,7 @@ from cacheservice.client.batching.reads import Versioned
 from cacheservice.client.near_cache import copies as module
 from cacheservice.client.near_cache.copies import COPY_BYTES, Copies, Ticket
 from cacheservice.client.near_cache.watch import LIVE_SECONDS, Sources
+from tests.effort import examples
 
 KEYS = ("a", "b")
 NODES = ("n1", "n2")
@@ -369,4 +370,4 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
 
 
 TestNearCacheBesideACluster = NearCacheBesideACluster.TestCase
-TestNearCacheBesideACluster.settings = settings(max_examples=1_000, stateful_step_count=25)
+TestNearCacheBesideACluster.settings = settings(max_examples=examples(1_000), stateful_step_count=25)

@@ -18,6 +18,7 @@ from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.strings import MANY
+from tests.effort import examples
 from tests.unit.node.collections.edits import expiring, made
 from tests.unit.node.collections.in_redis import RedisHash
 from tests.unit.node.collections.naive import NaiveHash
@@ -123,7 +124,9 @@ class HashMachine(RuleBasedStateMachine):
 
 
 def test_beside_a_dict() -> None:
-    run_state_machine_as_test(HashMachine, settings=settings(max_examples=100, stateful_step_count=30))
+    run_state_machine_as_test(
+        HashMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)
+    )
 
 
 def test_increments_are_made_together_or_not_at_all() -> None:

@@ -9,6 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.lists import PackedList
+from tests.effort import examples
 from tests.unit.node.collections.edits import made
 from tests.unit.node.collections.in_redis import RedisList
 from tests.unit.node.collections.naive import NaiveList
@@ -78,4 +79,6 @@ class ListMachine(RuleBasedStateMachine):
 
 
 def test_beside_a_list() -> None:
-    run_state_machine_as_test(ListMachine, settings=settings(max_examples=100, stateful_step_count=30))
+    run_state_machine_as_test(
+        ListMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)
+    )

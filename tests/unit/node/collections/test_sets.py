@@ -12,6 +12,7 @@ from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.sets import PackedSet, intersection, union
 from cacheservice.node.collections.strings import MANY
+from tests.effort import examples
 from tests.unit.node.collections.edits import made
 from tests.unit.node.collections.in_redis import RedisSet
 from tests.unit.node.collections.naive import NaiveSet
@@ -96,7 +97,9 @@ class SetMachine(RuleBasedStateMachine):
 
 
 def test_beside_a_set() -> None:
-    run_state_machine_as_test(SetMachine, settings=settings(max_examples=100, stateful_step_count=30))
+    run_state_machine_as_test(
+        SetMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)
+    )
 
 
 def test_each_member_is_drawn_as_often_as_the_others() -> None:

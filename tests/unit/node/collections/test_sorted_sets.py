@@ -14,6 +14,7 @@ from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet, ScoreRange
 from cacheservice.node.collections.strings import MANY
+from tests.effort import examples
 from tests.unit.node.collections.edits import made
 from tests.unit.node.collections.in_redis import RedisSortedSet
 from tests.unit.node.collections.naive import NaiveSortedSet
@@ -129,7 +130,9 @@ class SortedSetMachine(RuleBasedStateMachine):
 
 
 def test_beside_a_dict() -> None:
-    run_state_machine_as_test(SortedSetMachine, settings=settings(max_examples=100, stateful_step_count=30))
+    run_state_machine_as_test(
+        SortedSetMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)
+    )
 
 
 def test_an_infinite_score_and_its_opposite_have_no_sum() -> None:

@@ -14,6 +14,7 @@ from cacheservice.node.shard.compression import MAX_NAMESPACES, Learning
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Dictionary
+from tests.effort import examples
 from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.store.books import check_books
 
@@ -147,7 +148,7 @@ async def test_a_snapshot_has_no_dictionary_of_a_namespace_without_entries() -> 
 NODES = st.integers(0, 2)
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(
     st.lists(
         st.tuples(NODES, NODES, st.sampled_from("ab"), st.sampled_from(["person", "animal"])), max_size=12

@@ -8,6 +8,7 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, Fences
+from tests.effort import examples
 
 FEW = 4
 PREFIXES = ["", "a", "b", "a:", "a:1", "ключ:"]
@@ -72,7 +73,9 @@ class FencesAgainstList(RuleBasedStateMachine):
 
 
 def test_fences_beside_a_list() -> None:
-    run_state_machine_as_test(FencesAgainstList, settings=settings(max_examples=150, stateful_step_count=30))
+    run_state_machine_as_test(
+        FencesAgainstList, settings=settings(max_examples=examples(150), stateful_step_count=30)
+    )
 
 
 def test_whoever_lists_them_may_add_some() -> None:

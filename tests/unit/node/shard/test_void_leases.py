@@ -25,6 +25,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 from cacheservice.store import Entry
+from tests.effort import examples
 from tests.unit.node.leasing import LEASE_MS, Fixture
 
 
@@ -141,5 +142,6 @@ class LoadersBesideModel(RuleBasedStateMachine):
 
 def test_no_old_value_is_ever_filled_in() -> None:
     run_state_machine_as_test(
-        LoadersBesideModel, settings=settings(max_examples=150, stateful_step_count=30, deadline=None)
+        LoadersBesideModel,
+        settings=settings(max_examples=examples(150), stateful_step_count=30, deadline=None),
     )

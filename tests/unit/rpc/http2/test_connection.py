@@ -18,6 +18,7 @@ from cacheservice.rpc.http2.frames import FIRST_FRAME_BYTES, MAX_FRAME_BYTES, Fl
 from cacheservice.rpc.http2.headers import CallStatus, status_of, trailers
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.rpc.http2.stream import Stream
+from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 
 WINDOWS = st.sampled_from([1_000, 20_000, 70_000, 300_000])
@@ -147,7 +148,7 @@ class Streams(RuleBasedStateMachine):
 
 
 TestStreams = Streams.TestCase
-TestStreams.settings = settings(max_examples=40, stateful_step_count=40)
+TestStreams.settings = settings(max_examples=examples(40), stateful_step_count=40)
 
 
 @pytest.fixture

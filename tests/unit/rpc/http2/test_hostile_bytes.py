@@ -22,6 +22,7 @@ from cacheservice.rpc.http2.frames import (
     frame,
 )
 from cacheservice.rpc.http2.memory_budget import CALLERS_WINDOW_BYTES
+from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES
 from tests.unit.rpc.victim import END_HEADERS, END_STREAM, Victim, held
 
@@ -62,7 +63,7 @@ TRUNCATED = st.builds(lambda data, cut: Sent(data[: len(data) - cut]), FRAMES, s
 BYTES = st.lists(st.one_of(FRAMES, FRAMES, FRAMES, TRUNCATED, st.binary(max_size=30)), max_size=12)
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(data=BYTES, is_server=st.booleans(), size=st.integers(1, 200))
 def test_nothing_but_a_protocol_error_comes_of_it(data: list[bytes], is_server: bool, size: int) -> None:
     victim = Victim(is_server)
@@ -77,7 +78,7 @@ def test_nothing_but_a_protocol_error_comes_of_it(data: list[bytes], is_server: 
     assert victim.connection.streams == []
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(st.binary(max_size=100))
 def test_nor_of_what_is_no_http2_at_all(data: bytes) -> None:
     for accept in (None, lambda _, __: None):

@@ -23,6 +23,7 @@ from cacheservice.rpc.http2.memory_budget import (
 )
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.rpc.http2.stream import Stream
+from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 
 WINDOW = 20_000
@@ -144,7 +145,7 @@ class Sending(RuleBasedStateMachine):
 
 
 TestSending = Sending.TestCase
-TestSending.settings = settings(max_examples=60, stateful_step_count=40)
+TestSending.settings = settings(max_examples=examples(60), stateful_step_count=40)
 
 
 def test_messages_that_have_come_by_half_do_not_wait_for_each_other(share: Callable[..., Shared]) -> None:

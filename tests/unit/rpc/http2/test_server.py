@@ -20,6 +20,7 @@ from cacheservice.rpc.http2.deadlines import MAX_TICKS
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.rpc.http2.frames import PREFACE, ErrorCode, Flag, FrameKind, frame
 from cacheservice.rpc.http2.headers import CallStatus, block, request_headers, trailers
+from tests.effort import examples
 from tests.loop_time import let_pass
 from tests.unit.rpc.echo import MAX_MESSAGE_BYTES, METHOD, Echoes
 from tests.unit.rpc.raw_client import (
@@ -60,7 +61,7 @@ async def test_a_defect_costs_the_connection_and_is_logged(
     assert await good.echoes()
 
 
-@settings(max_examples=25)
+@settings(max_examples=examples(25))
 @given(st.lists(st.binary(max_size=60), max_size=6), st.booleans())
 def test_whatever_comes_the_server_goes_on(parts: list[bytes], begins_well: bool) -> None:
     async def throw() -> None:
