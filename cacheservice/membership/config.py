@@ -20,37 +20,37 @@ class MembershipConfig:
     Shorter intervals detect failures sooner and cost more messages.
     """
     probe_timeout_ms: int = 500
-    """Time to wait for a direct answer before other members are asked to probe.
+    """Time to wait for a direct response before other members are asked to probe.
 
     Must exceed a slow round trip.
     """
     indirect_probes: int = 3
-    """Number of members that are asked to probe a member that did not answer."""
+    """Number of members that are asked to probe a member that did not respond."""
     nack_timeout_ms: int = 400
-    """Time after which a helper reports that it got no answer from the probed member either.
+    """Time after which a member that probes on another's behalf sends a Nack.
 
-    Less than probe_interval_ms minus probe_timeout_ms, so that the report arrives in time.
+    Less than probe_interval_ms minus probe_timeout_ms, so that the Nack arrives in time.
     """
     suspicion_ms: int = 4_000
     """Time that a suspect has to refute the suspicion, not counting the time that gossip takes.
 
     Must exceed the longest pause of a process that should be tolerated.
     """
-    doubtful_multiplier: int = 6
+    suspicion_max_multiplier: int = 6
     """Factor by which the suspicion timeout is longer if no other member confirms the suspicion."""
     gossip_interval_ms: int = 200
-    """Interval at which rumours are sent in messages of their own, in addition to those that carry probes."""
+    """Interval between dedicated gossip messages. Rumours are also piggybacked on probes."""
     gossip_fanout: int = 3
-    """Number of members to which rumours are sent at each such interval."""
+    """Number of members that receive rumours in each gossip round."""
     retransmit_multiplier: int = 4
     """Factor for retransmissions: each rumour is sent this x ceil(log10(members + 1)) times."""
-    worst_health: int = 3
+    max_health_score: int = 3
     """Maximum of the local health score.
 
     The probes of an unhealthy node take up to 1 + this times as long.
     """
     lag_ms: int = 200
-    """Delay of a timer that shows that the process was not running. That time does not count."""
+    """Timer delay above which the process counts as paused. Pauses do not count towards timeouts."""
     reconcile_interval_ms: int = 1_000
     """Minimum time between two exchanges of full views with members whose view differs.
 
@@ -60,7 +60,7 @@ class MembershipConfig:
     search_interval_ms: int = 10_000
     """Interval at which the node tries to reach one dead member and one seed that is not a known member."""
     join_interval_ms: int = 300
-    """Initial interval at which seeds are tried while none has answered.
+    """Initial interval at which seeds are tried while none has responded.
 
     Doubles each time, up to search_interval_ms.
     """
@@ -70,8 +70,8 @@ class MembershipConfig:
     """Number of members that died last; every second attempt to reach a dead member picks one of these."""
     max_members: int = 10_000
     """Maximum number of members; more are ignored."""
-    max_gone: int = 1_000
-    """Maximum number of dead and left members to remember, so that old news does not revive them.
+    max_departed: int = 1_000
+    """Maximum number of dead and left members to remember, so that old updates do not revive them.
 
     The latest ones are kept.
     """

@@ -7,11 +7,9 @@ from dataclasses import dataclass, field
 from random import Random
 
 from cacheservice.membership.config import MembershipConfig
-from cacheservice.membership.health import LocalHealth
-from cacheservice.membership.knowledge import Knowledge
 from cacheservice.membership.member import Member, State
 from cacheservice.membership.messages import Ack, Nack, Ping, PingRequest
-from cacheservice.membership.outbox import Outbox
+from cacheservice.membership.state import GossipState, LocalHealth, Outbox
 
 
 @dataclass(slots=True)
@@ -25,7 +23,7 @@ class _Probe:
     helpers: frozenset[str] | None = None
     """Node ids of the members that were asked to probe it too; None while the probe is direct."""
     nacks: set[str] = field(default_factory=set)
-    """Node ids of the helpers that reported no answer."""
+    """Node ids of the helpers that reported no response."""
 
     @property
     def due(self) -> int:
@@ -48,11 +46,11 @@ class _Relay:
 
 
 class Detector:
-    """Probes one member per interval, and those that other nodes report as unresponsive."""
+    """SWIM failure detector. Probes one member per interval, and any member reported as unresponsive."""
 
     def __init__(
         self,
-        knowledge: Knowledge,
+        state: GossipState,
         outbox: Outbox,
         health: LocalHealth,
         config: MembershipConfig,
@@ -60,8 +58,8 @@ class Detector:
         next_sequence: Callable[[], int],
         now: int,
     ) -> None:
-        self._knowledge = knowledge
-        self._view = knowledge.view
+        self._state = state
+        self._view = state.view
         self._outbox = outbox
         self._health = health
         self._config = config
@@ -72,7 +70,7 @@ class Detector:
         self._round: list[str] = []
         """Node ids of the members to probe in this round; the next one is the last element."""
         self._successor_is_next = False
-        self._answered_at = now
+        self._last_response_at = now
         """Time when any member last answered a probe or a request to probe."""
         self._next_probe = now + rng.randrange(config.probe_interval_ms)
 
@@ -89,11 +87,11 @@ class Detector:
         for probe in [probe for probe in self._probes.values() if probe.due <= now]:
             self._advance(probe, now)
         for relay in [relay for relay in self._relays.values() if relay.due <= now]:
-            self._give_up(relay)
+            self._send_nack(relay)
         if now >= self._next_probe:
             self._next_probe = now + self._health.scale(self._config.probe_interval_ms)
             self.probe(self._next_to_probe(), now)
-            for suspect in self._knowledge.own_suspects()[: self._config.max_probes]:
+            for suspect in self._state.own_suspects()[: self._config.max_probes]:
                 # The ping carries the suspicion, so that the suspect can refute it at once (Lifeguard).
                 self._outbox.send(suspect, Ping(self._next_sequence()))
 
@@ -121,8 +119,8 @@ class Detector:
         self._relays[sequence] = _Relay(request.node_id, sequence, origin, request.sequence, due)
         self._outbox.send_to(request.address, request.node_id, Ping(sequence))
 
-    def acknowledged(self, sequence: int, now: int) -> None:
-        self._answered_at = now
+    def on_ack(self, sequence: int, now: int) -> None:
+        self._last_response_at = now
         relay = self._relays.pop(sequence, None)
         if relay is not None:
             self._outbox.send(relay.origin, Ack(relay.origin_sequence))
@@ -130,33 +128,33 @@ class Detector:
         probe = self._probe_of(sequence)
         if probe is not None:
             del self._probes[probe.member.node_id]
-            self._health.better()
+            self._health.record_success()
 
-    def not_acknowledged(self, sequence: int, helper: str, now: int) -> None:
-        """Records that `helper` got no answer either.
+    def on_nack(self, sequence: int, helper: str, now: int) -> None:
+        """Records a Nack: `helper` got no response from the probed member either.
 
-        Once all helpers have said so, the probe fails early.
+        The probe fails early once all helpers have sent one.
         """
-        self._answered_at = now
+        self._last_response_at = now
         probe = self._probe_of(sequence)
         if probe is not None and probe.helpers is not None and helper in probe.helpers:
             probe.nacks.add(helper)
             if not probe.silent_helpers:
                 self._fail(probe, now)
 
-    def not_delivered(self, node_id: str, now: int) -> None:
-        """Stops waiting for a direct answer from a member that is not at its address."""
+    def on_send_failed(self, node_id: str, now: int) -> None:
+        """Stops waiting for a direct response from a member that is not at its address."""
         probe = self._probes.get(node_id)
         if probe is not None and probe.helpers is None:
             self._advance(probe, now)
         for relay in [relay for relay in self._relays.values() if relay.node_id == node_id]:
-            self._give_up(relay)
+            self._send_nack(relay)
 
     def _next_to_probe(self) -> Member | None:
-        """Returns the next member to probe: in turn the next one on the circle, and one in random order.
+        """Returns the next member to probe, alternating between this node's successor and a random member.
 
-        The former bounds the time until a death is noticed. The latter, shuffled for each round, detects
-        neighbours on the circle that die together (SWIM, section 4.3).
+        Probing the successor bounds the time until a failure is detected. The random order, shuffled for each
+        round, detects neighbours that fail together (SWIM, section 4.3).
         """
         self._successor_is_next = not self._successor_is_next
         if self._successor_is_next:
@@ -191,13 +189,13 @@ class Detector:
             self._outbox.send(helper, PingRequest(probe.sequence, member.node_id, member.address))
 
     def _fail(self, probe: _Probe, now: int) -> None:
-        """Suspects the member. If no other member answers either, this node itself may be at fault."""
+        """Suspects the member. If no other member responds either, this node itself may be at fault."""
         del self._probes[probe.member.node_id]
-        if now - self._answered_at >= self._config.probe_interval_ms:
-            self._health.worse(len(probe.silent_helpers))
+        if now - self._last_response_at >= self._config.probe_interval_ms:
+            self._health.record_failure(len(probe.silent_helpers))
         member = self._still_probed(probe)
         if member is not None:
-            self._knowledge.suspect(member, frozenset(probe.nacks), now)
+            self._state.suspect(member, frozenset(probe.nacks), now)
 
     def _still_probed(self, probe: _Probe) -> Member | None:
         """Returns the current state of the probed member; None if it is gone, has restarted or has moved."""
@@ -210,6 +208,6 @@ class Detector:
     def _probe_of(self, sequence: int) -> _Probe | None:
         return next((probe for probe in self._probes.values() if probe.sequence == sequence), None)
 
-    def _give_up(self, relay: _Relay) -> None:
+    def _send_nack(self, relay: _Relay) -> None:
         del self._relays[relay.sequence]
         self._outbox.send(relay.origin, Nack(relay.origin_sequence))

@@ -1,4 +1,4 @@
-"""The state of a member, and which of two reports about it is the later one."""
+"""A member's record, and the ordering of gossip updates about it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import IntEnum
 
 
 class State(IntEnum):
-    """What other members believe about a member, ordered from least to most final."""
+    """A member's liveness according to the failure detector, ordered from least to most final."""
 
     ALIVE = 1
     SUSPECT = 2
@@ -16,7 +16,7 @@ class State(IntEnum):
 
 
 class Phase(IntEnum):
-    """What a member reports about itself."""
+    """A member's lifecycle stage, as announced by the member itself."""
 
     JOINING = 1
     """Takes part in gossip, but owns no keys yet."""
@@ -24,13 +24,13 @@ class Phase(IntEnum):
     """Owns keys, but may lack entries: it has not received them yet, or missed writes while it was away."""
     SERVING = 3
     LEAVING = 4
-    """Hands its entries to other nodes, and still answers."""
+    """Hands off its entries to other nodes, and still serves requests."""
 
 
 PROTOCOL = 1
-"""What this version can do with other nodes. To be raised with each change that other nodes must know of.
+"""Version of the protocol between nodes. Raise it with every change that other nodes must know about.
 
-As long as an older node may be in the cluster, nodes must use only what all members can do.
+During a rolling update, nodes may use only features that all members support.
 """
 OLDEST_PROTOCOL = 1
 """Lowest protocol of nodes that this version works with."""
@@ -62,17 +62,17 @@ class Member:
     virtual_nodes: int = 0
     """Virtual nodes per unit of weight; 0 if the member's version does not announce them."""
     replication_factor: int = 0
-    """Number of nodes that hold each entry, according to its settings; 0 if not announced either."""
+    """The member's configured number of copies of each entry; 0 if not announced."""
     protocol: int = 0
-    """See PROTOCOL."""
+    """Version of the node-to-node protocol that the member speaks; see PROTOCOL."""
     snapshot: int = 0
-    """When the snapshot that its process found was begun, in milliseconds since 1970; 0 if there was none.
-    1 if its journal lacks changes."""
+    """Time of the snapshot that the member found at startup, in milliseconds since 1970. 0 if it found none,
+    and 1 if its journal has a gap."""
     outlived: tuple[int, ...] = ()
-    """Processes of other nodes whose files are out of date, as its own files said at its start."""
+    """Ids of other nodes' past processes whose snapshots this member knows to be stale."""
     candidate_since: int = 0
-    """When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process
-    has taken the id over from another one, and in versions that do not announce it. See `rank`."""
+    """Start time of the member's process (for a worker, its parent), in microseconds since 1970. 0 once the
+    process has taken over the id from another, or if not announced. See `rank`."""
 
     @property
     def rank(self) -> tuple[int, int, str]:
@@ -95,7 +95,7 @@ class Member:
 
     @property
     def is_established(self) -> bool:
-        """Whether it holds the keys that it owned before the latest members joined or it began to leave."""
+        """Whether the member is reachable and has finished warming, so that it holds the entries it owned."""
         return self.is_reachable and self.phase in (Phase.SERVING, Phase.LEAVING)
 
     @property
@@ -105,15 +105,15 @@ class Member:
             return self.phase.name.lower()
         return self.state.name.lower()
 
-    def is_beside(self, other: Member) -> bool:
+    def shares_failure_domain(self, other: Member) -> bool:
         """Whether `other` is in the same failure domain."""
         return self.failure_domain != "" and self.failure_domain == other.failure_domain
 
     def supersedes(self, other: Member) -> bool:
-        """Whether this is later news about the same member than `other`.
+        """Whether this record of a member is newer than `other`.
 
         A total order by rank, incarnation, then state (SWIM, section 4.2), with the remaining fields as the
-        last tie-break. Taking the later of two is therefore commutative, associative and idempotent.
+        last tie-break. Merging records is therefore commutative, associative and idempotent.
         """
         if self is other:
             return False
@@ -122,9 +122,9 @@ class Member:
             return rank > other_rank
         if self.incarnation != other.incarnation:
             return self.incarnation > other.incarnation
-        return self._rest() > other._rest()
+        return self._tie_break() > other._tie_break()
 
-    def _rest(self) -> tuple[int, int, int, str, int, str, str, int, int, int, int, tuple[int, ...]]:
+    def _tie_break(self) -> tuple[int, int, int, str, int, str, str, int, int, int, int, tuple[int, ...]]:
         rest = (self.state, self.phase, self.absences, self.zone, self.weight, self.version)
         found = (self.snapshot, self.outlived)
         placement = (self.failure_domain, self.virtual_nodes, self.replication_factor)

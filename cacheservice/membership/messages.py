@@ -19,7 +19,8 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """Reply to a PingRequest if the member did not answer in time; it also shows that the helper is alive."""
+    """Reply to a PingRequest if the member did not respond in time; it also shows that the helper is
+    alive."""
 
     sequence: int
 
@@ -46,7 +47,7 @@ Body = Ping | Ack | Nack | PingRequest | Sync | None
 
 @dataclass(frozen=True, slots=True)
 class Rumour:
-    """News about a member, and if it is suspect, the node ids of those that got no answer from it."""
+    """A gossiped member update. For a suspect, `accusers` are the ids of the nodes whose probes failed."""
 
     member: Member
     accusers: frozenset[str] = frozenset()
@@ -54,7 +55,7 @@ class Rumour:
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A body or none, with piggybacked rumours and the digest of the sender's view."""
+    """A gossip message: an optional body, piggybacked rumours, and the digest of the sender's view."""
 
     body: Body = None
     rumours: tuple[Rumour, ...] = ()
@@ -92,7 +93,7 @@ class SeedsResolved:
 
 @dataclass(frozen=True, slots=True)
 class PeerFailed:
-    """Event: a data request to the member got no answer."""
+    """Event: a data request to the member got no response."""
 
     node_id: str
 
@@ -144,10 +145,10 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class Refuted:
-    """Output: `teller` considered this node suspect, dead or left, as `label` says; it is being refuted."""
+    """Output: this node refutes a claim by the node `source` that it is suspect, dead or left (`label`)."""
 
     label: str
-    teller: str
+    source: str
 
 
 @dataclass(frozen=True, slots=True)

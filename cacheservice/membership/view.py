@@ -13,22 +13,22 @@ from cacheservice.membership.member import Member, State
 
 
 class MemberTable:
-    """Members by node id, with indexes for everything that is needed for each message.
+    """Members by node id, indexed for random sampling and successor lookup.
 
     `digest` is a hash of all reachable members; it is the same for equal views, whatever their history.
     """
 
-    def __init__(self, local: Member, max_members: int, max_gone: int) -> None:
+    def __init__(self, local: Member, max_members: int, max_departed: int) -> None:
         self._max_members = max_members
-        self._max_gone = max_gone
+        self._max_departed = max_departed
         self._members: dict[str, Member] = {}
         self._local_id = local.node_id
         self._peers: list[str] = []
         self._peer_index: dict[str, int] = {}
         self._circle: list[tuple[int, str]] = []
         """Peers, ordered by the hash of their ids."""
-        self._place = _hash(local.node_id)
-        self._gone: dict[str, None] = {}
+        self._local_hash = _hash(local.node_id)
+        self._departed: dict[str, None] = {}
         """Node ids of members that died or left, the latest last."""
         self.digest = 0
         self.put(local)
@@ -50,21 +50,21 @@ class MemberTable:
     def get(self, node_id: str) -> Member | None:
         return self._members.get(node_id)
 
-    def can_take(self, member: Member) -> bool:
+    def has_room_for(self, member: Member) -> bool:
         """Whether there is room for a member that is not known yet."""
         if member.is_reachable:
             return len(self._peers) + 1 < self._max_members
-        return len(self._gone) < self._max_gone
+        return len(self._departed) < self._max_departed
 
     def put(self, member: Member) -> None:
-        """Adds the member, or replaces what was known about it."""
+        """Adds a member, or replaces its record."""
         before = self._members.get(member.node_id)
         self._members[member.node_id] = member
         if before is not None and before.is_reachable:
             self.digest ^= _digest(before)
         if member.is_reachable:
             self.digest ^= _digest(member)
-            self._gone.pop(member.node_id, None)
+            self._departed.pop(member.node_id, None)
         if member.node_id == self._local_id:
             return
         is_peer = member.node_id in self._peer_index
@@ -73,10 +73,10 @@ class MemberTable:
         elif not member.is_reachable:
             if is_peer:
                 self._remove_peer(member.node_id)
-            self._gone.setdefault(member.node_id)
-            if len(self._gone) > self._max_gone:
-                oldest = next(iter(self._gone))
-                del self._gone[oldest], self._members[oldest]
+            self._departed.setdefault(member.node_id)
+            if len(self._departed) > self._max_departed:
+                oldest = next(iter(self._departed))
+                del self._departed[oldest], self._members[oldest]
 
     def peers(self) -> Iterator[Member]:
         """Iterates over the other members that are reachable."""
@@ -84,8 +84,8 @@ class MemberTable:
 
     def dead(self) -> list[Member]:
         """Returns the members that died, the latest last."""
-        gone = (self._members[node_id] for node_id in self._gone)
-        return [member for member in gone if member.state is State.DEAD]
+        departed = (self._members[node_id] for node_id in self._departed)
+        return [member for member in departed if member.state is State.DEAD]
 
     def sample(
         self, rng: Random, count: int, accepts: Callable[[Member], bool] = lambda _: True
@@ -102,12 +102,9 @@ class MemberTable:
         return rng.sample(suitable, min(count, len(suitable)))
 
     def successor(self) -> Member | None:
-        """Returns the next peer that is not suspect on the circle of all members.
-
-        All members use the same circle.
-        """
-        place = bisect_right(self._circle, (self._place, self._local_id))
-        for _, node_id in chain(islice(self._circle, place, None), islice(self._circle, place)):
+        """Returns the next ALIVE peer after this node in the circular order of node id hashes, if any."""
+        index = bisect_right(self._circle, (self._local_hash, self._local_id))
+        for _, node_id in chain(islice(self._circle, index, None), islice(self._circle, index)):
             member = self._members[node_id]
             if member.state is State.ALIVE:
                 return member

@@ -231,7 +231,10 @@ def missing_peers(node_id: str, before: LastKnownPeers, members: Iterable[Member
     """
     present = {member.node_id: member for member in members if member.is_reachable}
     # Nodes in one failure domain come and go together, and share no keys.
-    beside = {node_id, *(other for other, member in present.items() if member.is_beside(present[node_id]))}
+    beside = {
+        node_id,
+        *(other for other, member in present.items() if member.shares_failure_domain(present[node_id])),
+    }
     peers = before.epochs.keys() - beside
     missing = sorted(peers - present.keys())
     spare = (max(member.replication_factor for member in present.values()) - 1) * len(beside)

@@ -179,7 +179,7 @@ def test_members_can_be_watched(own_cluster: ProcessCluster) -> None:
         ("alive", "suspect"),
         ("suspect", "dead"),
     ]
-    assert ["silent to " in line for line in lines] == [True, True]
+    assert ["unreachable from " in line for line in lines] == [True, True]
 
 
 def last_of_n3(lines: Iterable[str], name: str) -> list[str]:

@@ -247,7 +247,7 @@ class GossipWorld:
         node.handle(Leave(final=False))
         node.handle(Leave(final=True))
         asked = self.now
-        while not node.core.is_heard and self.now < asked + 2_000:
+        while not node.core.is_announced and self.now < asked + 2_000:
             self.run(10)
         self.crash(node)
 

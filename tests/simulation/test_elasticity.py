@@ -128,7 +128,7 @@ class Chaos:
             names = [
                 name
                 for name, node in self._world.nodes.items()
-                if node is victim or node.core.local.is_beside(host)
+                if node is victim or node.core.local.shares_failure_domain(host)
             ]
             for name in names:
                 self._world.crash(name)

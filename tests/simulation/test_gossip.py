@@ -349,7 +349,7 @@ def test_news_reaches_hundreds_of_nodes_in_less_than_three_seconds() -> None:
 
 
 def test_the_dead_that_are_remembered_are_bounded() -> None:
-    config = MembershipConfig(max_gone=20)
+    config = MembershipConfig(max_departed=20)
     world = GossipWorld(1, config)
     nodes = start_cluster(world, 3)
     for number in range(60):

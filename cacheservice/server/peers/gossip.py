@@ -288,7 +288,7 @@ class Gossip:
         self._handle(event)
         try:
             async with asyncio.timeout(_ANNOUNCEMENT_SECONDS):
-                while not self._core.is_heard:
+                while not self._core.is_announced:
                     self._acknowledged.clear()
                     await self._acknowledged.wait()
         except TimeoutError:
@@ -322,8 +322,8 @@ class Gossip:
                     changed = True
                     self._reasons[member.node_id] = reason
                     _log_change(member, before, reason)
-                case Refuted(label, teller):
-                    _log.warning("%s considered this node %s; refuting it", teller, label)
+                case Refuted(label, source):
+                    _log.warning("%s considered this node %s; refuting it", source, label)
                 case NameTaken(address):
                     self._on_name_taken(address)
         if changed:

@@ -114,7 +114,7 @@ def test_a_restart_under_the_same_name_takes_the_new_address_at_once() -> None:
     harness = Harness("a")
     outputs = harness.hear("a", None, epoch=2, address="elsewhere:1")
     [change] = [output for output in outputs if isinstance(output, MemberChanged)]
-    assert (change.member.address, change.reason) == ("elsewhere:1", "started anew")
+    assert (change.member.address, change.reason) == ("elsewhere:1", "restarted")
 
 
 def test_a_restart_with_a_clock_behind_outdoes_its_former_life() -> None:
@@ -135,11 +135,11 @@ def test_leaving_is_told_to_everybody_and_is_no_death() -> None:
     assert harness.core.local.label == "leaving"
     assert harness.core.local.is_established
     assert not harness.core.local.is_in_ring
-    assert not harness.core.is_heard
+    assert not harness.core.is_announced
     for send in told:
         assert isinstance(send.message.body, Ping)
         harness.hear(send.to_node, Ack(send.message.body.sequence))
-    assert harness.core.is_heard
+    assert harness.core.is_announced
     harness.core.handle(Leave(final=True), harness.now)
     assert harness.state("me") is State.LEFT
     harness.hear("a", None, harness.core.local.with_state(State.DEAD))

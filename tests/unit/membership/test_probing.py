@@ -54,7 +54,7 @@ def test_a_silent_member_is_probed_by_others_then_suspected_then_dead() -> None:
     assert harness.state("a") is State.DEAD
     assert harness.state("b") is harness.state("c") is State.ALIVE
     [reason] = [output.reason for output in outputs if isinstance(output, MemberChanged)]
-    assert reason.startswith("silent to b, c, me, and did not refute that within ")
+    assert reason.startswith("unreachable from b, c, me, and did not refute that within ")
 
 
 def test_without_the_word_of_a_helper_a_suspect_has_much_longer() -> None:
@@ -64,7 +64,7 @@ def test_without_the_word_of_a_helper_a_suspect_has_much_longer() -> None:
     begin_probe(harness, "a")
     harness.tick_until(CONFIG.probe_interval_ms)
     assert harness.state("a") is State.SUSPECT
-    harness.tick_until((CONFIG.doubtful_multiplier - 1) * CONFIG.refutable_ms(4))
+    harness.tick_until((CONFIG.suspicion_max_multiplier - 1) * CONFIG.refutable_ms(4))
     assert harness.state("a") is State.SUSPECT
 
 
@@ -91,7 +91,7 @@ def test_one_that_was_accused_itself_does_not_condemn_on_its_own_word_alone() ->
     harness = Harness("a", "b", "c")
     harness.silent = {"a"}
     harness.helps = False
-    longest = CONFIG.doubtful_multiplier * CONFIG.refutable_ms(4) + CONFIG.gossip_interval_ms
+    longest = CONFIG.suspicion_max_multiplier * CONFIG.refutable_ms(4) + CONFIG.gossip_interval_ms
     begin_probe(harness, "a")
     harness.tick_until(longest - 1_000)
     harness.hear("b", None, harness.core.local.with_state(State.SUSPECT))
@@ -113,7 +113,7 @@ def test_the_word_of_others_shortens_a_suspicion() -> None:
     harness.silent = {"a"}
     suspect = Member("a", "a:1", State.SUSPECT, epoch=1)
     [change] = [out for out in hear_rumour(harness, "b", suspect, "b") if isinstance(out, MemberChanged)]
-    assert change.reason == "silent to b"
+    assert change.reason == "unreachable from b"
     hear_rumour(harness, "c", suspect, "c", "d", "e")
     harness.tick_until(refutable_ms(6))
     assert harness.state("a") is State.DEAD
@@ -130,9 +130,9 @@ def test_nobody_dies_by_hearsay() -> None:
     assert harness.state("a") is State.DEAD
 
 
-def hear_rumour(harness: Harness, teller: str, member: Member, *accusers: str) -> list[Output]:
+def hear_rumour(harness: Harness, source: str, member: Member, *accusers: str) -> list[Output]:
     message = Message(None, (Rumour(member, frozenset(accusers)),), harness.core.digest)
-    sender = Member(teller, f"{teller}:1", epoch=1)
+    sender = Member(source, f"{source}:1", epoch=1)
     return harness.core.handle(Received("test", sender, "me", message), harness.now)
 
 

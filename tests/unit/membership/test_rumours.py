@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from cacheservice.membership import Member
 from cacheservice.membership.messages import Rumour
-from cacheservice.membership.rumours import RumourQueue
+from cacheservice.membership.state import RumourQueue
 
 
 def rumour(name: str, incarnation: int = 0) -> Rumour:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from cacheservice.membership.suspicion import Suspicion
+from cacheservice.membership.state import Suspicion
 
 
 def suspicion(*accusers: str, needed: int = 3) -> Suspicion:

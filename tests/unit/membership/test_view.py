@@ -20,8 +20,8 @@ MEMBERS = st.builds(
 )
 
 
-def view_of(members: list[Member], max_gone: int = 100) -> MemberTable:
-    view = MemberTable(LOCAL, 100, max_gone)
+def view_of(members: list[Member], max_departed: int = 100) -> MemberTable:
+    view = MemberTable(LOCAL, 100, max_departed)
     for member in members:
         view.put(member)
     return view
@@ -87,6 +87,6 @@ def test_a_suspect_is_passed_over_as_successor() -> None:
 
 def test_the_gone_are_bounded_and_the_oldest_forgotten_first() -> None:
     dead = [Member(f"n{number}", "h:1", State.DEAD) for number in range(10)]
-    view = view_of(dead, max_gone=3)
+    view = view_of(dead, max_departed=3)
     assert [member.node_id for member in view.dead()] == ["n7", "n8", "n9"]
-    assert not view.can_take(dead[0])
+    assert not view.has_room_for(dead[0])
