@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class PersistenceConfig:
-    """The node settings that snapshots and journals depend on. docs/settings.md describes each field."""
+    """The node settings that snapshots and journals depend on. docs/settings.md describes them."""
 
     cluster_id: str
     node_id: str
@@ -21,3 +21,5 @@ class PersistenceConfig:
     restore_wait_seconds: float
     max_memory: int
     max_value_bytes: int
+    memory_layout: str
+    """Any text that changes with the settings that determine how many entries fit into memory."""

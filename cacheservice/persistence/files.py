@@ -1,4 +1,8 @@
-"""A node's data folder."""
+"""Manages a node's data folder: creates snapshots and journals, rotates them, and limits their disk usage.
+
+A node deletes a snapshot or journal only if it holds a receipt for that file; see `Inventory`. All functions
+block, and must run in a worker thread.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,15 @@ import os
 import re
 import shutil
 import stat
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import closing, suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from threading import Lock
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 from pydantic import Field, TypeAdapter, ValidationError
+from xxhash import xxh3_64_hexdigest
 
 from cacheservice.files import create_private, stamp_of, sync_folder
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
@@ -51,12 +56,21 @@ PROBE: Final = f"probe{UNFINISHED}"
 DIGITS: Final = 15
 
 _NUMBERED: Final = re.compile(rf"([0-9]{{{DIGITS},}})\.(?:snapshot|journal|unfinished|gap)")
-_MARKER: Final = re.compile(rf"oldest-([0-9]{{{DIGITS},}})")
+_RECEIPT: Final = re.compile(r"receipt-[0-9]+-[0-9a-f]{16}-[0-9a-f]{16}|oldest-[0-9]+")
+"""Names of receipts, and of the marker that earlier versions had instead, which matches no file."""
 _TEMPORARY: Final = (f"{PEERS_FILE}{UNFINISHED}", f"{OUTLIVED_FILE}{UNFINISHED}", PROBE)
 _LOST_AND_FOUND: Final = "lost+found"
 """Is at the top of each ext4 volume, and belongs to root."""
 _MAX_LISTED: Final = 20
-_NOT_WRITTEN_HERE: Final = "this node did not write it here"
+_NO_RECEIPT: Final = "this node has no receipt for it (docs/snapshots.md#files-that-a-node-cannot-use)"
+_Content = TypeVar("_Content")
+
+_SET_ASIDE: Final = ".unused"
+_EPOCHS: Final = TypeAdapter(dict[str, int])
+_PROCESSES: Final = TypeAdapter(tuple[Annotated[int, Field(ge=0, lt=2**64)], ...])
+_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+JOURNAL_RESERVE_BYTES: Final = 16 << 20
+"""Number of free bytes without which no journal is begun. Earlier snapshots are removed for them."""
 
 
 class UnusableFiles(OSError):
@@ -64,21 +78,27 @@ class UnusableFiles(OSError):
 
 
 class _Origin(NamedTuple):
-    cluster_id: str
+    """The node that wrote a snapshot or journal, and when."""
+
     node_id: str
-    is_renamed: bool = False
-    """Whether the node wrote the file under another name."""
+    taken: SnapshotTime
+    modified: int = 0
+    """For a snapshot, its modification time as set by `_round_mtime`. Tells the original from a copy."""
 
 
 class Inventory:
-    """The snapshots and journals in a node's folder.
+    """Tracks which snapshots and journals in a node's folder may be restored, and which may be deleted.
 
-    An empty file `oldest-NUMBER` has the number of the node's oldest file. A file with a lower number was
-    put there by somebody else, even if it is a copy of one that the node once wrote. So was a snapshot
-    whose name is not the one in its closing record.
+    A file may be deleted only while it matches a receipt. The node creates the receipt just before the file,
+    and destroys it if it cannot use the whole file (`keep`). Copies, renamed files and other nodes' files
+    match no receipt. Receipts are empty, so that they are created atomically and need no free blocks. Their
+    name is `receipt-NUMBER-FINGERPRINT-LAYOUT`, with hashes of the file's name and origin, and of the
+    writer's `PersistenceConfig.memory_layout`.
     """
 
-    def __init__(self, path: Path, cluster_id: str, node_id: str, *, skips_unusable: bool = False) -> None:
+    def __init__(
+        self, path: Path, cluster_id: str, node_id: str, memory_layout: str, *, skips_unusable: bool
+    ) -> None:
         """Reads the beginning and end of each file, and changes nothing.
 
         Raises UnusableFiles for files that cannot be used and that no later snapshot has replaced, unless it
@@ -87,16 +107,17 @@ class Inventory:
         self.passed_over: dict[Path, str] = {}
         """Files that are never removed, with the reason."""
         self._path = path
-        self._origin = _Origin(cluster_id, node_id)
+        self._cluster_id = cluster_id
+        self._node_id = node_id
+        self._layout = xxh3_64_hexdigest(memory_layout.encode())
         self._skips_unusable = skips_unusable
         self._restorable: set[Path] = set()
-        self._removable: set[Path] = set()
+        self._receipts: dict[Path, Path] = {}
+        """The receipt of each file that may be deleted."""
         self._verified: set[Path] = set()
         """Removable files that this process has written, or has read completely."""
         self._leftovers: list[Path] = []
-        """Unfinished files of a process that was killed."""
-        self._marker: Path | None = None
-        self._oldest = 0
+        """Unfinished files of a killed process, and receipts that match no file."""
         self._removing = Lock()
         self._scan(sorted(path.iterdir()))
 
@@ -106,12 +127,12 @@ class Inventory:
 
     def removable(self, suffix: str) -> list[Path]:
         """Returns the node's own snapshots or journals, the earliest first."""
-        return _ordered(self._removable, suffix)
+        return _ordered(self._receipts, suffix)
 
     def next_number(self) -> int:
         """Returns the lowest number for a new file. Raises OSError."""
         numbers = [number_of(path) + 1 for path in self._path.iterdir() if _NUMBERED.fullmatch(path.name)]
-        return max([self._oldest, *numbers])
+        return max(numbers, default=0)
 
     def gaps(self) -> list[Path]:
         """Returns the files that mark gaps in the journal. Raises OSError."""
@@ -122,9 +143,8 @@ class Inventory:
         """Removes unfinished files, makes the others private, and logs the files that are passed over."""
         for path in self._leftovers:
             path.unlink(missing_ok=True)
-        for path in (self._path, *self._removable):
+        for path in (self._path, *self._receipts):
             _make_private(path)
-        self._mark()
         restored = self.restorable(SNAPSHOT)[-1:]
         since = number_of(restored[0]) if restored else 0
         by_reason: dict[tuple[str, str], list[Path]] = {}
@@ -138,17 +158,34 @@ class Inventory:
         if earlier := [path for path in self.removable(SNAPSHOT) if path not in restored]:
             _log.info("keeping %s in reserve: %s is later", format_list(earlier), restored[0].name)
 
-    def add(self, path: Path) -> None:
-        """Records a file that this process has written."""
+    @contextmanager
+    def creating(self, path: Path, taken: SnapshotTime, modified: int = 0) -> Iterator[None]:
+        """Issues the receipt for a file that the `with` block creates. Raises OSError.
+
+        The receipt comes first, so that a crash leaves no file that would never be deleted.
+        """
         with self._removing:
-            # A journal to which nothing was added has removed itself.
+            # JournalWriter.end deletes journals that stayed empty.
             for journal in self.removable(JOURNAL)[-2:]:
                 with suppress(OSError):
                     if _is_missing(journal):
                         self._forget(journal)
-            for files in (self._verified, self._removable, self._restorable):
-                files.add(path)
-            self._mark()
+        prefix = _receipt_prefix(path, _Origin(self._node_id, taken, modified))
+        receipt = self._path / f"{prefix}-{self._layout}"
+        create_private(receipt).close()
+        try:
+            yield
+        except BaseException:
+            receipt.unlink()
+            raise
+        with self._removing:
+            self._receipts[path] = receipt
+            self._verified.add(path)
+            self._restorable.add(path)
+
+    def has_other_layout(self, path: Path) -> bool:
+        """Whether the file has a receipt from a process with different memory settings."""
+        return path in self._receipts and not self._receipts[path].name.endswith(self._layout)
 
     def verified(self, path: Path) -> None:
         """Records that the whole file has been read, and is sound."""
@@ -156,7 +193,7 @@ class Inventory:
 
     def keep(self, path: Path, reason: str) -> None:
         """Makes sure that the file is not removed, and logs why."""
-        self._removable.discard(path)
+        self._destroy_receipt(path)
         self.passed_over[path] = reason
         _log.warning("%s will not be removed: %s", path, reason)
 
@@ -180,16 +217,13 @@ class Inventory:
                 if self._may_remove(path):
                     path.unlink(missing_ok=True)
                     self._forget(path)
-            self._mark()
 
     def _scan(self, paths: list[Path]) -> None:
-        markers = [path for path in paths if _MARKER.fullmatch(path.name) and _is_empty(path)]
-        self._marker = max(markers, key=number_of, default=None)
-        self._leftovers += [path for path in markers if path != self._marker]
+        receipts = {path for path in paths if _RECEIPT.fullmatch(path.name) and _is_empty(path)}
         origins: dict[Path, _Origin] = {}
         unusable: dict[Path, str] = {}
         for path in paths:
-            if path in markers or path.name in (LOCK, PEERS_FILE, OUTLIVED_FILE, _LOST_AND_FOUND):
+            if path in receipts or path.name in (LOCK, PEERS_FILE, OUTLIVED_FILE, _LOST_AND_FOUND):
                 continue
             if _is_leftover(path):
                 self._leftovers.append(path)
@@ -202,64 +236,62 @@ class Inventory:
                     unusable[path] = reason_of(error)
             elif not (_NUMBERED.fullmatch(path.name) and path.suffix == GAP and _is_empty(path)):
                 self.passed_over[path] = f"a node reads only NUMBER{SNAPSHOT} and NUMBER{JOURNAL}"
-        if self._marker is not None and number_of(self._marker):
-            self._oldest = number_of(self._marker)
-        elif self._marker is not None or self._path / PEERS_FILE not in paths:
-            # No node has written a file here: the marker is 0, or not even an earlier version, which wrote no
-            # marker, has served from this folder.
-            self._oldest = max((number_of(path) + 1 for path in origins), default=0)
-        self._classify(origins, unusable)
+        self._classify(origins, receipts, unusable)
+        self._leftovers += receipts.difference(self._receipts.values())
         since = max(map(number_of, self.restorable(SNAPSHOT)), default=0)
         needed = {path: reason for path, reason in unusable.items() if number_of(path) >= since}
         if needed and not self._skips_unusable:
             raise startup_error(needed)
         self.passed_over |= unusable
 
-    def _classify(self, origins: dict[Path, _Origin], unusable: dict[Path, str]) -> None:
-        """Files of another node count if they are earlier than all of this one's: the folder was renamed."""
-        own = [number_of(path) for path, origin in origins.items() if origin == self._origin]
+    def _classify(self, origins: dict[Path, _Origin], receipts: set[Path], unusable: dict[Path, str]) -> None:
+        """Matches readable files with receipts, and adds other nodes' files to `unusable`.
+
+        Another node's file is restorable if it precedes all of this node's files: the folder was renamed.
+        """
+        by_prefix = {receipt.name.rpartition("-")[0]: receipt for receipt in receipts}
+        own = [number_of(path) for path, origin in origins.items() if origin.node_id == self._node_id]
         for path, origin in origins.items():
-            if origin.node_id != self._origin.node_id:
+            if origin.node_id != self._node_id:
                 reason = f"it is of the node {origin.node_id!r}"
                 if own and number_of(path) >= min(own):
                     unusable[path] = reason
                     continue
                 self.passed_over[path] = reason
-            elif origin.is_renamed or path.is_symlink() or number_of(path) < self._oldest:
-                self.passed_over[path] = _NOT_WRITTEN_HERE
+            elif receipt := by_prefix.get(_receipt_prefix(path, origin)):
+                self._receipts[path] = receipt
             else:
-                self._removable.add(path)
+                self.passed_over[path] = _NO_RECEIPT
             self._restorable.add(path)
 
     def _origin_of(self, path: Path, *, verifies: bool = False) -> _Origin:
-        """Returns who wrote the file. Raises InvalidFile, also for another cluster's, and OSError."""
+        """Reads a file's origin. Raises InvalidFile, also for another cluster's file, and OSError."""
         if not stat.S_ISREG(path.stat().st_mode):
             raise InvalidFile("it is not a regular file")
+        metadata: JournalHeader | Footer
         if path.suffix == JOURNAL:
             journal = JournalReader(path)
-            origin = _Origin(journal.header.cluster_id, journal.header.node_id)
+            metadata, modified = journal.header, 0
             if verifies and (damage := journal.damage() or journal.damaged_end()):
                 raise InvalidFile(damage)
         else:
             with closing(SnapshotReader(path)) as snapshot:
-                record = snapshot.footer
-                origin = _Origin(record.cluster_id, record.node_id, record.name not in ("", path.stem))
+                metadata, modified = snapshot.footer, _whole_mtime(path)
                 if verifies:
                     snapshot.verify()
-        if origin.cluster_id != self._origin.cluster_id:
+        if metadata.cluster_id != self._cluster_id:
             raise InvalidFile(
-                f"it is of the cluster {origin.cluster_id!r}, but cluster_id is {self._origin.cluster_id!r}"
+                f"it is of the cluster {metadata.cluster_id!r}, but cluster_id is {self._cluster_id!r}"
             )
-        return origin
+        return _Origin(metadata.node_id, metadata.taken, modified)
 
     def _may_remove(self, path: Path) -> bool:
-        """Reads the file once more: it may have been replaced or damaged since the node started."""
+        """Checks a file against its receipt again: it may have been replaced or damaged since startup."""
         try:
-            if (
-                path.is_symlink()
-                or self._origin_of(path, verifies=path not in self._verified) != self._origin
-            ):
-                raise InvalidFile(_NOT_WRITTEN_HERE)
+            prefix = _receipt_prefix(path, self._origin_of(path, verifies=path not in self._verified))
+            receipt = self._receipts.get(path)
+            if receipt is None or not receipt.name.startswith(prefix):
+                raise InvalidFile(_NO_RECEIPT)
         except FileNotFoundError:
             self._forget(path)
         except InvalidFile as error:
@@ -271,26 +303,45 @@ class Inventory:
         return False
 
     def _forget(self, path: Path) -> None:
-        for files in (self._restorable, self._removable, self._verified):
-            files.discard(path)
-        self._oldest = max(self._oldest, number_of(path) + 1)
+        self._restorable.discard(path)
+        self._verified.discard(path)
+        self._destroy_receipt(path)
 
-    def _mark(self) -> None:
-        """Updates the marker if the disk allows it. One that lags behind makes no own file a foreign one."""
-        self._oldest = min(map(number_of, list(self._removable)), default=self._oldest)
-        marker = self._path / f"oldest-{self._oldest:0{DIGITS}}"
-        with suppress(OSError):
-            if marker != self._marker and _is_missing(marker):
-                if self._marker is None or _is_missing(self._marker):
-                    create_private(marker).close()
-                else:
-                    self._marker.rename(marker)
-                self._marker = marker
+    def _destroy_receipt(self, path: Path) -> None:
+        if receipt := self._receipts.pop(path, None):
+            try:
+                receipt.unlink(missing_ok=True)
+            except OSError as error:
+                _log.error("cannot delete %s, the receipt for %s: %s", receipt, path.name, error.strerror)
+
+
+def _receipt_prefix(path: Path, origin: _Origin) -> str:
+    """Returns the name of a file's receipt, without the layout. Raises OSError."""
+    taken = origin.taken
+    identity = (path.name, path.is_symlink(), origin.node_id, taken.wall_ms, taken.now_ms, origin.modified)
+    return f"receipt-{path.stem}-{xxh3_64_hexdigest(json.dumps(identity).encode())}"
+
+
+def _round_mtime(path: Path) -> int:
+    """Sets a file's modification time to a whole second, if permitted, and returns `_whole_mtime`.
+
+    Network file systems may revise a time that they chose themselves, and archivers drop fractions.
+    """
+    with suppress(OSError):
+        seconds = int(path.stat().st_mtime)
+        os.utime(path, (seconds, seconds))
+    return _whole_mtime(path)
+
+
+def _whole_mtime(path: Path) -> int:
+    """Returns a file's modification time in seconds since 1970, or 0 if it is not a whole second."""
+    seconds, fraction = divmod(path.stat().st_mtime_ns, 10**9)
+    return 0 if fraction else seconds
 
 
 def number_of(path: Path) -> int:
-    """Returns the number in the name of a snapshot, a journal or a marker."""
-    return int(path.stem.rpartition("-")[2])
+    """Returns the number in the name of a snapshot, a journal or a gap marker."""
+    return int(path.stem)
 
 
 def reason_of(error: Exception) -> str:
@@ -345,7 +396,7 @@ def _may_have_entries(path: Path) -> bool:
         return True
 
 
-def _ordered(paths: set[Path], suffix: str) -> list[Path]:
+def _ordered(paths: Collection[Path], suffix: str) -> list[Path]:
     # Another thread may change the set meanwhile.
     return sorted((path for path in list(paths) if path.suffix == suffix), key=number_of)
 
@@ -394,16 +445,6 @@ def _make_private(path: Path) -> None:
             _log.warning("%s stays open to other users (mode %o): %s", path, mode, error.strerror)
 
 
-_Content = TypeVar("_Content")
-
-_SET_ASIDE: Final = ".unused"
-_EPOCHS: Final = TypeAdapter(dict[str, int])
-_PROCESSES: Final = TypeAdapter(tuple[Annotated[int, Field(ge=0, lt=2**64)], ...])
-_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
-JOURNAL_RESERVE_BYTES: Final = 16 << 20
-"""Number of free bytes without which no journal is begun. Earlier snapshots are removed for them."""
-
-
 class VolumeFull(OSError):
     """What is left of the volume is for the next snapshot."""
 
@@ -447,6 +488,7 @@ class DataFolder:
         kept: int,
         share: float,
         *,
+        memory_layout: str = "",
         skips_unusable: bool = False,
     ) -> None:
         """Keeps `kept` snapshots, in at most `share` of the volume. The folder must be locked.
@@ -463,7 +505,7 @@ class DataFolder:
         self._checked_size = 0
         """Size in bytes up to which the snapshot that is being written is known to stay within the share."""
         self._unfinished: Path | None = None
-        self.inventory = Inventory(path, cluster_id, node_id, skips_unusable=skips_unusable)
+        self.inventory = Inventory(path, cluster_id, node_id, memory_layout, skips_unusable=skips_unusable)
         self.peers = LastKnownPeers(
             self._load_json(PEERS_FILE, _EPOCHS, {}), self._load_json(OUTLIVED_FILE, _PROCESSES, ())
         )
@@ -513,14 +555,15 @@ class DataFolder:
             now_ms=taken.now_ms,
             starts_over=starts_over,
         )
-        writer = JournalWriter(self._path / f"{name}{JOURNAL}", header)
-        try:
-            sync_folder(self._path)
-        except OSError:
-            writer.close()
-            writer.path.unlink()
-            raise
-        self.inventory.add(writer.path)
+        path = self._path / f"{name}{JOURNAL}"
+        with self.inventory.creating(path, taken):
+            writer = JournalWriter(path, header)
+            try:
+                sync_folder(self._path)
+            except OSError:
+                writer.close()
+                path.unlink()
+                raise
         return writer
 
     def mark_gap(self, taken: SnapshotTime) -> None:
@@ -587,8 +630,9 @@ class DataFolder:
     ) -> tuple[Path, Footer]:
         """Finishes the snapshot, which then replaces the oldest one. Raises OSError."""
         record = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries)
-        path = _rename(writer.path, writer.path.with_suffix(SNAPSHOT))
-        self.inventory.add(path)
+        path = writer.path.with_suffix(SNAPSHOT)
+        with self.inventory.creating(path, taken, _round_mtime(writer.path)):
+            _rename(writer.path, path)
         sync_folder(self._path)
         self.inventory.remove_before(number_of(self._snapshots()[-self._kept :][0]))
         self._remove_gaps(path)

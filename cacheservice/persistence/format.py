@@ -393,9 +393,9 @@ class JournalWriter:
 
         Otherwise a disk that fails again and again would leave thousands of them.
         """
-        self.close()
-        if self.size == self._empty_size:
-            self.path.unlink(missing_ok=True)
+        with closing(self), suppress(FileNotFoundError):
+            if self.size == self._empty_size == self.path.lstat().st_size:
+                self.path.unlink()
 
     def _append(self, data: bytes) -> None:
         try:

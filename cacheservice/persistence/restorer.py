@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass, field
 from itertools import islice
+from pathlib import Path
 from typing import TypeVar
 
 from cacheservice.clock import Clock
@@ -15,7 +16,10 @@ from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.persistence.blocks import (
+    FUTURE_VERSION,
+    NO_ROOM,
     SUPERSEDED,
+    TOO_LARGE,
     JournalBlock,
     SkippedEntries,
     SnapshotBlock,
@@ -78,10 +82,12 @@ class RecoveryFiles:
         """Size of all journals in bytes. Raises OSError."""
         return sum(journal.path.stat().st_size for journal in self.journals)
 
+    @property
+    def paths(self) -> list[Path]:
+        return [file.path for file in (self.snapshot, *self.journals) if file is not None]
+
     def __str__(self) -> str:
-        """Names the files, for the log."""
-        snapshot = [] if self.snapshot is None else [str(self.snapshot.path)]
-        return format_list([*snapshot, *(journal.path for journal in self.journals)])
+        return format_list(self.paths)
 
     def verify(self) -> bool:
         """Reads all files, and compares them with their checksums. Raises UnusableFiles if one is not sound.
@@ -109,6 +115,20 @@ class RecoveryFiles:
             else:
                 inventory.verified(file.path)
         return True
+
+    def keep_if_partly_restored(self, skipped: Collection[str], *, has_unread: bool) -> None:
+        """Protects the files from deletion if a corrected clock or memory setting might restore more entries.
+
+        `skipped` has the reasons for which entries were skipped so far. With unchanged settings, entries that
+        do not fit count as evicted: a full cache would otherwise keep more files with every restart.
+        """
+        inventory = self._folder.inventory
+        may_not_fit = has_unread or NO_ROOM in skipped or TOO_LARGE in skipped
+        for path in self.paths:
+            if FUTURE_VERSION in skipped:
+                inventory.keep(path, "this machine's clock is too far behind to restore all entries")
+            elif may_not_fit and inventory.has_other_layout(path):
+                inventory.keep(path, "the memory settings have changed, and not all entries may fit")
 
     def keep_snapshot(self, reason: str) -> None:
         """Makes sure that the snapshot is not removed."""
@@ -310,11 +330,12 @@ class Restorer:
             return False
         self.stats.entries = len(node.shard.store)
         self.stats.journal_size = journal_size
+        self._background = background
+        await in_thread(found.keep_if_partly_restored, left_out.by_reason, has_unread=background is not None)
         if background is None:
             self._log_restored(found, began)
             return True
         _log.info("serving with %d entries of %s; the others follow", self.stats.entries, found)
-        self._background = background
         self._reading = asyncio.create_task(
             self._restore_in_background(background, found, began, files.pop_all())
         )
@@ -338,7 +359,7 @@ class Restorer:
                 await background.run()
             except (InvalidFile, OSError) as error:
                 background.stop_reason = reason_of(error)
-                found.keep_snapshot(background.stop_reason)
+                await in_thread(found.keep_snapshot, background.stop_reason)
             if background.stop_reason and found.snapshot is not None:
                 reason = f"the rest was not read, because {background.stop_reason}"
                 self.stats.left_out.add_unread(reason, found.snapshot.footer.entries)

@@ -133,6 +133,7 @@ class Snapshots:
                 config.node_id,
                 config.snapshots_kept,
                 config.snapshot_share,
+                memory_layout=config.memory_layout,
                 skips_unusable=config.skip_unusable_files,
             )
             return Restorer(self._folder, self._clock, config)

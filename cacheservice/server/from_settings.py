@@ -42,6 +42,11 @@ def node_config(settings: Settings) -> NodeConfig:
 
 
 def persistence_config(settings: Settings) -> PersistenceConfig:
+    namespaces = sorted(
+        (name, namespace.share, namespace.policy, namespace.compression)
+        for name, namespace in settings.namespaces.items()
+        if namespace.share or namespace.compression
+    )
     return PersistenceConfig(
         cluster_id=settings.cluster_id,
         node_id=settings.node_id,
@@ -54,6 +59,7 @@ def persistence_config(settings: Settings) -> PersistenceConfig:
         restore_wait_seconds=settings.restore_wait_seconds,
         max_memory=int(settings.max_memory),
         max_value_bytes=int(settings.max_value_bytes),
+        memory_layout=repr((int(settings.max_memory), settings.policy, settings.compression, namespaces)),
     )
 
 

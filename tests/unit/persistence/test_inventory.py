@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import stat
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 from zstandard import FRAME_HEADER
 
+from cacheservice.clock import ManualClock
 from cacheservice.persistence.blocks import NO_ROOM, TOO_LARGE
 from cacheservice.persistence.files import UnusableFiles
 from cacheservice.persistence.format import JOURNAL_FIRST_LINE, SnapshotReader
@@ -175,10 +177,22 @@ async def test_a_copy_in_a_new_folder_is_restored_and_stays(
     assert contents(new)[source.name + ("" if seconds else ".unused")] == source.read_bytes()
 
 
-async def test_files_of_a_version_without_the_marker_are_replaced(folder: Path) -> None:
-    last(folder, "oldest-*").unlink()
+async def test_files_of_a_version_without_receipts_are_restored_and_stay(folder: Path) -> None:
+    for receipt in list(folder.glob("receipt-*")):
+        receipt.unlink()
+    (marker := folder / "oldest-000000000000001").touch()
+    before = {name for name in contents(folder) if name[0] == "0"}
     assert await go_on(folder) == KEYS
-    assert len(contents(folder)) == OWN_FILES
+    assert len(contents(folder)) == len(before) + OWN_FILES
+    assert not marker.exists()
+
+
+async def test_an_empty_journal_that_is_replaced_while_the_node_runs_stays(folder: Path) -> None:
+    async with life(folder.parent) as node:
+        path = last(folder, "*.journal")
+        path.write_bytes(b"mine")
+        await node.snapshot()
+    assert path.read_bytes() == b"mine"
 
 
 async def test_a_file_that_is_replaced_while_the_node_runs_stays(folder: Path) -> None:
@@ -330,3 +344,75 @@ async def test_a_copy_that_was_given_the_highest_number_is_restored_and_stays(fo
     copy.write_bytes(content)
     assert await go_on(folder) == KEYS[:1]
     assert copy.read_bytes() == content
+
+
+async def test_a_renamed_journal_is_restored_and_stays(folder: Path) -> None:
+    path = last(folder, "*.journal")
+    renamed = path.rename(folder / f"{int(path.stem) + 1:015}.journal")
+    content = renamed.read_bytes()
+    assert await go_on(folder) == KEYS
+    assert renamed.read_bytes() == content
+
+
+@pytest.mark.parametrize("pattern", ["*.snapshot", "*.journal"])
+async def test_a_file_that_was_copied_over_another_stays(folder: Path, pattern: str) -> None:
+    path = min(folder.glob(pattern))
+    shutil.copy2(last(folder, pattern), path)
+    assert await go_on(folder) == KEYS
+    assert path.exists()
+
+
+async def test_a_copy_of_the_current_snapshot_that_was_put_back_stays(folder: Path, tmp_path: Path) -> None:
+    path = last(folder, "*.snapshot")
+    shutil.copy(path.rename(tmp_path / "backup"), path)
+    assert await go_on(folder) == KEYS
+    assert path.exists()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"journal": "none"}, {"journal": "none", "restore_timeout_seconds": 0, "snapshot_seconds": 0}],
+    ids=["with journal", "snapshot", "background restore"],
+)
+async def test_files_that_do_not_fit_into_less_memory_stay_across_restarts(
+    tmp_path: Path, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.persistence.snapshot.RECENT_MS", -1_000)
+    async with life(tmp_path, **settings) as node:
+        for number in range(20):
+            await node.set(f"key:{number}", 100_000)
+        path = await node.snapshot()
+        await node.set("last")
+    before = {data for name, data in contents(path.parent).items() if name.startswith(path.stem)}
+    async with life(tmp_path, max_memory=1 << 20, **settings) as node:
+        assert node.snapshots.stats.passed_over == len(before)
+        await asyncio.sleep(0)  # Lets the background restore start.
+    await go_on(path.parent, max_memory=1 << 20)
+    assert before <= set(contents(path.parent).values())
+
+
+async def test_files_stay_if_the_clock_is_too_far_behind_to_restore_them(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths = [last(folder, "*.snapshot"), last(folder, "*.journal")]
+    monkeypatch.setattr("tests.unit.persistence.lives.SystemClock", lambda: ManualClock(wall_ms=10**9))
+    assert await go_on(folder) == []
+    assert all(path.exists() for path in paths)
+
+
+async def test_restarts_of_a_full_cache_accumulate_no_files(tmp_path: Path) -> None:
+    """A journal also has the entries that were evicted, so it never fits."""
+    counts = []
+    for restart in range(4):
+        async with life(tmp_path, max_memory=1 << 20, snapshots_kept=1) as node:
+            assert bool(node.snapshots.stats.restored.left_out.total) == bool(restart)
+            await node.snapshot()
+            for number in range(20):
+                await node.set(f"key:{restart}:{number}", 100_000)
+        counts.append(len(os.listdir(tmp_path / "n1")))
+    assert len(set(counts)) == 1
+
+
+async def test_files_that_fit_after_a_change_of_memory_are_replaced(folder: Path) -> None:
+    assert await go_on(folder, max_memory=1 << 20) == KEYS
+    assert len(contents(folder)) == OWN_FILES
