@@ -6,6 +6,7 @@ import asyncio
 
 from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, TooFewReplicas
 from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.deferred import Deferred
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.operations import (
     Change,
@@ -128,7 +129,9 @@ async def test_when_the_caller_goes_another_node_still_stands_in_for_a_replica(c
     _, change = owner.shard.apply(Set(key, b"v"))
     assert change is not None
     cluster.down.add("n3")
-    copying = owner.replicate([change], TIMEOUT_MS)
+    commit = owner.primary.commit(owner.router.new_budget(TIMEOUT_MS, 0), [change])
+    assert isinstance(commit, Deferred)
+    copying = commit.future
     copying.cancel()
     async with asyncio.timeout(10):
         while len(cluster.holders(key)) < 2:

@@ -16,6 +16,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
+from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Packed, unpack
 from tests.unit.node.cluster import (
@@ -87,7 +88,8 @@ async def test_writes_of_one_key_that_overtake_each_other_are_all_confirmed(clus
     assert earlier is not None
     assert later is not None
     cluster.nodes["n3"].shard.merge(later)
-    assert await owner.replicate([earlier], TIMEOUT_MS) == [(earlier.version, 1)]
+    commit = owner.primary.commit(owner.router.new_budget(TIMEOUT_MS, 0), [earlier])
+    assert await resolve(commit) == [(earlier.version, 2)]
     for name in ("n2", "n3"):
         entry = cluster.nodes[name].shard.store.peek(key, cluster.clock.now_ms())
         assert entry is not None
