@@ -7,7 +7,7 @@ from typing import Protocol
 
 from benchmarks.harness.nodes import COPIES
 from cacheservice import Client
-from cacheservice.client.collections.results import CollectionWrite
+from cacheservice.client.collections.collection import CollectionWrite
 
 _COUNTED_IN_A_FIELD = 30
 """Digits to the base of 4 that a field of 64 bits has room for."""

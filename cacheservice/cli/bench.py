@@ -28,7 +28,7 @@ from cacheservice.cli.output import (
     split_targets,
 )
 from cacheservice.cli.tables import print_table
-from cacheservice.client.connection import MAX_TIMEOUT_SECONDS
+from cacheservice.client.client import MAX_TIMEOUT_SECONDS
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
 from cacheservice.tools.loadgen.histogram import PERCENTILES, Histogram
 from cacheservice.tools.loadgen.plan import GET, MAX_VALUE_BYTES, Plan, Trace, entry_count

@@ -2,12 +2,12 @@
 
 from cacheservice.certificates import Tls
 from cacheservice.client.client import Client
+from cacheservice.client.collections.collection import CollectionWrite, Incremented, MembersWrite, Popped
 from cacheservice.client.collections.hash import Hash
-from cacheservice.client.collections.results import CollectionWrite, Incremented, MembersWrite, Popped
+from cacheservice.client.collections.list import ValueList
+from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
-from cacheservice.client.collections.unsorted_set import UnsortedSet
-from cacheservice.client.collections.value_list import ValueList
-from cacheservice.client.near_cache.copies import NearCache
+from cacheservice.client.near_cache.store import NearCache
 from cacheservice.client.scan import Scan, SyncScan
 from cacheservice.client.sync.client import SyncClient
 from cacheservice.client.sync.collections import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList

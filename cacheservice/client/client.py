@@ -3,26 +3,60 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import builtins
+import logging
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar, overload
+from itertools import starmap
+from types import TracebackType
+from typing import Any, Generic, Literal, Self, TypeVar, overload
 
-from cacheservice.client.batching.operations import LookupBatch, NonIdempotentBatch, OperationBatch
-from cacheservice.client.collections.typed_keys import TypedKeys
-from cacheservice.client.connection import MAX_ON_STREAM, OUTCOMES, ReadPreference
+from cacheservice.certificates import Certificates, Tls
+from cacheservice.client.batching.batch import (
+    LeasedCopyBatch,
+    LeasedRead,
+    LeasedReadBatch,
+    LookupBatch,
+    NonIdempotentBatch,
+    OperationBatch,
+    Times,
+    unary,
+)
+from cacheservice.client.batching.hedging import Hedging
+from cacheservice.client.batching.hot_keys import KnownHotKeys
+from cacheservice.client.batching.router import Router
+from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.client.cluster.placement import Placement
+from cacheservice.client.cluster.topology import TopologyWatch
+from cacheservice.client.collections.collection import Member, Pop, name_of, operation_of
+from cacheservice.client.collections.hash import Hash
+from cacheservice.client.collections.list import Pops, ValueList
+from cacheservice.client.collections.loading import CollectionBackend
+from cacheservice.client.collections.set import UnsortedSet
+from cacheservice.client.collections.sorted_set import SortedSet
+from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.decorator import Arguments, Cached, cached
-from cacheservice.client.loading.read_through import loaded_on
+from cacheservice.client.loading.load import CachingOptions, heard
+from cacheservice.client.loading.read_through import ReadThrough, loaded_on
+from cacheservice.client.loading.single_flight import SingleFlight
 from cacheservice.client.loading.warming import Warming
-from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, WriteBehind
-from cacheservice.client.many import AT_A_TIME, parts
+from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, WriteBehind
+from cacheservice.client.near_cache.reads import NearReads, read_collection
+from cacheservice.client.near_cache.store import NearCache, kept_prefixes
 from cacheservice.client.scan import Scan
-from cacheservice.client.topics import TopicMethods
+from cacheservice.client.telemetry import ClientTelemetry
+from cacheservice.client.topics import Subscription, checked_timeout
 from cacheservice.client.values.arguments import (
     Duration,
     called,
+    check_mapping,
+    check_option,
     checked_int64,
     checked_milliseconds,
+    checked_seconds,
     checked_text,
     checked_texts,
     checked_uint32,
@@ -30,18 +64,59 @@ from cacheservice.client.values.arguments import (
     checked_wait,
     is_nearest,
 )
-from cacheservice.client.values.codecs import Value
-from cacheservice.client.values.keys import checked_key, checked_keys
-from cacheservice.client.values.results import Invalidated, Lookup, SetResult, Warmed
+from cacheservice.client.values.codecs import Codec, Value
+from cacheservice.client.values.keys import checked_key, checked_keys, valid_keys
+from cacheservice.client.values.results import Invalidated, Lookup, Outcome, SetResult, Warmed
 from cacheservice.client.values.values import Values
-from cacheservice.errors import InvalidArgument
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
+from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import topics_pb2
+
+Response = TypeVar("Response")
+Routing = Literal["direct", "proxy"]
+ReadPreference = Literal["owner", "nearest"]
+
+_log = logging.getLogger(__name__)
+
+OUTCOMES = {
+    pb.GET_OUTCOME_HIT: Outcome.HIT,
+    pb.GET_OUTCOME_MISS: Outcome.MISS,
+    pb.GET_OUTCOME_STALE: Outcome.STALE,
+    pb.GET_OUTCOME_ABSENT: Outcome.ABSENT,
+}
+MAX_TIMEOUT_SECONDS = 3_600.0
+MAX_ON_STREAM = 1024 * 1024
+"""Maximum size of a value that is sent on a shared stream, in bytes.
+
+A message that exceeds the node's limit ends the stream for everybody on it, so larger values get a call of
+their own.
+"""
+
+_MISSING = object()
+_OPTIONS = (
+    "_options",
+    "_is_direct",
+    "_timeout",
+    "_nearest",
+    "_hedges",
+    "_values",
+    "_has_telemetry",
+)
+
+
+AT_A_TIME = 20_000
+"""Maximum number of keys of one call that are in flight at a time."""
+
+Item = TypeVar("Item")
+ErrorsByKey = dict[str, CacheServiceError]
+
 
 Default = TypeVar("Default")
 T = TypeVar("T")
 
 
-class Client(TypedKeys[Value], TopicMethods[Value]):
+class Client(Generic[Value]):
     """Asyncio client of a cache cluster. It reaches the whole cluster through any node.
 
         async with Client("localhost:7700") as cache:
@@ -74,6 +149,138 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
     - `tls`: encrypts all connections. Nodes must present a certificate signed by its CA.
     """
 
+    def __init__(
+        self,
+        targets: str | Sequence[str],
+        *,
+        routing: Routing = "direct",
+        timeout: Duration = 1.0,
+        zone: str = "",
+        read_preference: ReadPreference = "owner",
+        codec: Codec[Value] | None = None,
+        compress_above: int | None = None,
+        expand_values: bool = True,
+        near_cache: NearCache | None = None,
+        hedged_reads: bool = False,
+        telemetry: bool = True,
+        tls: Tls | None = None,
+    ) -> None:
+        if routing not in ("direct", "proxy"):
+            raise ValueError(f"routing must be 'direct' or 'proxy', not {routing!r}")
+        timeout = checked_seconds("timeout", timeout)
+        if not 0 < timeout <= MAX_TIMEOUT_SECONDS:
+            raise ValueError(
+                f"timeout must be above 0 and at most {MAX_TIMEOUT_SECONDS:.0f} s, not {timeout}"
+            )
+        check_option("near_cache", near_cache, NearCache)
+        check_option("tls", tls, Tls)
+        targets = [targets] if isinstance(targets, str) else targets
+        self._options = targets, zone, near_cache, tls, expand_values
+        self._is_direct = routing == "direct"
+        self._timeout = timeout
+        self._nearest = is_nearest(read_preference)
+        self._hedges = hedged_reads
+        self._values = Values(codec, compress_above)
+        self._has_telemetry = telemetry
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._unsaved: UnsavedValues[WriteBehind] = UnsavedValues()
+        self._begin()
+
+    def _begin(self) -> None:
+        """Creates everything that belongs to an event loop."""
+        targets, zone, near_cache, tls, expand_values = self._options
+        certificates = None if tls is None else Certificates(tls)
+        traceparent = traceparent_of_call if self._has_telemetry else str
+        self.nodes = Nodes(targets, self._timeout, certificates, traceparent, expands=expand_values)
+        self.hot = KnownHotKeys()
+        """Keys that nodes have recently reported as hot. docs/hot-keys.md explains how they are read."""
+        nodes = self.nodes
+        self._watch = TopologyWatch(nodes.targets, lambda: nodes.addresses, nodes.at, self._place, zone)
+        self._near = NearReads(near_cache, nodes, self._watch.differs) if near_cache else None
+        self._kept_prefixes = kept_prefixes(near_cache)
+        self._opened: Router | None = None
+        self._is_closed = False
+        self._lacks_some = False
+        """Whether the last `get_many` lacked some node's keys. Only the first such call logs a warning."""
+        self._telemetry = telemetry = ClientTelemetry(nodes.targets[0])
+        values = ValueBackend(self._read_leased, self._read_many_leased, self._call_owner, self._execute)
+        self.loads = SingleFlight(values, telemetry)
+        self.read_through = ReadThrough(self.loads, self._values, self._remove_unreadable, self._unsaved)
+        collections = CollectionBackend(
+            lambda key: self._router().read_leased(key), self._call_owner, self._fill_collection
+        )
+        self.collection_loads = SingleFlight(collections, telemetry)
+        self.collection_read_through = ReadThrough(
+            self.collection_loads, Values(None, None), self._remove_unreadable
+        )
+        self._pops = Pops(lambda request: self._operate(request.key, request, is_write=True))
+        self._reconnects: set[asyncio.Task[None]] = set()
+        if self._has_telemetry:
+            sdk.observe(self, Client._start_telemetry)
+
+    def _start_telemetry(self, instruments: Telemetry) -> None:
+        """Starts recording spans and metrics. Called from any thread once an OpenTelemetry SDK is set up."""
+        self._telemetry.enable(instruments)
+        if self._near is not None:
+            self._near.copies.on_hit = self._telemetry.count_near_hit
+        if (router := self._opened) is not None:
+            router.trace()
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
+        return _copy, (type(self), {name: value for name, value in vars(self).items() if name in _OPTIONS})
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes its write-behind queues, then all connections.
+
+        Calls in progress fail, and so do later ones in this event loop.
+        """
+        if self._loop is not None and self._loop.is_closed():
+            return  # The connections were closed with their loop.
+        self._enter(asyncio.get_running_loop())
+        await self._pops.close()
+        await self.collection_read_through.close()
+        await self.read_through.close()
+        if self._near is not None:
+            await self._near.watch.close()
+        if self._opened is not None:
+            await self._opened.close()
+        self._opened, self._is_closed = None, True
+        await self._watch.close()
+        await self.nodes.close()
+        for task in self._reconnects:
+            task.cancel()
+
+    @property
+    def timeout(self) -> float:
+        """Time that each call may take, in seconds."""
+        return self._timeout
+
+    @property
+    def placement(self) -> Placement | None:
+        """The ring and its members, unless they are still unknown. Any thread may ask."""
+        return self._watch.placement if self._is_direct else None
+
+    @property
+    def reads_plainly(self) -> bool:
+        """Whether reads ask the primary of a key, and are neither recorded nor kept."""
+        return not (self._telemetry.is_enabled or self._nearest or self._hedges or self._near is not None)
+
+    @property
+    def undecodable_values(self) -> int:
+        """Number of values that this client has read and its codec could not decode. They count as misses."""
+        return self._values.undecodable
+
+    # Single keys
+
     @overload
     async def get(self, key: str, *, read_preference: ReadPreference | None = None) -> Value | None: ...
     @overload
@@ -88,37 +295,57 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         if near is not None:
             kept: Any = near.copies.get(key)
             if kept is not None:
+                if self._telemetry.is_enabled:
+                    self._telemetry.count(Outcome.HIT)  # No span: it would take longer than this read.
                 return kept if self._values.is_plain else self._values.read(key, kept, default)
+        router = self._opened
+        if router is None or read_preference is not None or self._telemetry.is_enabled:
+            return await self._get(key, default, read_preference)
         key = checked_key(key)
-        nearest = self._nearest if read_preference is None else is_nearest(read_preference)
         value: Any  # Encoded bytes, which are the value itself without a codec.
         try:
             if near is not None and near.keeps(key):
                 value = await near.read(self._router(), key)
-            elif nearest is not self._nearest:
-                router = self._router()
-                value = (await router.read_many([key], router.times(), nearest=nearest)).get(key)
-            elif nearest:
-                value = await (self._opened or self._router()).nearest_stream(key).read(key)
             else:
-                value = await (self._opened or self._router()).read(key)
+                value = await (router.nearest_stream(key) if self._nearest else router).read(key)
         except RuntimeError:
             # Another event loop is the usual cause. `_router` checks it, but that would cost most reads 3 %.
             if not self._enter(asyncio.get_running_loop()):
                 raise
-            return await Client.get(self, key, default, read_preference=read_preference)
+            return await self._get(key, default, None)
         if value is None:
             return default
         return value if self._values.is_plain else self._values.read(key, value, default)
 
+    async def _get(
+        self, key: str, default: Default, read_preference: ReadPreference | None
+    ) -> Value | Default:
+        """The slow path of `get`: connects if necessary, applies `read_preference`, and records a span."""
+        with self._telemetry.span("get") as span:
+            key = checked_key(key)
+            nearest = self._nearest if read_preference is None else is_nearest(read_preference)
+            router = self._router()
+            if self._near is not None and self._near.keeps(key):
+                data = await self._near.read(router, key)
+            elif nearest is not self._nearest:
+                data = (await router.read_many([key], router.times(), nearest=nearest)).get(key)
+            else:
+                data = await (router.nearest_stream(key) if nearest else router).read(key)
+            value: Any = _MISSING if data is None else self._values.read(key, data, _MISSING)
+            span.set_outcome(Outcome.MISS if value is _MISSING else Outcome.HIT)
+        return default if value is _MISSING else value
+
     async def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
         """Returns the value with its metadata, such as its version, age and remaining time to live."""
-        operation = pb.KeyOperation(get=pb.GetRequest(key=checked_key(key)))
-        nearest = self._nearest if read_preference is None else is_nearest(read_preference)
-        if nearest:
-            operation.get.read_preference = pb.READ_PREFERENCE_NEAREST
-        response = await self._execute(LookupBatch, key, operation, nearest=nearest)
-        return _lookup(key, response, self._values)
+        with self._telemetry.span("lookup") as span:
+            operation = pb.KeyOperation(get=pb.GetRequest(key=checked_key(key)))
+            nearest = self._nearest if read_preference is None else is_nearest(read_preference)
+            if nearest:
+                operation.get.read_preference = pb.READ_PREFERENCE_NEAREST
+            response = await self._execute(LookupBatch, key, operation, nearest=nearest)
+            found = _lookup(key, response, self._values)
+            span.set_outcome(found.outcome)
+            return found
 
     async def set(
         self,
@@ -141,42 +368,53 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         With `min_replicas`, raises Unavailable unless that many nodes, including the owner, hold the value in
         time. The value may still have been written to some nodes.
         """
-        key = checked_key(key)
-        data = self._values.encode(key, value)
-        ttl_ms = checked_milliseconds("ttl", ttl)
-        stale_ms = checked_milliseconds("stale", stale)
-        is_plain = not (if_absent or if_present or if_version is not None or tags or min_replicas)
-        if is_plain and len(data) <= MAX_ON_STREAM:
-            written: SetResult
-            router = self._opened or self._router()
-            try:
-                if self._near is None:
-                    written = await router.stream(key).write(key, data, ttl_ms, stale_ms)
-                else:
-                    with self._near.copies.writing((key,)):
+        # Not a `with` statement, which would slow down writes that record no telemetry.
+        span = self._telemetry.span("set").start() if self._telemetry.is_enabled else None
+        try:
+            key = checked_key(key)
+            data = self._values.encode(key, value)
+            ttl_ms = checked_milliseconds("ttl", ttl)
+            stale_ms = checked_milliseconds("stale", stale)
+            is_plain = not (if_absent or if_present or if_version is not None or tags or min_replicas)
+            if is_plain and len(data) <= MAX_ON_STREAM:
+                written: SetResult
+                router = self._opened or self._router()
+                try:
+                    if self._near is None:
                         written = await router.stream(key).write(key, data, ttl_ms, stale_ms)
-            except RuntimeError:
-                if not self._enter(asyncio.get_running_loop()):  # See `get`.
-                    raise
-                return await Client.set(self, key, value, ttl, stale=stale)
-            return written
-        if [if_absent, if_present, if_version is not None].count(True) > 1:
-            raise ValueError("of if_absent, if_present and if_version only one may be given")
-        request = pb.SetRequest(
-            key=key,
-            value=data,
-            ttl_seconds=ttl_ms / 1_000,
-            stale_seconds=stale_ms / 1_000,
-            tags=checked_texts("tags", tags, "tag"),
-            min_replicas=checked_uint32("min_replicas", min_replicas),
-        )
-        if if_absent:
-            request.if_absent = True
-        if if_present:
-            request.if_present = True
-        if if_version is not None:
-            request.if_version = checked_uint64("if_version", if_version)
-        return await self._set(request, len(data))
+                    else:
+                        with self._near.copies.writing((key,)):
+                            written = await router.stream(key).write(key, data, ttl_ms, stale_ms)
+                except RuntimeError:
+                    if not self._enter(asyncio.get_running_loop()):  # See `get`.
+                        raise
+                    with self._writing((key,)):
+                        written = await self._router().stream(key).write(key, data, ttl_ms, stale_ms)
+                return written
+            if [if_absent, if_present, if_version is not None].count(True) > 1:
+                raise ValueError("of if_absent, if_present and if_version only one may be given")
+            request = pb.SetRequest(
+                key=key,
+                value=data,
+                ttl_seconds=ttl_ms / 1_000,
+                stale_seconds=stale_ms / 1_000,
+                tags=checked_texts("tags", tags, "tag"),
+                min_replicas=checked_uint32("min_replicas", min_replicas),
+            )
+            if if_absent:
+                request.if_absent = True
+            if if_present:
+                request.if_present = True
+            if if_version is not None:
+                request.if_version = checked_uint64("if_version", if_version)
+            return await self._set(request, len(data))
+        except BaseException as error:
+            if span is not None:
+                span.set_error(error)
+            raise
+        finally:
+            if span is not None:
+                span.end()
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the entry. Returns whether one was deleted.
@@ -184,13 +422,224 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         With `if_version` (from `set` or `lookup`, at least 1), an entry of another version stays. Such a call
         is not retried: it raises OutcomeUnknown if a node may have executed it.
         """
-        key = checked_key(key)
-        with self._writing((key,)):
-            if if_version is None:
-                return await self._router().stream(key).remove(key)
-            request = pb.DeleteRequest(key=key, if_version=checked_uint64("if_version", if_version))
-            response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(delete=request))
-        return bool(response.outcome == pb.DELETE_OUTCOME_DELETED)
+        with self._telemetry.span("delete"):
+            key = checked_key(key)
+            with self._writing((key,)):
+                if if_version is None:
+                    return await self._router().stream(key).remove(key)
+                request = pb.DeleteRequest(key=key, if_version=checked_uint64("if_version", if_version))
+                response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(delete=request))
+            return bool(response.outcome == pb.DELETE_OUTCOME_DELETED)
+
+    async def touch(self, key: str, ttl: Duration) -> bool:
+        """Lets the entry expire `ttl` seconds from now. Returns whether there was one.
+
+        With None, the namespace's default applies; without one, the entry no longer expires. 0 raises
+        InvalidArgument: use `delete` to end an entry now.
+        """
+        with self._telemetry.span("touch"):
+            ttl_ms = checked_milliseconds("ttl", ttl)
+            if not ttl_ms and ttl is not None:
+                bound = "above 0, or None for the namespace's default, which may be no expiry"
+                raise InvalidArgument.of("ttl", bound, "0")
+            request = pb.TouchRequest(key=checked_key(key), ttl_seconds=ttl_ms / 1_000)
+            with self._writing((key,)):
+                response = await self._execute(OperationBatch, key, pb.KeyOperation(touch=request))
+            return bool(response.outcome == pb.TOUCH_OUTCOME_TOUCHED)
+
+    @overload
+    async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
+
+    @overload
+    async def incr(self, key: str, delta: int = 1, *, if_present: bool) -> int | None: ...
+
+    async def incr(
+        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
+    ) -> int | None:
+        """Adds `delta` to a counter and returns the result.
+
+        A missing counter starts at `initial`; with `if_present` it is not created, and the result is None.
+        `ttl` applies to a counter that has no time to live yet.
+        """
+        with self._telemetry.span("incr"):
+            request = pb.IncrementRequest(
+                key=checked_key(key),
+                delta=checked_int64("delta", delta),
+                initial=checked_int64("initial", initial),
+                ttl_seconds=checked_milliseconds("ttl", ttl) / 1_000,
+            )
+            if if_present:
+                if initial or request.ttl_seconds:
+                    raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
+                request.if_present = True
+            with self._writing((key,)):
+                response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(increment=request))
+            return None if response.not_found else int(response.value)
+
+    # Many keys
+
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        read_preference: ReadPreference | None = None,
+        return_errors: Literal[False] = False,
+    ) -> dict[str, Value]: ...
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        read_preference: ReadPreference | None = None,
+        return_errors: Literal[True],
+    ) -> dict[str, Value | CacheServiceError]: ...
+    async def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        read_preference: ReadPreference | None = None,
+        return_errors: bool = False,
+    ) -> Any:
+        """Returns the values of the keys that have one; with `return_errors`, also the errors of others.
+
+        Otherwise, if some nodes do not answer, their keys are missing from the result, and a warning is
+        logged. Raises Unavailable or DeadlineExceeded only if no key has a value.
+        """
+        with self._telemetry.span("get_many") as span:
+            errors: ErrorsByKey = {}
+            wanted = valid_keys(keys, errors) if return_errors else checked_keys(keys)
+            nearest = self._nearest if read_preference is None else is_nearest(read_preference)
+            span.set_key_count(len(wanted) + len(errors))
+            found: dict[str, Value] = {}
+            router = self._router()
+            times = router.times()
+            for part in parts(wanted, AT_A_TIME):
+                try:
+                    if self._near is None:
+                        read = await router.read_many(part, times, nearest=nearest)
+                    else:
+                        read = await self._near.read_many(router, part, times, nearest=nearest)
+                except CacheServiceError as error:
+                    read = error.found
+                    if return_errors:
+                        errors |= error.failed or dict.fromkeys(part, error)
+                    elif isinstance(error, Unavailable | DeadlineExceeded) and (read or found):
+                        level = logging.DEBUG if self._lacks_some else logging.WARNING
+                        self._lacks_some = True
+                        _log.log(level, "%d of %d keys were read: %s", len(read), len(part), error)
+                    else:
+                        raise
+                else:
+                    self._lacks_some = False
+                found |= self._values.read_many(read)
+            span.set_hit_count(len(found))
+            return found | errors if errors else found
+
+    @overload
+    async def set_many(
+        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[False] = False
+    ) -> None: ...
+    @overload
+    async def set_many(
+        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[True]
+    ) -> dict[str, SetResult | CacheServiceError]: ...
+    async def set_many(
+        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: bool = False
+    ) -> Any:
+        """Writes the values. Tries all of them, while there is time, before it raises the first error.
+
+        With `return_errors`, raises none and returns each key's SetResult or error.
+        """
+        with self._telemetry.span("set_many") as span:
+            check_mapping("values", values, "keys to values")
+            span.set_key_count(len(values))
+            errors: ErrorsByKey = {}
+            contents: dict[str, bytes] = {}
+            if return_errors:
+                for key in valid_keys(values, errors):
+                    try:
+                        contents[key] = self._values.encode(key, values[key])
+                    except InvalidArgument as error:
+                        errors[key] = error
+                    except TypeError as error:
+                        errors[key] = InvalidArgument(str(error), field="value", bound="bytes")
+            else:
+                keys = checked_keys(values)
+                contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))
+            ttl_ms = checked_milliseconds("ttl", ttl)
+            router = self._router()
+            times = router.times()
+
+            async def write(part: builtins.list[str]) -> dict[str, SetResult]:
+                data = [contents[key] for key in part]
+                if len(data[0]) <= MAX_ON_STREAM:
+                    return await router.write_many(part, data, ttl_ms, times)
+                request = pb.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
+                longer = router.seconds_left(times) - self._timeout
+                return {part[0]: await self._set(request, len(data[0]), longer=longer)}
+
+            alone = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
+            together = (
+                [key for key in contents if len(contents[key]) <= MAX_ON_STREAM] if alone else [*contents]
+            )
+            with self._writing(values):
+                written = await self._by_parts(
+                    [*parts(together, AT_A_TIME), *parts(alone, 1)], write, times, errors
+                )
+            return written | errors if return_errors else _raise_first(errors)
+
+    @overload
+    async def delete_many(self, keys: Iterable[str], *, return_errors: Literal[False] = False) -> int: ...
+    @overload
+    async def delete_many(
+        self, keys: Iterable[str], *, return_errors: Literal[True]
+    ) -> dict[str, bool | CacheServiceError]: ...
+    async def delete_many(self, keys: Iterable[str], *, return_errors: bool = False) -> Any:
+        """Deletes the entries and returns how many there were.
+
+        If some fail, deletes the others while there is time, then raises the first error. With
+        `return_errors`, raises none and returns for each key whether there was an entry, or its error.
+        """
+        with self._telemetry.span("delete_many") as span:
+            errors: ErrorsByKey = {}
+            doomed = valid_keys(keys, errors) if return_errors else checked_keys(keys)
+            span.set_key_count(len(doomed) + len(errors))
+            router = self._router()
+            times = router.times()
+            with self._writing(doomed):
+                removed = await self._by_parts(
+                    parts(doomed, AT_A_TIME), lambda part: router.remove_many(part, times), times, errors
+                )
+            if return_errors:
+                return removed | errors
+            _raise_first(errors)
+            return sum(removed.values())
+
+    async def _by_parts(
+        self,
+        some: builtins.list[builtins.list[str]],
+        work: Callable[[builtins.list[str]], Awaitable[dict[str, Any]]],
+        times: Times,
+        errors: ErrorsByKey,
+    ) -> dict[str, Any]:
+        """Processes one part of the keys after the other, while there is time. Returns the results, and adds
+        the errors of the others to `errors`."""
+        results: dict[str, Any] = {}
+        late: CacheServiceError = DeadlineExceeded("the timeout passed before these keys were sent")
+        for part in some:
+            if self._router().seconds_left(times) <= 0:
+                errors |= dict.fromkeys(part, late)
+                continue
+            try:
+                results |= await work(part)
+            except CacheServiceError as error:
+                results |= error.found
+                errors |= error.failed or dict.fromkeys(part, error)
+                late = error if self._router().seconds_left(times) <= 0 else late
+        return results
+
+    # Read-through, write-through and write-behind
 
     async def get_or_load(
         self,
@@ -231,7 +680,7 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
     async def get_or_load_many(
         self,
         keys: Iterable[str],
-        loader: Callable[[list[str]], Awaitable[Mapping[str, Value]]],
+        loader: Callable[[builtins.list[str]], Awaitable[Mapping[str, Value]]],
         *,
         ttl: Duration = 0,
         stale: Duration = 0,
@@ -245,11 +694,14 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
 
         Keys for which the loader returns no value are missing from the result.
         """
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
-        found: dict[str, Any] = {}
-        for part in parts(checked_keys(keys), AT_A_TIME):
-            found |= await self._loading().get(part, loader, terms, checked_wait(wait))
-        return {key: value for key, value in found.items() if value is not None}
+        with self._telemetry.load_span("get_or_load_many") as span:
+            terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+            found: dict[str, Any] = {}
+            wanted = checked_keys(keys)
+            span.set_key_count(len(wanted))
+            for part in parts(wanted, AT_A_TIME):
+                found |= await self._loading().get(part, loader, terms, checked_wait(wait))
+            return {key: value for key, value in found.items() if value is not None}
 
     async def warm(
         self,
@@ -371,8 +823,9 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         is unknown. Raises the writer's exceptions. If the old value cannot be removed from the cache, raises
         that error without calling the writer.
         """
-        terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
-        await self._loading().write(checked_key(key), value, writer, terms, self.delete)
+        with self._telemetry.parent_span("write_through"):
+            terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
+            await self._loading().write(checked_key(key), value, writer, terms, self.delete)
 
     def write_behind(
         self,
@@ -392,64 +845,28 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
         cache = CacheAccess(lambda key, value: self.set(key, value, ttl), self._changed, self.delete_many)
         return self._unsaved.add(WriteBehind(cache, writer, max_pending, max_batch, wait))
 
-    async def touch(self, key: str, ttl: Duration) -> bool:
-        """Lets the entry expire `ttl` seconds from now. Returns whether there was one.
-
-        With None, the namespace's default applies; without one, the entry no longer expires. 0 raises
-        InvalidArgument: use `delete` to end an entry now.
-        """
-        ttl_ms = checked_milliseconds("ttl", ttl)
-        if not ttl_ms and ttl is not None:
-            bound = "above 0, or None for the namespace's default, which may be no expiry"
-            raise InvalidArgument.of("ttl", bound, "0")
-        request = pb.TouchRequest(key=checked_key(key), ttl_seconds=ttl_ms / 1_000)
-        with self._writing((key,)):
-            response = await self._execute(OperationBatch, key, pb.KeyOperation(touch=request))
-        return bool(response.outcome == pb.TOUCH_OUTCOME_TOUCHED)
-
-    @overload
-    async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
-    @overload
-    async def incr(self, key: str, delta: int = 1, *, if_present: bool) -> int | None: ...
-    async def incr(
-        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
-    ) -> int | None:
-        """Adds `delta` to a counter and returns the result.
-
-        A missing counter starts at `initial`; with `if_present` it is not created, and the result is None.
-        `ttl` applies to a counter that has no time to live yet.
-        """
-        request = pb.IncrementRequest(
-            key=checked_key(key),
-            delta=checked_int64("delta", delta),
-            initial=checked_int64("initial", initial),
-            ttl_seconds=checked_milliseconds("ttl", ttl) / 1_000,
-        )
-        if if_present:
-            if initial or request.ttl_seconds:
-                raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
-            request.if_present = True
-        with self._writing((key,)):
-            response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(increment=request))
-        return None if response.not_found else int(response.value)
+    # Invalidation and scans
 
     async def invalidate_tag(self, tag: str) -> Invalidated:
         """Removes all entries with the tag that were written before this call, on all nodes."""
-        request = pb.InvalidateTagRequest(tag=checked_text("tag", tag))
-        with self._sweeping():
-            response = await self._call(
-                lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout), repeatable=True
-            )
-        return Invalidated(response.removed, tuple(response.unreachable))
+        with self._telemetry.span("invalidate_tag"):
+            request = pb.InvalidateTagRequest(tag=checked_text("tag", tag))
+            with self._sweeping():
+                response = await self._call(
+                    lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout), repeatable=True
+                )
+            return Invalidated(response.removed, tuple(response.unreachable))
 
     async def invalidate_prefix(self, prefix: str) -> Invalidated:
         """Removes all entries whose key starts with `prefix` and that were written before, on all nodes."""
-        request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
-        with self._sweeping():
-            response = await self._call(
-                lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout), repeatable=True
-            )
-        return Invalidated(response.removed, tuple(response.unreachable))
+        with self._telemetry.span("invalidate_prefix"):
+            request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
+            with self._sweeping():
+                response = await self._call(
+                    lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout),
+                    repeatable=True,
+                )
+            return Invalidated(response.removed, tuple(response.unreachable))
 
     def scan(self, prefix: str = "", *, values: bool = False) -> Scan[Value]:
         """Iterates over the entries whose key starts with `prefix`, in no particular order.
@@ -465,9 +882,325 @@ class Client(TypedKeys[Value], TopicMethods[Value]):
 
     async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
         """Requests a single page; `scan` calls this repeatedly."""
+        with self._telemetry.span("scan"):
+            return await self._call(
+                lambda node, timeout: node.cache.Scan(request, timeout=timeout), repeatable=True
+            )
+
+    # Collections
+
+    def _collection_loading(self) -> ReadThrough:
+        """`collection_read_through` for the running event loop."""
+        self._loading()  # Binds the client to it.
+        return self.collection_read_through
+
+    def sorted_set(self, key: str, member: type[Member] = str) -> SortedSet[Member, Value]:  # type: ignore[assignment]
+        """The sorted set under this key: members in the order of their scores."""
+        return SortedSet(self, key, member)
+
+    def hash(self, key: str) -> Hash[Value]:
+        """The hash under this key: fields with names and values."""
+        return Hash(self, key)
+
+    def list(self, key: str) -> ValueList[Value]:
+        """The list under this key."""
+        return ValueList(self, key)
+
+    def unsorted_set(self, key: str, member: type[Member] = str) -> UnsortedSet[Member, Value]:  # type: ignore[assignment]
+        """The set under this key; `set` writes a plain value."""
+        return UnsortedSet(self, key, member)
+
+    async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
+        """Sends a request of CollectionService in a batch with others. Returns the response."""
+        with self._telemetry.span(name_of(request)):
+            if not is_write and key in self._pops.undoing:
+                self._router()  # Binds the client to the running event loop.
+                await self._pops.settle(key, self._timeout)
+            if self._near is not None and not is_write and self._near.keeps(key):
+                self._router()  # Binds the client to the running event loop, which has its own copies.
+                return await read_collection(self._near.copies, key, request, self._read_collection)
+            operation = operation_of(request)
+            if not is_write:
+                return await self._execute(LookupBatch, key, operation, request.ByteSize())
+            with self._writing((key,)):
+                return await self._execute(OperationBatch, key, operation, request.ByteSize())
+
+    async def _pop(self, pop: Pop) -> Any:
+        self._router()  # Binds the client to the running event loop.
+        await self._pops.settle(pop.request.key, self._timeout)
+        return await self._pops.run(pop)
+
+    async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+        self._loading()  # Binds the client to the running event loop.
+        self._pops.undo(pop)
+        if wait:
+            await self._pops.settle(pop.request.key)
+
+    async def _read_collection(self, key: str, request: Any) -> Any:
+        return await self._execute(LookupBatch, key, operation_of(request), request.ByteSize())
+
+    async def _fill_collection(
+        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int, longer: float
+    ) -> Any:
+        """Writes what was loaded. The near cache may have answers from before the collection was evicted."""
+        with self._writing((key,)):
+            return await self._execute(kind, key, operation, size, longer)
+
+    async def _find_collection(self, key: str, request: Any) -> Any:
+        """Like `_operate`, for a read before a load. Returns None while no node answers."""
+        self._loading()  # Binds the client to the running event loop.
+        read = partial(self._operate, key, is_write=False)
+        return await self.collection_loads.ask(read, request, (key,))
+
+    async def _load_collection(
+        self,
+        key: str,
+        loader: Callable[[str], Any],
+        encode: Callable[[Any], bytes | None],
+        terms: CachingOptions,
+        wait: float | None,
+    ) -> bytes | None:
+        """Lets one of all callers load the collection; see CollectionCalls."""
+
+        async def load() -> bytes | None:
+            return encode(await called(loader, key))
+
+        loaded: bytes | None = await self._collection_loading().get_one(key, load, terms, wait)
+        return loaded
+
+    # Publish/subscribe
+
+    def _start_reconnect(self, reconnect: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs the coroutine in a task that ends with the client at the latest."""
+        task = asyncio.create_task(reconnect)
+        self._reconnects.add(task)
+        task.add_done_callback(self._reconnects.discard)
+        task.add_done_callback(heard)
+        return task
+
+    async def publish(self, topic: str, value: Value) -> int:
+        """Sends a message to all that have subscribed to the topic. Returns how many these are.
+
+        Messages are not kept, and have at most 1 MiB. Raises OutcomeUnknown if the message may or may not
+        have been sent; it is never sent twice.
+        """
+        with self._telemetry.span("publish"):
+            topic = checked_text("topic", topic)
+            request = topics_pb2.PublishRequest(topic=topic, value=self._values.encode(topic, value))
+            response = await self._call(
+                lambda node, timeout: node.topics.Publish(request, timeout=timeout),
+                repeatable=False,
+                first=self._owner(topic),
+            )
+            return int(response.subscribers)
+
+    def subscribe(self, topic: str, *, timeout: Duration = None) -> Subscription[Value]:
+        """Subscribes to a topic.
+
+            async with cache.subscribe("prices") as messages:
+                async for message in messages:
+                    match message:
+                        case TopicMessage(value): ...
+                        case TopicGap(): ...
+
+        Each message comes once or not at all. Where some are missing there is a TopicGap, which has no value:
+        load again what you derive from the messages, or skip it. A message that the codec cannot decode is a
+        gap, too.
+
+        With `timeout`, each wait for an item raises DeadlineExceeded after that many seconds. The
+        subscription goes on, and the next wait returns the next item.
+        """
+        return Subscription(self, checked_text("topic", topic), self._values, checked_timeout(timeout))
+
+    def subscribable(self) -> builtins.list[str]:
+        """Returns the addresses of the nodes. Raises Unavailable if the client is closed."""
+        self._router()
+        return list(self.nodes.addresses)
+
+    # Connections and routing
+
+    def _router(self) -> Router:
+        """Created at the first use, because that happens within the event loop.
+
+        Not a property: `inspect` and `unittest.mock` read all properties of a client, even without a loop.
+        """
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            self._enter(loop)
+        if self._is_closed:
+            raise Unavailable("the client is closed")
+        if self._opened is None:
+            self._opened = Router(
+                self.nodes,
+                self._watch,
+                self._timeout,
+                self.hot,
+                LeasedReadBatch if self._near is None else LeasedCopyBatch,
+                self.loads.give_back,
+                nearest=self._nearest,
+                hedging={False: Hedging(), True: Hedging()} if self._hedges else {},
+            )
+            if self._telemetry.is_enabled:
+                self._opened.trace()
+            if self._watch.placement is not None:
+                self._opened.place(self._watch.placement)
+            self._learn()
+        return self._opened
+
+    def _loading(self) -> ReadThrough:
+        """`read_through` for the running event loop."""
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            self._enter(loop)
+        return self.read_through
+
+    def _enter(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Binds the client to the running event loop. Returns whether it was bound to another one before.
+
+        If that one was closed, as between two tests, the client begins anew. Otherwise raises RuntimeError:
+        its connections would never answer here.
+        """
+        if self._loop in (None, loop):
+            self._loop = loop
+            return False
+        if not self._loop.is_closed():
+            raise RuntimeError(
+                "this Client is used in another event loop: make one in each, by `async with Client(...)`, or"
+                " use a SyncClient, which serves all threads"
+            )
+        self._begin()
+        self._loop = loop
+        return True
+
+    async def _call(
+        self,
+        rpc: Callable[[NodeStubs, float], Awaitable[Response]],
+        *,
+        repeatable: bool,
+        first: str | None = None,
+        longer: float = 0,
+    ) -> Response:
+        """Makes a unary call to any node, preferably the one at the address `first`.
+
+        Its timeout is `longer` seconds more than the client's, or less if that is negative.
+        """
+        self._enter(asyncio.get_running_loop())
+        self._learn()
+        return await self.nodes.call(rpc, repeatable=repeatable, timeout=self._timeout + longer, first=first)
+
+    async def _execute(
+        self,
+        kind: type[OperationBatch],
+        key: str,
+        operation: pb.KeyOperation,
+        size: int = 0,
+        longer: float = 0,
+        *,
+        nearest: bool = False,
+    ) -> Any:
+        """Executes an operation on the key, whose value has `size` bytes. Returns the response to it.
+
+        It leaves with others in a batch; or in a unary call, if it is too large, or has a timeout of its own
+        (see `_call` for `longer`).
+        """
+        router = self._router()
+        stream = router.nearest_stream(key) if nearest else router.stream(key)
+        if size <= MAX_ON_STREAM and not longer:
+            return await stream.execute(kind, key, operation, size)
         return await self._call(
-            lambda node, timeout: node.cache.Scan(request, timeout=timeout), repeatable=True
+            unary(operation), repeatable=kind.may_repeat, first=stream.address, longer=longer
         )
+
+    def _read_leased(self, key: str) -> Awaitable[LeasedRead]:
+        if self._near is not None:
+            return self._near.read_leased(self._router(), key)
+        return self._router().read_leased(key)
+
+    def _read_many_leased(self, keys: builtins.list[str]) -> Awaitable[dict[str, LeasedRead]]:
+        if self._near is not None:
+            return self._near.read_many_leased(self._router(), keys)
+        return self._router().read_many_leased(keys)
+
+    async def _call_owner(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, longer: float
+    ) -> Any:
+        return await self._call(rpc, repeatable=True, first=self._owner(key), longer=longer)
+
+    async def _remove_unreadable(self, key: str) -> None:
+        """Removes the entry if this client cannot decode its value."""
+        found = await self._execute(LookupBatch, key, pb.KeyOperation(get=pb.GetRequest(key=key)))
+        if not OUTCOMES[found.outcome].has_value or self._values.can_decode(found.value):
+            return
+        delete = pb.DeleteRequest(key=key, if_version=found.version)
+        with self._writing((key,)):
+            await self._execute(OperationBatch, key, pb.KeyOperation(delete=delete))
+
+    async def _changed(self, versions: dict[str, int]) -> builtins.list[str]:
+        """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""
+
+        async def is_current(key: str, version: int) -> bool:
+            read = pb.KeyOperation(get=pb.GetRequest(key=key, known_version=version))
+            try:
+                found = await self._execute(LookupBatch, key, read)
+            except (Unavailable, DeadlineExceeded):
+                raise
+            except CacheServiceError:
+                return False  # For instance, the key holds a collection, or this caller may only write.
+            return bool(found.outcome == pb.GET_OUTCOME_HIT and found.version == version)
+
+        current = await asyncio.gather(*starmap(is_current, versions.items()), return_exceptions=True)
+        for error in current:
+            if isinstance(error, BaseException):
+                raise error
+        return [key for key, is_same in zip(versions, current, strict=True) if not is_same]
+
+    def _owner(self, key: str) -> str | None:
+        """Returns the address of the key's primary, or None while the ring is unknown."""
+        placement = self._watch.placement
+        return None if placement is None else placement.owners(key)[0]
+
+    async def _set(self, request: pb.SetRequest, size: int, longer: float = 0) -> SetResult:
+        """Writes a value of `size` bytes; for `longer`, see `_call`."""
+        key = request.key
+        kind = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
+        with self._writing((key,)):
+            response = await self._execute(kind, key, pb.KeyOperation(set=request), size, longer=longer)
+        return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
+
+    def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
+        return nullcontext() if self._near is None else self._near.copies.writing(keys)
+
+    def _sweeping(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._near is None else self._near.copies.sweeping()
+
+    def _learn(self) -> None:
+        sdk.look()
+        if self._is_direct:
+            self._watch.start()
+        elif self._near is not None:
+            self._near.watch.start_relayed()
+
+    def _place(self, placement: Placement) -> None:
+        self.nodes.learn(placement.addresses, self._watch.cluster_id)
+        if self._near is not None:
+            self._near.watch.place(placement)
+        if self._opened is not None:
+            self._opened.place(placement)
+
+
+def _copy(kind: type[Client[Any]], options: dict[str, Any]) -> Client[Any]:
+    client = kind.__new__(kind)
+    vars(client).update(options, _loop=None, _unsaved=UnsavedValues())
+    client._begin()
+    return client
+
+
+def parts(items: list[Item], size: int) -> list[list[Item]]:
+    """Cuts the list into parts of at most `size` elements."""
+    return [items[start : start + size] for start in range(0, len(items), size)]
+
+
+def _raise_first(errors: ErrorsByKey) -> None:
+    if errors:
+        raise next(iter(errors.values()))
 
 
 def _lookup(key: str, response: pb.GetResponse, values: Values[Value]) -> Lookup[Value]:

@@ -8,12 +8,12 @@ from collections import deque
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Final, Generic, Self
+from typing import Any, Final, Generic, Protocol, Self
 
 from cacheservice.client.cluster.channel import Backoff
-from cacheservice.client.connection import ClusterConnection
-from cacheservice.client.loading.load import finite, heard
-from cacheservice.client.values.arguments import Duration, checked_seconds, checked_text
+from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.client.loading.load import finite
+from cacheservice.client.values.arguments import Duration, checked_seconds
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
 from cacheservice.errors import (
@@ -49,11 +49,24 @@ class TopicGap:
     """How many; 0 if that is not known. Then it is also possible that there were none."""
 
 
+class SubscribingClient(Protocol):
+    """The part of Client that a subscription uses."""
+
+    nodes: Nodes
+
+    @property
+    def timeout(self) -> float: ...
+
+    def subscribable(self) -> list[str]: ...
+
+    def _start_reconnect(self, reconnect: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+
+
 class Subscription(Generic[Value]):
     """Iterates over what happens in a topic while its context is active. Reconnects by itself."""
 
     def __init__(
-        self, cache: TopicMethods[Value], topic: str, values: Values[Value], timeout: float | None = None
+        self, cache: SubscribingClient, topic: str, values: Values[Value], timeout: float | None = None
     ) -> None:
         self.topic = topic
         self.seen: dict[int, int] = {}
@@ -217,64 +230,3 @@ def checked_timeout(timeout: Duration) -> float | None:
 
 def no_message(topic: str, seconds: float | None) -> DeadlineExceeded:
     return DeadlineExceeded(f"no message arrived in the topic {format_key(topic)} within {seconds} s")
-
-
-class TopicMethods(ClusterConnection[Value]):
-    """The methods of a client for topics."""
-
-    def _begin(self) -> None:
-        self._reconnects: set[asyncio.Task[None]] = set()
-        super()._begin()
-
-    def _start_reconnect(self, reconnect: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs the coroutine in a task that ends with the client at the latest."""
-        task = asyncio.create_task(reconnect)
-        self._reconnects.add(task)
-        task.add_done_callback(self._reconnects.discard)
-        task.add_done_callback(heard)
-        return task
-
-    async def close(self) -> None:
-        """Closes all connections. Calls in progress fail, and so do later ones in this event loop."""
-        await super().close()
-        for task in self._reconnects:
-            if not task.get_loop().is_closed():
-                task.cancel()
-
-    async def publish(self, topic: str, value: Value) -> int:
-        """Sends a message to all that have subscribed to the topic. Returns how many these are.
-
-        Messages are not kept, and have at most 1 MiB. Raises OutcomeUnknown if the message may or may not
-        have been sent; it is never sent twice.
-        """
-        topic = checked_text("topic", topic)
-        request = pb.PublishRequest(topic=topic, value=self._values.encode(topic, value))
-        response = await self._call(
-            lambda node, timeout: node.topics.Publish(request, timeout=timeout),
-            repeatable=False,
-            first=self._owner(topic),
-        )
-        return int(response.subscribers)
-
-    def subscribe(self, topic: str, *, timeout: Duration = None) -> Subscription[Value]:
-        """Subscribes to a topic.
-
-            async with cache.subscribe("prices") as messages:
-                async for message in messages:
-                    match message:
-                        case TopicMessage(value): ...
-                        case TopicGap(): ...
-
-        Each message comes once or not at all. Where some are missing there is a TopicGap, which has no value:
-        load again what you derive from the messages, or skip it. A message that the codec cannot decode is a
-        gap, too.
-
-        With `timeout`, each wait for an item raises DeadlineExceeded after that many seconds. The
-        subscription goes on, and the next wait returns the next item.
-        """
-        return Subscription(self, checked_text("topic", topic), self._values, checked_timeout(timeout))
-
-    def subscribable(self) -> list[str]:
-        """Returns the addresses of the nodes. Raises Unavailable if the client is closed."""
-        self._router()
-        return list(self.nodes.addresses)

@@ -14,7 +14,7 @@ from collections import Counter
 from typing import TypedDict
 
 from cacheservice.client import Client
-from cacheservice.client.connection import Routing
+from cacheservice.client.client import Routing
 from cacheservice.errors import CacheServiceError
 from tests.e2e.origin import load_from
 

@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from cacheservice.client import Client
-from cacheservice.client.connection import Routing
+from cacheservice.client.client import Routing
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import NodeProcess, ProcessCluster
 from tests.e2e.loading_client import CALLERS, TIMEOUT, Order

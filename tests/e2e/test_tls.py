@@ -23,7 +23,7 @@ from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from tests.certificates import NAME, Authority, flags_of
 from tests.e2e.processes import patient_cluster
-from tests.e2e.test_lone_reads import TIMEOUT, connected, lone
+from tests.e2e.test_direct_reads import TIMEOUT, connected, lone
 
 CLIENT = "client.test"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from cacheservice.client.batching.reads import GiveBack, LeasedMultiKeyCaller, LeasedRead
+from cacheservice.client.batching.batch import GiveBack, LeasedMultiKeyCaller, LeasedRead
 
 
 async def one_found(future: asyncio.Future[LeasedRead], key: str, give_back: GiveBack) -> LeasedRead:

@@ -14,11 +14,18 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Protocol
 
-from cacheservice.client.batching.batch import Batch, HotReadBatch, ReadBatch, Slot, Times
+from cacheservice.client.batching.batch import (
+    Batch,
+    HotReadBatch,
+    LeasedRead,
+    LeasedReadBatch,
+    OperationBatch,
+    ReadBatch,
+    Slot,
+    Times,
+)
 from cacheservice.client.batching.batcher import LEAST_KEYS, Batcher
 from cacheservice.client.batching.hedging import Hedging
-from cacheservice.client.batching.operations import OperationBatch
-from cacheservice.client.batching.reads import LeasedRead, LeasedReadBatch
 from cacheservice.client.batching.reconnect import keep_open
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.dictionaries import ReceivedDictionaries

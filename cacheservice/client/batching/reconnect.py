@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.nodes import error_of
@@ -11,14 +11,25 @@ from cacheservice.errors import CacheServiceError, NotReady, Unavailable
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.rpc.http2.channel import CONNECT_SECONDS
 
-if TYPE_CHECKING:
-    from cacheservice.client.batching.node_stream import NodeStream
-
 _FIRST_PAUSE_SECONDS = 0.1
 _LONGEST_PAUSE_SECONDS = 2.0
 
 
-async def keep_open(node: NodeStream, stubs: NodeStubs) -> None:
+class StreamUser(Protocol):
+    """The callbacks of NodeStream. Its coroutines are in this module because compiled modules have none."""
+
+    address: str
+
+    def opened(self, call: ClientCall) -> None: ...
+    def receive(self, message: bytes) -> None: ...
+    def wake(self) -> None: ...
+    def ended(self) -> bool: ...
+    def failed(self, error: CacheServiceError, *, maybe_executed: bool) -> None: ...
+    def rest(self) -> asyncio.Future[None] | None: ...
+    def rested(self) -> None: ...
+
+
+async def keep_open(node: StreamUser, stubs: NodeStubs) -> None:
     """Opens one stream after another for the node, until it is cancelled."""
     backoff = Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
     while True:
@@ -32,7 +43,7 @@ async def keep_open(node: NodeStream, stubs: NodeStubs) -> None:
         await _pause(node, backoff.next())
 
 
-async def _use(node: NodeStream, stream: ClientCall, backoff: Backoff) -> tuple[CacheServiceError, bool]:
+async def _use(node: StreamUser, stream: ClientCall, backoff: Backoff) -> tuple[CacheServiceError, bool]:
     """Lets the node use the stream until it ends.
 
     Returns why it ended, and whether the node may have executed what it has not answered.
@@ -54,7 +65,7 @@ async def _use(node: NodeStream, stream: ClientCall, backoff: Backoff) -> tuple[
             backoff.reset()
 
 
-async def _pause(node: NodeStream, seconds: float) -> None:
+async def _pause(node: StreamUser, seconds: float) -> None:
     """Waits for that time, or only for the shortest pause if an operation is requested."""
     await asyncio.sleep(_FIRST_PAUSE_SECONDS)
     asked = node.rest()

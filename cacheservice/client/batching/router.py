@@ -10,7 +10,11 @@ from typing import Any, TypeVar
 from cacheservice.client.batching.batch import (
     Batch,
     DeleteBatch,
+    GiveBack,
     HotReadBatch,
+    LeasedMultiKeyCaller,
+    LeasedRead,
+    LeasedReadBatch,
     ReadBatch,
     Times,
     WriteBatch,
@@ -21,7 +25,6 @@ from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import all_found, one_found
 from cacheservice.client.batching.node_stream import NodeStream
-from cacheservice.client.batching.reads import GiveBack, LeasedMultiKeyCaller, LeasedRead, LeasedReadBatch
 from cacheservice.client.cluster.nodes import MAX_REFUSALS, Nodes, outcome_unknown
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypedDict
+from dataclasses import dataclass
+from typing import Any, Final, Generic, Protocol, TypedDict, cast
 
-from cacheservice.client.collections.calls import THERE, CollectionCalls, operation_of, request_in
+from typing_extensions import TypeVar
+
 from cacheservice.client.loading.load import CachingOptions, loads_around
 from cacheservice.client.loading.single_flight import NESTED_WAIT_SECONDS
 from cacheservice.client.values.arguments import (
@@ -20,10 +23,195 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
-from cacheservice.errors import InvalidArgument, Unimplemented, format_key
+from cacheservice.client.values.values import Values
+from cacheservice.errors import InvalidArgument, UndecodableValue, Unimplemented, format_key
 from cacheservice.limits import MAX_BATCH
+from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
+
+THERE: Final = b""
+"""Stands for a collection that others have written in the meantime."""
+
+_KINDS: Final[dict[type, str]] = {
+    getattr(pb, f"{kind.name.title().replace('_', '')}Request"): kind.name
+    for kind in pb.CollectionOperation.DESCRIPTOR.fields
+}
+"""Names of operations by those of their requests."""
+
+
+@dataclass(slots=True)
+class Pop:
+    """A pop of a list, which can be undone until its elements have reached the caller."""
+
+    request: pb.ListPopRequest
+    response: asyncio.Task[Any] | None = None
+    """None until the request is sent."""
+    sequence: int = 0
+    """Position among the pops that the client has sent."""
+    is_undone: bool = False
+    excluded: frozenset[int] = frozenset()
+    """Positions of the elements that are not pushed back if the pop is undone."""
+
+
+class CollectionCalls(Protocol[Value]):
+    """A client, or what does the same for threads: there none of these coroutines ever waits."""
+
+    _values: Values[Value]
+    _kept_prefixes: tuple[str, ...]
+    """What the keys start with of which the near cache keeps copies."""
+
+    async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
+        """Sends a request of CollectionService. Returns the response."""
+
+    async def _pop(self, pop: Pop) -> Any:
+        """Like `_operate`, for a pop."""
+
+    async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+        """Pushes the elements back; in the background, unless `wait` is true."""
+
+    async def _find_collection(self, key: str, request: Any) -> Any:
+        """Like `_operate`, for a read before a load. Returns None while no node answers."""
+
+    async def _load_collection(
+        self,
+        key: str,
+        loader: Callable[[str], Any],
+        encode: Callable[[Any], bytes | None],
+        terms: CachingOptions,
+        wait: float | None,
+    ) -> bytes | None:
+        """Lets one of all callers load the collection.
+
+        Returns it as `encode` does, None if it is empty; or THERE, if it has to be read.
+        """
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
+
+
+def name_of(request: Any) -> str:
+    """Returns the name of the operation, such as sorted_set_add."""
+    return _KINDS[type(request)]
+
+
+def operation_of(request: Any) -> cache_pb2.KeyOperation:
+    """Returns the operation that does the same as a request of CollectionService."""
+    operation = cache_pb2.KeyOperation()
+    getattr(operation.collection, name_of(request)).CopyFrom(request)
+    return operation
+
+
+def request_in(operation: cache_pb2.KeyOperation) -> Any:
+    """Reverses `operation_of`."""
+    return getattr(operation.collection, str(operation.collection.WhichOneof("operation")))
+
+
+Member = TypeVar("Member", default=str)
+
+
+class Members(Generic[Member]):
+    """The members of a key, of one type, whose constructor must read what its str() gives: str, int, UUID and
+    others."""
+
+    __slots__ = ("_key", "kind")
+
+    def __init__(self, key: str, kind: type[Member]) -> None:
+        if not isinstance(kind, type):
+            raise TypeError(f"member must be a class, such as int, not {kind!r}")
+        self._key = key
+        self.kind = kind
+
+    def text(self, member: Member) -> str:
+        """Raises TypeError if the member is of another type. A bool is no int here: int("True") fails."""
+        kind = self.kind
+        if type(member) is not kind and (isinstance(member, bool) or not isinstance(member, kind)):
+            hint = "" if kind is not str else "; with `member=int`, or another type, a set takes others"
+            raise TypeError(f"a member must be {kind.__name__}, not {type(member).__name__}{hint}")
+        return checked_text("member", member if isinstance(member, str) else str(member))
+
+    def texts(self, members: Iterable[Member]) -> list[str]:
+        return [self.text(member) for member in members]
+
+    def read(self, texts: Iterable[str]) -> list[Member]:
+        """Raises UndecodableValue if a member was written as another type."""
+        kind: Any = self.kind
+        if kind is str:
+            return cast("list[Member]", list(texts))
+        try:
+            return list(map(kind, texts))
+        except Exception as error:
+            # Its message says which text it was.
+            wrong = f"a member of {format_key(self._key)} is not {kind.__name__}: {error}"
+            raise UndecodableValue(wrong, key=self._key) from error
+
+
+Number = TypeVar("Number", int, float)
+
+_DONE = (pb.COLLECTION_OUTCOME_DONE, pb.COLLECTION_OUTCOME_ALREADY_DONE)
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionWrite:
+    """The result of a write. It is true if the write took place."""
+
+    done: bool
+    """False only if `if_version` or `if_present` was not met."""
+    version: int
+    """The collection's version now; 0 if it does not exist, because it is empty."""
+    size: int
+    """Number of its members, fields or elements now."""
+    replicas: int
+    """Number of nodes that held it when the write was acknowledged, including its owner."""
+
+    def __bool__(self) -> bool:
+        return self.done
+
+
+@dataclass(frozen=True, slots=True)
+class MembersWrite(CollectionWrite):
+    """The result of adding or removing members or fields.
+
+    The numbers are 0 if the answer to the write was lost and a second attempt found that it had taken place.
+    """
+
+    added: int = 0
+    """Number of those that are new."""
+    changed: int = 0
+    """Number of members whose scores changed."""
+    removed: int = 0
+    """Number of those that are gone."""
+
+
+@dataclass(frozen=True, slots=True)
+class Incremented(CollectionWrite, Generic[Number]):
+    """The result of an addition."""
+
+    value: Number
+    """The sum; or what there is, if the addition did not take place."""
+
+
+@dataclass(frozen=True, slots=True)
+class Popped(CollectionWrite, Generic[Value]):
+    """What was taken from a list. It is true if that is anything."""
+
+    elements: list[Value]
+    """The elements, the one that stood outermost first."""
+
+    def __bool__(self) -> bool:
+        return bool(self.elements)
+
+
+def state_of(response: Any) -> tuple[bool, int, int, int]:
+    """Returns the fields of a CollectionWrite."""
+    state = response.state
+    return state.outcome in _DONE, state.version, state.size, state.replicas
+
+
+def members_write(response: Any) -> MembersWrite:
+    """Returns the result in a response that counts what was added, changed or removed."""
+    counts = (getattr(response, name, 0) for name in ("added", "changed", "removed"))
+    return MembersWrite(*state_of(response), *counts)
+
 
 _REQUEST_ID_BYTES = 8
 _LOADED = "a loader's result"

@@ -5,8 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Unpack
 
-from cacheservice.client.collections.collection import Collection, LoadOptions, WriteOptions
-from cacheservice.client.collections.results import Incremented, MembersWrite, members_write, state_of
+from cacheservice.client.collections.collection import (
+    Collection,
+    Incremented,
+    LoadOptions,
+    MembersWrite,
+    WriteOptions,
+    members_write,
+    state_of,
+)
 from cacheservice.client.values.arguments import (
     Duration,
     check_mapping,

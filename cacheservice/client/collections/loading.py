@@ -2,65 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Awaitable, Sequence
 
-from cacheservice.client.batching.operations import OperationBatch
-from cacheservice.client.batching.reads import LeasedRead
-from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.collections.calls import THERE, request_in
-from cacheservice.client.loading.leases import CallOwner, Execute
-from cacheservice.client.loading.single_flight import ReadLeased
+from cacheservice.client.batching.batch import LeasedRead, OperationBatch
+from cacheservice.client.collections.collection import THERE, request_in
+from cacheservice.client.loading.backend import (
+    CallOwner,
+    Execute,
+    Fill,
+    FillOutcome,
+    ReadLeased,
+    ValueBackend,
+)
 from cacheservice.errors import WrongKind
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
 
 
-class CollectionsAsValues:
-    """Lets SingleFlight load collections as if they were values, namely the operations that write them.
+class CollectionBackend(ValueBackend):
+    """Reads and stores collections for SingleFlight.
 
-    A node answers a plain read that the key holds a collection. The value is then THERE, and whoever wants
-    the collection reads it in another way.
+    A read only finds out whether the key exists, and then has the value THERE. The data of a Fill is the
+    serialized operation that writes the whole collection.
     """
 
-    def __init__(self, read_leased: ReadLeased, call_owner: CallOwner, execute: Execute) -> None:
-        """Takes the functions with which the client loads plain values."""
-        self._read_leased = read_leased
-        self._call_owner = call_owner
-        self._execute = execute
+    def __init__(self, read: ReadLeased, call_owner: CallOwner, execute: Execute) -> None:
+        super().__init__(lambda key: _existence(read(key)), self._read_each, call_owner, execute)
 
-    async def read(self, key: str) -> LeasedRead:
-        try:
-            found = await self._read_leased(key)
-        except WrongKind:
-            return LeasedRead(THERE, is_answer=True)
-        return found if found.value is None else found._replace(value=THERE)
+    async def wait(self, key: str, seconds: float) -> LeasedRead:
+        return await _existence(super().wait(key, seconds))
 
-    async def read_many(self, keys: list[str]) -> dict[str, LeasedRead]:
+    async def store(self, fills: Sequence[Fill], longer: float) -> list[FillOutcome]:
+        return [await self._store_one(fill, longer) for fill in fills]
+
+    async def _read_each(self, keys: list[str]) -> dict[str, LeasedRead]:
         return {key: await self.read(key) for key in keys}
 
-    async def call(
-        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, repeatable: bool, longer: float
-    ) -> Any:
-        try:
-            response = await self._call_owner(rpc, key, repeatable, longer)
-        except WrongKind:
-            return pb.GetResponse(outcome=pb.GET_OUTCOME_HIT, value=THERE)
-        if isinstance(response, pb.GetResponse):
-            response.value = THERE
-        return response
+    async def _store_one(self, fill: Fill, longer: float) -> FillOutcome:
+        if fill.data is None:
+            return await super()._store_one(fill, longer)  # An empty collection is cached as absent.
+        operation = pb.KeyOperation.FromString(fill.data)
+        terms = request_in(operation).terms
+        terms.ttl_seconds = fill.options.ttl_ms / 1_000
+        terms.tags.extend(fill.options.tags)
+        terms.lease_token = fill.token
+        response = await self._execute(OperationBatch, fill.key, operation, len(fill.data), longer)
+        is_void = response.state.outcome == collections_pb2.COLLECTION_OUTCOME_LEASE_VOID
+        return FillOutcome.OUTDATED if is_void else FillOutcome.STORED
 
-    async def write(
-        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int, longer: float
-    ) -> Any:
-        if not operation.set.value:
-            return await self._execute(kind, key, operation, size, longer)
-        fill, write = operation.set, pb.KeyOperation.FromString(operation.set.value)
-        terms = request_in(write).terms
-        terms.ttl_seconds = fill.ttl_seconds
-        terms.tags.extend(fill.tags)
-        terms.lease_token = fill.lease_token
-        response = await self._execute(kind, key, write, size, longer)
-        if response.state.outcome == collections_pb2.COLLECTION_OUTCOME_LEASE_VOID:
-            return pb.SetResponse(reason=pb.NOT_STORED_REASON_LEASE_VOID)
-        return pb.SetResponse(outcome=pb.SET_OUTCOME_STORED)
+
+async def _existence(read: Awaitable[LeasedRead]) -> LeasedRead:
+    """Reduces a plain read to whether the key exists. Nodes raise WrongKind if it holds a collection."""
+    try:
+        found = await read
+    except WrongKind:
+        return LeasedRead(THERE, is_answer=True)
+    return found if found.value is None else found._replace(value=THERE)

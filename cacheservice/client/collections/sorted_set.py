@@ -6,16 +6,20 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Generic, Literal, Unpack, get_args
 
-from cacheservice.client.collections.calls import CollectionCalls
 from cacheservice.client.collections.collection import (
     Collection,
+    CollectionCalls,
+    Incremented,
     LoadOptions,
+    Member,
+    Members,
+    MembersWrite,
     WriteOptions,
     check_complete,
     checked_count,
+    members_write,
+    state_of,
 )
-from cacheservice.client.collections.members import Member, Members
-from cacheservice.client.collections.results import Incremented, MembersWrite, members_write, state_of
 from cacheservice.client.values.arguments import (
     check_mapping,
     checked_bound,

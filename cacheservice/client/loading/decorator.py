@@ -4,12 +4,37 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import re
+import sys
+import types
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, fields, is_dataclass
+from datetime import date, time, timedelta, tzinfo
+from enum import Enum
+from hashlib import sha256
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from numbers import Number
+from pathlib import PurePath
+from string import Formatter
 from types import MethodType
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, cast
+from typing import (
+    Any,
+    Final,
+    Generic,
+    NewType,
+    NoReturn,
+    ParamSpec,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+from uuid import UUID
 
-from cacheservice.client.loading.call_keys import CallKeys, signature_of
 from cacheservice.errors import LoadFailed
+from cacheservice.limits import MAX_KEY_BYTES
 
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
@@ -173,3 +198,295 @@ def _own_error(failure: LoadFailed) -> BaseException:
 def _is_in_class(function: Callable[..., Any]) -> bool:
     *outside, _ = getattr(function, "__qualname__", "").split(".")
     return bool(outside) and outside[-1] != "<locals>"
+
+
+_HASH_MARK: Final = "#"
+_HASH_BYTES: Final = 64
+_LONGEST_CHARACTER: Final = 4
+_LONGEST_PLAIN: Final = MAX_KEY_BYTES - _LONGEST_CHARACTER
+"""Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
+_SEPARATOR: Final = ":"
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+_BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+
+_TOLD_BY_TEXT: Final = (
+    Number,
+    UUID,
+    date,
+    time,
+    timedelta,
+    PurePath,
+    IPv4Address,
+    IPv4Network,
+    IPv6Address,
+    IPv6Network,
+)
+"""Types whose different values always have different text forms."""
+_PLAIN: Final = frozenset((int, float, bool))
+_NUMBER: Final = re.compile(r"-?([0-9]+(\.[0-9]+)?(e[+-]?[0-9]+)?|inf)|nan|True|False", re.ASCII)
+_MARKED: Final = re.compile(r"None|'.*|\w+\(.*\)|", re.DOTALL)
+"""Text forms of values other than str. A str that looks like one of them is quoted."""
+
+
+class CallKeys:
+    """Builds the keys and the tags for a function's calls.
+
+    `key` is a template such as "user:{user_id}", or a function that takes the arguments and returns the key.
+    Keys that would be too long end with a hash of the whole. Tags are templates too, but contain the
+    arguments as formatted by str(), because people write them by hand to invalidate.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        key: str | Callable[..., str],
+        tags: Iterable[str],
+        ignore: Iterable[str] = (),
+    ) -> None:
+        """`ignore` names the parameters that a key template may leave out.
+
+        Raises ValueError if the template leaves out another one, or if a name is not a parameter.
+        """
+        self._name = getattr(function, "__qualname__", repr(function))
+        self._signature = signature_of(function)
+        self._tags = tuple(tags)
+        ignored = tuple(ignore)
+        for template in (*((key,) if isinstance(key, str) else ()), *self._tags):
+            self._check_parameters(repr(template), map(_parameter_of, _field_names(template)))
+        self._check_parameters("ignore", ignored)
+        self._build: Callable[..., str]
+        if isinstance(key, str):
+            self._check_complete(key, ignored)
+            self._template = _Template.of(key, _declared_types(function))
+            self._build = self._from_template
+        elif not callable(key):
+            raise TypeError(f"key must be a template or a function, not {type(key).__name__}")
+        elif ignored:
+            raise ValueError("ignore applies to key templates only: a key function receives all arguments")
+        else:
+            self._build = _with_defaults_of(self._signature, key)
+
+    def key(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:
+        """Returns the key for a call with these arguments.
+
+        Raises TypeError if the function does not accept them, or if the text form of an argument may be the
+        same for different values.
+        """
+        key = self._build(*arguments, **keywords)
+        if not isinstance(key, str):
+            raise TypeError(f"the key function of {self._name} must return str, not {type(key).__name__}")
+        return _bounded(key)
+
+    def tags(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> tuple[str, ...]:
+        if not self._tags:
+            return ()
+        named = self._named(arguments, keywords)
+        return tuple(tag.format(**named) for tag in self._tags)
+
+    def _from_template(self, *arguments: Any, **keywords: Any) -> str:
+        return self._template.filled_in(self._named(arguments, keywords))
+
+    def _named(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
+        bound = self._signature.bind(*arguments, **keywords)
+        bound.apply_defaults()
+        return bound.arguments
+
+    def _check_parameters(self, source: str, names: Iterable[str]) -> None:
+        for name in names:
+            if name not in self._signature.parameters:
+                raise ValueError(f"{source} names {name!r}, which is no parameter of {self._name}")
+
+    def _check_complete(self, template: str, ignored: Sequence[str]) -> None:
+        """An attribute or item, as in {user.id}, stands for its parameter. *args and **kwargs hold several
+        arguments, so they must appear as a whole."""
+        whole = _field_names(template)
+        partly = set(map(_parameter_of, whole))
+        missing = [
+            name
+            for name, parameter in self._signature.parameters.items()
+            if name not in ignored and name not in (whole if parameter.kind in _VARIADIC else partly)
+        ]
+        if missing:
+            additions = ", ".join(
+                f"{{{name}.ATTRIBUTE}}" if name in ("self", "cls") else f"{{{name}}}" for name in missing
+            )
+            raise ValueError(
+                f"the key {template!r} leaves out {', '.join(missing)} of {self._name}, so different calls"
+                f" would share one result: add {additions} to the key, or pass"
+                f" ignore={[*ignored, *missing]!r} if the result is the same for all values"
+            )
+
+
+def _field_names(template: str) -> list[str]:
+    return [name for _, name, _, _ in Formatter().parse(template) if name is not None]
+
+
+def _parameter_of(field_name: str) -> str:
+    return re.split(r"[.\[]", field_name)[0]
+
+
+def _with_defaults_of(signature: inspect.Signature, key: Callable[..., str]) -> Callable[..., str]:
+    """Wraps a key function so that it receives the cached function's defaults for omitted arguments.
+
+    With a different default of its own, it would give such a call the key of another call.
+    """
+    try:
+        accepted = inspect.signature(key).parameters
+    except ValueError:  # Some built-in functions have no signature.
+        return key
+    defaults = {
+        name: parameter.default
+        for name, parameter in signature.parameters.items()
+        if parameter.default is not parameter.empty and name in accepted and accepted[name].kind in _BY_NAME
+    }
+
+    def build(*arguments: Any, **keywords: Any) -> str:
+        given = signature.bind(*arguments, **keywords).arguments
+        omitted = {name: value for name, value in defaults.items() if name not in given}
+        return key(*arguments, **keywords, **omitted)
+
+    return build if defaults else key
+
+
+@dataclass(frozen=True, slots=True)
+class _Field:
+    name: str
+    declared: type | None
+    """The parameter's declared type. Values of this type are formatted without its name."""
+    conversion: str | None
+    format: str
+
+    def text(self, named: Mapping[str, Any]) -> str:
+        value, _ = Formatter().get_field(self.name, (), named)
+        if not (self.conversion or self.format):
+            return _text(value, self.declared, self.name)
+        return format(Formatter().convert_field(value, self.conversion), self.format)
+
+
+@dataclass(frozen=True, slots=True)
+class _Template:
+    """A parsed template: literal texts with fields between them.
+
+    The character that ends a field is escaped within it, so every key can be parsed in only one way.
+    """
+
+    literals: tuple[str, ...]
+    fields: tuple[_Field, ...]
+    escaped: re.Pattern[str]
+
+    @classmethod
+    def of(cls, template: str, declared: Mapping[str, type]) -> _Template:
+        literals, found = [""], []
+        for literal, name, spec, conversion in Formatter().parse(template):
+            literals[-1] += literal
+            if name is not None:
+                found.append(_Field(name, declared.get(name), conversion, spec or ""))
+                literals.append("")
+        ends = {"%"}
+        for position in range(1, len(literals) - 1):
+            end = next((c for c in literals[position] if not c.isalnum() and c != "%"), None)
+            if end is None:
+                literals[position] += _SEPARATOR
+            ends.add(end or _SEPARATOR)
+        escaped = re.compile(f"[{re.escape(''.join(sorted(ends)))}\ud800-\udfff]")
+        return cls(tuple(literals), tuple(found), escaped)
+
+    def filled_in(self, named: Mapping[str, Any]) -> str:
+        first, *others = self.literals
+        texts = (self.escaped.sub(_escape, field.text(named)) for field in self.fields)
+        return first + "".join(text + literal for text, literal in zip(texts, others, strict=True))
+
+
+def _escape(match: re.Match[str]) -> str:
+    return "".join(f"%{byte:02X}" for byte in match[0].encode(errors="surrogatepass"))
+
+
+def _bounded(key: str) -> str:
+    """Returns the key, or its beginning and a hash if it is too long."""
+    data = key.encode(errors="surrogatepass")
+    if len(data) <= _LONGEST_PLAIN:
+        return key
+    begin = data[: MAX_KEY_BYTES - _HASH_BYTES - len(_HASH_MARK)].decode(errors="ignore")
+    return f"{begin}{_HASH_MARK}{sha256(data).hexdigest()}"
+
+
+def _text(value: Any, declared: type | None, name: str) -> str:
+    """Formats a value so that no other value has the same text: 1 and "1" differ, and so do None and "None".
+
+    Values of the declared type look as in str(), and so do numbers and text without a declared type, unless
+    they could be mistaken for something else.
+    """
+    kind = type(value)
+    if value is None:
+        return "None"
+    if kind is str:
+        looks_other = _MARKED.fullmatch(value) or (declared is None and _NUMBER.fullmatch(value))
+        return f"'{value}'" if looks_other or declared not in (None, str) else value
+    if (declared is None and kind in _PLAIN) or (kind is declared and isinstance(value, _TOLD_BY_TEXT)):
+        return str(value)
+    return _literal(value, name)
+
+
+def _literal(value: Any, name: str) -> str:
+    """Like `_text`, but always includes the type."""
+    kind = type(value).__name__
+    if value is None or type(value) is str:
+        return repr(value)
+    if isinstance(value, Enum):
+        # Combined flags may have no name.
+        return f"{kind}({value.value if value.name is None else value.name})"
+    if isinstance(value, str | bytes | bytearray | memoryview):
+        return f"{kind}({(value.tobytes() if isinstance(value, memoryview) else value)!r})"
+    if isinstance(value, _TOLD_BY_TEXT):
+        return f"{kind}({value})"
+    if isinstance(value, tzinfo) and type(value).__repr__ is not object.__repr__:
+        return f"{kind}({value!r})"  # Two time zones may have the same name, which str() gives.
+    if is_dataclass(value) and not isinstance(value, type):
+        parts = [_literal(getattr(value, field.name), name) for field in fields(value) if field.compare]
+    elif isinstance(value, Mapping):
+        parts = sorted(f"{_literal(key, name)}={_literal(item, name)}" for key, item in value.items())
+    elif isinstance(value, Set):
+        parts = sorted(_literal(item, name) for item in value)
+    elif isinstance(value, list | tuple):
+        parts = [_literal(item, name) for item in value]
+    else:
+        raise TypeError(
+            f"{{{name}}} in a key is a {kind}, whose text may be the same for different ones: name what tells"
+            f" them apart, such as {{{name}.id}}, or {{{name}!s}} if its text does, or give a function as key"
+        )
+    return f"{kind}({','.join(parts)})"
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Returns the signature, even if annotations name types that are imported only for type checkers."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def _declared_types(function: Callable[..., Any]) -> dict[str, type]:
+    """Returns the classes of the parameters that are annotated with a class, or with a class and None."""
+    try:
+        hints = get_type_hints(function)
+    except Exception:
+        # Some names are defined only for type checkers, or within a function. Those of built-in types
+        # suffice.
+        known: dict[Any, type] = {"str": str, "int": int, "float": float, "bool": bool}
+        given = {name: each.annotation for name, each in signature_of(function).parameters.items()}
+        hints = {
+            name: known.get(hint, hint)
+            for name, hint in given.items()
+            if isinstance(hint, str | type) and hint is not inspect.Parameter.empty
+        }
+    return {name: kind for name, hint in hints.items() if (kind := _class_of(hint)) is not None}
+
+
+def _class_of(hint: Any) -> type | None:
+    if get_origin(hint) in (Union, types.UnionType):
+        others = [part for part in get_args(hint) if part is not types.NoneType]
+        hint = others[0] if len(others) == 1 else None
+    while isinstance(hint, NewType):
+        hint = hint.__supertype__
+    return hint if isinstance(hint, type) and hint not in (Any, object) else None

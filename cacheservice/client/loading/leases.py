@@ -9,15 +9,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
-from cacheservice.client.batching.operations import OperationBatch
-from cacheservice.client.batching.reads import LeasedRead
-from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.batching.batch import LeasedRead
+from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.load import CachingOptions, Load
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.otel import apart
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
 
 _log = logging.getLogger(__name__)
 
@@ -37,18 +34,6 @@ A busy node refuses calls that it could not begin in time.
 MAX_UNWANTED = 100_000
 """Maximum number of leases that wait to be released. Beyond it the oldest ones are left to expire."""
 
-CallOwner = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, bool, float], Awaitable[Any]]
-"""Calls a node, preferably the owner of a key.
-
-The last two arguments are whether the call may be repeated, and by how many seconds its timeout is longer
-than usual.
-"""
-Execute = Callable[[type[OperationBatch], str, pb.KeyOperation, int, float], Awaitable[Any]]
-"""Executes an operation on the key, whose value has so many bytes; returns the response to it.
-
-The last argument is by how many seconds its timeout is longer than usual.
-"""
-
 
 class LeaseKeeper:
     """The leases of one client.
@@ -56,9 +41,8 @@ class LeaseKeeper:
     No method raises the nodes' errors, because the caller of a loader has its value in any case.
     """
 
-    def __init__(self, call_owner: CallOwner, execute: Execute) -> None:
-        self._call_owner = call_owner
-        self._execute = execute
+    def __init__(self, backend: ValueBackend) -> None:
+        self._backend = backend
         self._unwanted: deque[tuple[str, bytes]] = deque(maxlen=MAX_UNWANTED)
         self._returning = 0
         """Number of tasks that release unwanted leases."""
@@ -82,27 +66,23 @@ class LeaseKeeper:
         """
         if not token:
             return None
-        request = pb.ReleaseLeaseRequest(
-            key=key, lease_token=token, error="" if error is None else described(error)
-        )
-        send = partial(self._execute, OperationBatch, key, pb.KeyOperation(release=request), 0)
+        send = partial(self._backend.release, key, token, "" if error is None else described(error))
         try:
-            response = await send(0)
+            return await send(0)
         except CacheServiceError as failure:
             _log.debug("could not release the lease of %s: %s", format_key(key), failure)
             if isinstance(failure, Overloaded):
                 self._keep(self._again(send))
             return None
-        return LeasedRead.of(response.fallback) if response.HasField("fallback") else None
 
     async def renew(self, held: Sequence[tuple[str, bytes]]) -> None:
         """Renews the leases, given as pairs of key and token."""
         for start in range(0, len(held), MAX_BATCH):
             part = held[start : start + MAX_BATCH]
-            request = pb.RenewLeasesRequest(
-                leases=[pb.HeldLease(key=key, lease_token=token) for key, token in part]
-            )
-            await self._renew(request)
+            try:
+                await self._backend.renew(part)
+            except CacheServiceError as failure:
+                _log.debug("could not renew %d leases: %s", len(part), failure)
 
     def give_back(self, key: str, token: bytes) -> None:
         """Releases a lease in the background, because nobody in this process wants it any more."""
@@ -152,81 +132,37 @@ class LeaseKeeper:
                 return None
         return error
 
-    async def _renew(self, request: pb.RenewLeasesRequest) -> None:
-        first = request.leases[0].key
-        try:
-            await self._call_owner(
-                lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), first, True, 0
-            )
-        except CacheServiceError as failure:
-            _log.debug("could not renew %d leases: %s", len(request.leases), failure)
-
     async def _fill(self, loaded: Sequence[tuple[Load, bytes | None]], terms: CachingOptions) -> set[str]:
-        requests = [_fill_request(load, value, terms) for load, value in loaded]
+        fills = [Fill(load.key, load.token, data, terms, load.seconds()) for load, data in loaded]
+        outdated = set()
         try:
-            responses = await self._send(requests)
+            outcomes = await self._store(fills, 0)
         except (Unavailable, DeadlineExceeded, Overloaded) as error:
-            _log.debug("loaded %d values that are not cached yet: %s", len(requests), error)
-            self._keep(self._send_later(requests))
+            _log.debug("loaded %d values that are not cached yet: %s", len(fills), error)
+            self._keep(self._store_later(fills))
         except CacheServiceError as error:
-            await asyncio.gather(*(self._not_filled(request, error) for request in requests))
+            await asyncio.gather(*(self._abandon(fill, error) for fill in fills))
         else:
-            outdated = set()
-            for (load, _), response in zip(loaded, responses, strict=True):
-                load.is_cached = response.outcome == pb.SET_OUTCOME_STORED
-                if response.reason == pb.NOT_STORED_REASON_LEASE_VOID:
+            for (load, _), outcome in zip(loaded, outcomes, strict=True):
+                load.is_cached = outcome is FillOutcome.STORED
+                if outcome is FillOutcome.OUTDATED:
                     outdated.add(load.key)
-            return outdated
-        return set()
+        return outdated
 
-    async def _send_later(self, requests: Sequence[pb.SetRequest]) -> None:
-        if error := await self._again(partial(self._send, requests)):
-            await asyncio.gather(*(self._not_filled(request, error) for request in requests))
+    async def _store_later(self, fills: Sequence[Fill]) -> None:
+        if error := await self._again(partial(self._store, fills)):
+            await asyncio.gather(*(self._abandon(fill, error) for fill in fills))
 
-    async def _send(self, requests: Sequence[pb.SetRequest], longer: float = 0) -> list[pb.SetResponse]:
-        """Stores the values and returns a response for each.
+    async def _store(self, fills: Sequence[Fill], longer: float) -> Sequence[FillOutcome | CacheServiceError]:
+        outcomes = await self._backend.store(fills, longer)
+        for fill, outcome in zip(fills, outcomes, strict=True):
+            if isinstance(outcome, CacheServiceError):
+                await self._abandon(fill, outcome)
+        return outcomes
 
-        If a value was stored but the answer was lost, the second attempt is rejected, which does no harm.
-        """
-        first = requests[0]
-        if len(requests) == 1:
-            operation = pb.KeyOperation(set=first)
-            answers = [await self._execute(OperationBatch, first.key, operation, len(first.value), longer)]
-        else:
-            request = pb.BatchSetRequest(requests=requests)
-            batch = await self._call_owner(
-                lambda node, timeout: node.cache.BatchSet(request, timeout=timeout), first.key, True, longer
-            )
-            answers = [result.response for result in batch.results]
-            for each, result in zip(requests, batch.results, strict=True):
-                if result.HasField("error"):
-                    await self._not_filled(each, from_status(result.error))
-        return answers
-
-    async def _not_filled(self, request: pb.SetRequest, error: CacheServiceError) -> None:
-        _log.warning("loaded %s, but could not cache it: %s", format_key(request.key), error)
-        await self.release(request.key, request.lease_token)
-
-
-def _fill_request(load: Load, value: bytes | None, terms: CachingOptions) -> pb.SetRequest:
-    if value is None:
-        return pb.SetRequest(
-            key=load.key,
-            lease_token=load.token,
-            absent=True,
-            ttl_seconds=terms.absent_ttl_ms / 1_000,
-            tags=terms.tags,
-        )
-    return pb.SetRequest(
-        key=load.key,
-        value=value,
-        ttl_seconds=terms.ttl_ms / 1_000,
-        stale_seconds=terms.stale_ms / 1_000,
-        stale_if_error_seconds=terms.stale_if_error_ms / 1_000,
-        load_seconds=load.seconds(),
-        tags=terms.tags,
-        lease_token=load.token,
-    )
+    async def _abandon(self, fill: Fill, error: CacheServiceError) -> None:
+        _log.warning("loaded %s, but could not cache it: %s", format_key(fill.key), error)
+        await self.release(fill.key, fill.token)
 
 
 def described(error: BaseException) -> str:

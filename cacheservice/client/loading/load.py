@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from weakref import ref
 
-from cacheservice.client.batching.reads import LeasedRead
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.errors import LoadFailed
 
 SHORT_PAUSE_MS = 250

@@ -6,15 +6,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import iscoroutinefunction
 from typing import Any, Final
 
-from cacheservice.client.batching.reads import LeasedRead
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.load import Acquired, CachingOptions, Load, heard, is_cancelled, within
 from cacheservice.client.loading.single_flight import SingleFlight
-from cacheservice.client.loading.unsaved import UnsavedValues, merged
-from cacheservice.client.loading.write_behind import WriteBehind
+from cacheservice.client.loading.write_behind import UnsavedValues, WriteBehind, merged
 from cacheservice.client.values.arguments import (
     Duration,
     WrongFunction,
@@ -115,6 +114,7 @@ class ReadThrough:
         unsaved: UnsavedValues[WriteBehind] | None = None,
     ) -> None:
         self._loads = loads
+        self._telemetry = loads.telemetry
         self._remove_unreadable = remove_unreadable
         self._values = values
         self._refreshing: set[asyncio.Task[Any]] = set()
@@ -131,25 +131,34 @@ class ReadThrough:
         Calls `loader` once with all keys that are to be loaded here, and waits up to `wait` seconds for those
         that others are loading. Calls it again only for keys that the others failed to load.
         """
-        return await self._get(await self.begin(keys), loader, terms, wait)
+        return await self._get(await self.begin(keys), partial(self._call_loader, loader), terms, wait)
 
     async def get_one(
         self, key: str, loader: Callable[[], Awaitable[Any]], terms: CachingOptions, wait: float | None
     ) -> Any:
         """Like `get`, for a single key."""
-        acquired = await self._loads.acquire_one(key)
-        if isinstance(acquired, LeasedRead):
-            value = None if acquired.value is None else self._values.read(key, acquired.value, _UNREADABLE)
-            if value is not _UNREADABLE:
-                return value
-            begun = await self._replaced(LoadPlan({}, [], [], [], [], [key]))
-        else:
-            begun = await self._begun(acquired)
+        with self._telemetry.load_span("get_or_load"):
+            acquired = await self._loads.acquire_one(key)
+            if isinstance(acquired, LeasedRead):
+                value = (
+                    None if acquired.value is None else self._values.read(key, acquired.value, _UNREADABLE)
+                )
+                if value is not _UNREADABLE:
+                    return value
+                begun = await self._replaced(LoadPlan({}, [], [], [], [], [key]))
+            else:
+                begun = await self._begun(acquired)
 
-        async def load(_: list[str]) -> dict[str, Any]:
-            return {key: await loader()}
+            async def load(_: list[str]) -> dict[str, Any]:
+                return {key: await self._call_loader(loader)}
 
-        return (await self._get(begun, load, terms, wait))[key]
+            return (await self._get(begun, load, terms, wait))[key]
+
+    async def _call_loader(self, loader: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+        with self._telemetry.time_loader() as timer:
+            value = await called(loader, *arguments)
+            timer.is_absent = value is None
+        return value
 
     async def _get(
         self, begun: LoadPlan, loader: ManyLoader, terms: CachingOptions, wait: float | None
@@ -188,9 +197,9 @@ class ReadThrough:
         except GeneratorExit:
             raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            await asyncio.shield(self._keep(self._ending_writes, self.abort_write(load, key, remove)))
+            await shield_quietly(self._keep(self._ending_writes, self.abort_write(load, key, remove)))
             raise
-        await asyncio.shield(self._keep(self._ending_writes, self.end_write(load, key, value, terms, remove)))
+        await shield_quietly(self._keep(self._ending_writes, self.end_write(load, key, value, terms, remove)))
 
     async def begin(self, keys: list[str]) -> LoadPlan:
         return await self._begun(await self._loads.acquire(keys))
@@ -415,7 +424,7 @@ class ReadThrough:
         unsaved, keys = self._unsaved.split([load.key for load in loads])
         try:
             with within(loads):
-                values = merged(await called(loader, keys) if keys else {}, unsaved)
+                values = merged(await loader(keys) if keys else {}, unsaved)
         except Exception as error:
             fallback = await self.give_up(loads, error)
             if fallback is None:

@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-from cacheservice.client.batching.reads import LeasedRead
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.cluster.channel import Backoff
+from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
-from cacheservice.client.loading.last_errors import LastErrors
-from cacheservice.client.loading.leases import CallOwner, Execute, LeaseKeeper
+from cacheservice.client.loading.leases import LeaseKeeper, described
 from cacheservice.client.loading.load import (
     Acquired,
     CachingOptions,
@@ -32,10 +32,12 @@ from cacheservice.client.loading.load import (
     raisable,
     short_pause,
 )
+from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.error_copies import copy_error, detached
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
+    LoadFailed,
     Overloaded,
     RecursiveLoad,
     ResourceExhausted,
@@ -82,26 +84,13 @@ class _Wait:
     """What the nodes have said last."""
 
 
-ReadLeased = Callable[[str], Awaitable[LeasedRead]]
-"""Reads a key, and takes its lease if its value has to be loaded."""
-ReadManyLeased = Callable[[list[str]], Awaitable[dict[str, LeasedRead]]]
-"""Like ReadLeased, for several distinct keys."""
-
-
 class SingleFlight:
     """The loads of one client, in one event loop. Each key has at most one load at a time in this process."""
 
-    def __init__(
-        self,
-        read_leased: ReadLeased,
-        read_many_leased: ReadManyLeased,
-        call_owner: CallOwner,
-        execute: Execute,
-    ) -> None:
-        self._read_leased = read_leased
-        self._read_many_leased = read_many_leased
-        self._call_owner = call_owner
-        self._leases = LeaseKeeper(call_owner, execute)
+    def __init__(self, backend: ValueBackend, telemetry: ClientTelemetry) -> None:
+        self.telemetry = telemetry
+        self._backend = backend
+        self._leases = LeaseKeeper(backend)
         self.give_back = self._leases.give_back
         self._circuit = CacheBreaker()
         self.in_flight: WeakValueDictionary[str, Load] = WeakValueDictionary()
@@ -117,13 +106,13 @@ class SingleFlight:
         While no node answers, values are loaded without leases, once in this process. Raises RecursiveLoad if
         this is called from the loader of one of the keys.
         """
-        reads = await self.ask(self._read_many_leased, keys, keys)
+        reads = await self.ask(self._backend.read_many, keys, keys)
         if reads is None:
-            return self._unanswered(keys)
+            return self._count(self._unanswered(keys))
         pauses = {key: pause for key, found in reads.items() if (pause := short_pause(found))}
         if pauses:
             await asyncio.sleep(max(pauses.values()))
-            again = await self.ask(self._read_many_leased, list(pauses), pauses)
+            again = await self.ask(self._backend.read_many, list(pauses), pauses)
             reads |= again or {}
         acquired = self._sorted(reads)
         if len(reads) < len(keys):
@@ -131,17 +120,37 @@ class SingleFlight:
             left = self._unanswered([key for key in keys if key not in reads])
             acquired.loads += left.loads
             acquired.awaited += left.awaited
-        return acquired
+        return self._count(acquired)
 
     async def acquire_one(self, key: str) -> LeasedRead | Acquired:
         """Like `acquire`, for a single key. Returns only the entry if nothing has to be loaded or awaited."""
-        found = await self.ask(self._read_leased, key, (key,))
+        found: LeasedRead | None = await self.ask(self._backend.read, key, (key,))
         if found is not None and (pause := short_pause(found)):
             await asyncio.sleep(pause)
-            found = await self.ask(self._read_leased, key, (key,))
+            found = await self.ask(self._backend.read, key, (key,))
         if found is None:
-            return self._unanswered([key])
-        return found if found.is_answer and not found.token else self._sorted({key: found})
+            return self._count(self._unanswered([key]))
+        if found.token or not found.is_answer:
+            return self._count(self._sorted({key: found}))
+        if self.telemetry.is_enabled:
+            self.telemetry.count_read_through({"absent" if found.value is None else "hit": 1})
+        return found
+
+    def _count(self, acquired: Acquired) -> Acquired:
+        """Reports the keys' outcomes to telemetry, and returns its argument."""
+        if self.telemetry.is_enabled:
+            absent = sum(value is None for value in acquired.found.values())
+            refreshes = sum(load.current is not None for load in acquired.loads)
+            counts = {
+                "hit": len(acquired.found) - absent,
+                "absent": absent,
+                "refresh": refreshes,
+                "load": len(acquired.loads) - refreshes,
+                "wait": len(acquired.awaited),
+                "failed": len(acquired.failed),
+            }
+            self.telemetry.count_read_through(counts)
+        return acquired
 
     async def ask(self, read: Callable[[T], Awaitable[Any]], what: T, keys: Iterable[str]) -> Any:
         """Returns what the nodes answer to `read(what)`, perhaps for some keys only.
@@ -453,16 +462,12 @@ class SingleFlight:
             del self._waits[key]
 
     async def _read_waiting(self, key: str, seconds: float) -> LeasedRead:
-        request = pb.GetRequest(key=key, lease=pb.LeaseOptions(wait_ms=max(1, round(seconds * 1_000))))
         try:
-            response = await self._call_owner(
-                lambda node, timeout: node.cache.Get(request, timeout=timeout), key, True, seconds
-            )
+            found = await self._backend.wait(key, seconds)
         except (Overloaded, DeadlineExceeded) as error:
             if time.monotonic() >= self._limited_until:
                 raise
             return LeasedRead(None, False, failure=pb.LoadFailure(error=error.message, may_wait=True))
-        found = LeasedRead.of(response)
         self._note_limit(found)
         return found
 
@@ -488,3 +493,35 @@ def _refuse(keys: Iterable[str]) -> None:
             " from it, and would wait for ever; `get` reads what is cached without loading",
             key=key,
         )
+
+
+MAX_ERRORS = 1_000
+"""Maximum number of keys whose last error is remembered."""
+
+
+class LastErrors:
+    """The last error of each key's loader, up to MAX_ERRORS."""
+
+    def __init__(self) -> None:
+        self._errors: dict[str, BaseException] = {}
+
+    def forget(self, key: str) -> None:
+        self._errors.pop(key, None)
+
+    def remember(self, key: str, error: BaseException | None) -> None:
+        self.forget(key)
+        if error is not None:
+            self._errors[key] = error
+        if len(self._errors) > MAX_ERRORS:
+            del self._errors[next(iter(self._errors))]
+
+    def failed(self, key: str, failure: pb.LoadFailure) -> LoadFailed:
+        """Returns the error, whose cause is the loader's own one if it was raised in this process."""
+        failed = LoadFailed(
+            f"{format_key(key)} could not be loaded: {failure.error}",
+            retry_after_ms=str(failure.retry_after_ms),
+        )
+        error = self._errors.get(key)
+        if error is not None and described(error) == failure.error:
+            failed.__cause__ = detached(error)
+        return failed

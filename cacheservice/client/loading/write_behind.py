@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager
 from itertools import chain, islice
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from weakref import ref
 
 from cacheservice.client.loading.load import is_cancelled
 from cacheservice.client.values.arguments import Duration, WrongFunction, called, checked_int64, checked_wait
@@ -289,3 +290,39 @@ class WriteBehind:
             finally:
                 self._unverified = versions | self._unverified
         return True
+
+
+class WriteQueue(Protocol):
+    def unsaved(self, keys: Iterable[str]) -> dict[str, Any]: ...
+
+
+Queue = TypeVar("Queue", bound=WriteQueue)
+
+
+class UnsavedValues(Generic[Queue]):
+    """The write-behind queues of one client. Any thread may use this."""
+
+    def __init__(self) -> None:
+        self._queues: list[ref[Queue]] = []
+
+    def add(self, queue: Queue) -> Queue:
+        self._queues.append(ref(queue, self._queues.remove))
+        return queue
+
+    def queues(self) -> list[Queue]:
+        return [queue for reference in self._queues.copy() if (queue := reference()) is not None]
+
+    def queues_with(self, key: str) -> list[Queue]:
+        return [queue for queue in self.queues() if queue.unsaved((key,))]
+
+    def split(self, keys: list[str]) -> tuple[dict[str, Any], list[str]]:
+        """Returns the unsaved values of the keys, and the other keys, which have to be loaded."""
+        unsaved: dict[str, Any] = {}
+        for queue in self.queues():
+            unsaved |= queue.unsaved(keys)
+        return unsaved, [key for key in keys if key not in unsaved]
+
+
+def merged(loaded: Mapping[str, Any], unsaved: dict[str, Any]) -> Mapping[str, Any]:
+    """Adds the unsaved values to a loader's result, unless that is no mapping and has to be refused."""
+    return {**loaded, **unsaved} if unsaved and isinstance(loaded, Mapping) else loaded

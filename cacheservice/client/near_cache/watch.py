@@ -10,7 +10,7 @@ from functools import partial
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.client.near_cache.copies import Copies
+from cacheservice.client.near_cache.store import Copies
 from cacheservice.errors import Unavailable
 from cacheservice.remote_clock import RemoteClock
 from cacheservice.rpc.http2.calls import CallFailed

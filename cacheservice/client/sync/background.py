@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
-from cacheservice.client.sync.lone_reads import LoneReads
+from cacheservice.client.sync.direct_reads import LoneReads
 from cacheservice.greenlets import Gate, GreenletGate, RealThread, is_patched, refuse_eventlet
 
 try:

@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
+import builtins
 import logging
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 from weakref import finalize
 
 from cacheservice.certificates import Tls
-from cacheservice.client.client import Client
-from cacheservice.client.connection import ReadPreference, Routing
+from cacheservice.client.client import AT_A_TIME, Client, ReadPreference, Routing, parts
+from cacheservice.client.collections.collection import Member
+from cacheservice.client.collections.hash import Hash
+from cacheservice.client.collections.list import ValueList
+from cacheservice.client.collections.set import UnsortedSet
+from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.loading.decorator import Arguments, Cached, cached
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.read_through import ReadThrough, loaded_on
-from cacheservice.client.loading.unsaved import UnsavedValues, merged
 from cacheservice.client.loading.warming import Warming
-from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess
-from cacheservice.client.many import AT_A_TIME, parts
-from cacheservice.client.near_cache.copies import NearCache, kept_prefixes
+from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
+from cacheservice.client.near_cache.store import NearCache, kept_prefixes
 from cacheservice.client.scan import SyncScan
 from cacheservice.client.sync import forking
 from cacheservice.client.sync import read_through as sync_read_through
 from cacheservice.client.sync.background import AwaitedCall, Background, Interrupted, ThreadCall
-from cacheservice.client.sync.collections import SyncTypedKeys
+from cacheservice.client.sync.collections import (
+    BlockingCalls,
+    SyncHash,
+    SyncSortedSet,
+    SyncUnsortedSet,
+    SyncValueList,
+)
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
+from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
     WrongFunction,
@@ -41,7 +51,7 @@ from cacheservice.client.values.keys import checked_key, checked_keys, distinct
 from cacheservice.client.values.results import Invalidated, Lookup, SetResult, Warmed
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded
-from cacheservice.otel import Telemetry, sdk
+from cacheservice.otel import sdk
 
 Default = TypeVar("Default")
 T = TypeVar("T")
@@ -49,7 +59,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
-class SyncClient(SyncTypedKeys[Value]):
+class SyncClient(Generic[Value]):
     """Blocking client of a cache cluster. It has the options and methods of Client, without await.
 
         with SyncClient("localhost:7700") as cache:
@@ -78,7 +88,6 @@ class SyncClient(SyncTypedKeys[Value]):
         telemetry: bool = True,
         tls: Tls | None = None,
     ) -> None:
-        self._kind = type(self)
         self._new_client = partial(
             Client,
             targets,
@@ -101,13 +110,18 @@ class SyncClient(SyncTypedKeys[Value]):
         self._background: Background | None = None
         self._finalizer: finalize[..., SyncClient[Value]] | None = None
         """Ends the background thread if nobody refers to this client any more."""
+        self._telemetry = ClientTelemetry(self.target)
+        """Records calls that run a loader or writer in the calling thread.
+
+        The async client records the rest.
+        """
         if telemetry:
-            sdk.observe(self, _observe)
+            sdk.observe(self, lambda client, instruments: client._telemetry.enable(instruments))
 
     def __reduce__(self) -> tuple[Callable[[], SyncClient[Value]], tuple[()]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
         made = self._new_client
-        return partial(self._kind, *made.args, **made.keywords), ()
+        return partial(type(self), *made.args, **made.keywords), ()
 
     def __enter__(self) -> SyncClient[Value]:
         return self
@@ -264,7 +278,7 @@ class SyncClient(SyncTypedKeys[Value]):
     def get_or_load_many(
         self,
         keys: Iterable[str],
-        loader: Callable[[list[str]], Mapping[str, Value]],
+        loader: Callable[[builtins.list[str]], Mapping[str, Value]],
         *,
         ttl: Duration = 0,
         stale: Duration = 0,
@@ -275,12 +289,15 @@ class SyncClient(SyncTypedKeys[Value]):
         wait: Duration = None,
     ) -> dict[str, Value]:
         """Like `get_or_load` for several keys. Calls `loader` once, with all keys that it has to load."""
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
-        load = partial(self._load_saved, partial(called_here, loader))
-        found: dict[str, Any] = {}
-        for part in parts(checked_keys(keys), AT_A_TIME):
-            found |= sync_read_through.get(self._step, part, load, terms, checked_wait(wait))
-        return {key: value for key, value in found.items() if value is not None}
+        with self._telemetry.load_span("get_or_load_many") as span:
+            terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+            load = partial(self._load_saved, partial(self._call_loader, loader))
+            found: dict[str, Any] = {}
+            wanted = checked_keys(keys)
+            span.set_key_count(len(wanted))
+            for part in parts(wanted, AT_A_TIME):
+                found |= sync_read_through.get(self._step, part, load, terms, checked_wait(wait))
+            return {key: value for key, value in found.items() if value is not None}
 
     def warm(
         self,
@@ -356,17 +373,18 @@ class SyncClient(SyncTypedKeys[Value]):
         tags: Iterable[str] = (),
     ) -> None:
         """Calls `writer` in this thread to store the value in the origin, then caches it (write-through)."""
-        terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
-        key = checked_key(key)
-        for queue in self._unsaved.queues_with(key):
-            queue.flush()  # Its older value must not reach the origin after this one.
-        load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
-        try:
-            called_here(writer, key, value)
-        except BaseException:
-            self._run(lambda cache: cache.read_through.abort_write(load, key, cache.delete))
-            raise
-        self._run(lambda cache: cache.read_through.end_write(load, key, value, terms, cache.delete))
+        with self._telemetry.parent_span("write_through"):
+            terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
+            key = checked_key(key)
+            for queue in self._unsaved.queues_with(key):
+                queue.flush()  # Its older value must not reach the origin after this one.
+            load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
+            try:
+                called_here(writer, key, value)
+            except BaseException:
+                self._run(lambda cache: cache.read_through.abort_write(load, key, cache.delete))
+                raise
+            self._run(lambda cache: cache.read_through.end_write(load, key, value, terms, cache.delete))
 
     def write_behind(
         self,
@@ -415,6 +433,22 @@ class SyncClient(SyncTypedKeys[Value]):
             lambda request: self._run(lambda cache: cache.scan_page(request)), prefix, values, self._values
         )
 
+    def sorted_set(self, key: str, member: type[Member] = str) -> SyncSortedSet[Member, Value]:  # type: ignore[assignment]
+        """The sorted set under this key: members in the order of their scores."""
+        return SyncSortedSet(SortedSet(BlockingCalls(self), key, member))
+
+    def hash(self, key: str) -> SyncHash[Value]:
+        """The hash under this key: fields with names and values."""
+        return SyncHash(Hash(BlockingCalls(self), key))
+
+    def list(self, key: str) -> SyncValueList[Value]:
+        """The list under this key."""
+        return SyncValueList(ValueList(BlockingCalls(self), key))
+
+    def unsorted_set(self, key: str, member: type[Member] = str) -> SyncUnsortedSet[Member, Value]:  # type: ignore[assignment]
+        """The set under this key; `set` writes a plain value."""
+        return SyncUnsortedSet(UnsortedSet(BlockingCalls(self), key, member))
+
     def publish(self, topic: str, value: Value) -> int:
         """Sends a message to all that have subscribed to the topic. Returns how many these are."""
         return self._run(lambda cache: cache.publish(topic, value))
@@ -449,11 +483,18 @@ class SyncClient(SyncTypedKeys[Value]):
                 continue
 
     def _loaded(self, key: str, call: Callable[[], Any], terms: CachingOptions, wait: float | None) -> Any:
-        load = partial(self._load_saved, lambda _: {key: call()})
-        return sync_read_through.get(self._step, [key], load, terms, wait)[key]
+        with self._telemetry.load_span("get_or_load"):
+            load = partial(self._load_saved, lambda _: {key: self._call_loader(call)})
+            return sync_read_through.get(self._step, [key], load, terms, wait)[key]
+
+    def _call_loader(self, loader: Callable[..., Any], *arguments: Any) -> Any:
+        with self._telemetry.time_loader() as timer:
+            value = called_here(loader, *arguments)
+            timer.is_absent = value is None
+        return value
 
     def _load_saved(
-        self, loader: Callable[[list[str]], Mapping[str, Any]], keys: list[str]
+        self, loader: Callable[[builtins.list[str]], Mapping[str, Any]], keys: builtins.list[str]
     ) -> Mapping[str, Any]:
         """Calls the loader, except for keys whose newest values are still in a write-behind queue."""
         unsaved, others = self._unsaved.split(keys)
@@ -493,10 +534,3 @@ class SyncClient(SyncTypedKeys[Value]):
                 self._finalizer = finalize(self, background.stop_soon)
                 self._finalizer.atexit = False
             return background
-
-
-def _observe(client: Any, telemetry: Telemetry) -> None:
-    """Imports what this needs only then, because observed clients are a subclass of SyncClient."""
-    from cacheservice.client.sync.instrument import observe_sync
-
-    observe_sync(client, telemetry)

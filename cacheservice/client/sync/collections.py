@@ -7,20 +7,25 @@ event loop in the background.
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
 from collections import abc
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar, Unpack
+from typing import Any, Generic, Protocol, TypeVar, Unpack
 
 from cacheservice.client.client import Client
-from cacheservice.client.collections.calls import Pop
-from cacheservice.client.collections.collection import LoadOptions, WriteOptions
+from cacheservice.client.collections.collection import (
+    CollectionWrite,
+    Incremented,
+    LoadOptions,
+    Member,
+    MembersWrite,
+    Pop,
+    Popped,
+    WriteOptions,
+)
 from cacheservice.client.collections.hash import Hash
-from cacheservice.client.collections.members import Member
-from cacheservice.client.collections.results import CollectionWrite, Incremented, MembersWrite, Popped
+from cacheservice.client.collections.list import ValueList
+from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import OnlyIf, SortedSet
-from cacheservice.client.collections.unsorted_set import UnsortedSet
-from cacheservice.client.collections.value_list import ValueList
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.read_through import ReadThrough
 from cacheservice.client.sync import read_through
@@ -31,32 +36,14 @@ from cacheservice.client.values.values import Values
 T = TypeVar("T")
 
 
-class SyncTypedKeys(ABC, Generic[Value]):
-    """The methods of a SyncClient that take a key for a collection. They are those of TypedKeys."""
+class BlockingClient(Protocol[Value]):
+    """The part of SyncClient that its collections use."""
 
     _values: Values[Value]
     _kept_prefixes: tuple[str, ...]
 
-    def sorted_set(self, key: str, member: type[Member] = str) -> SyncSortedSet[Member, Value]:  # type: ignore[assignment]
-        """The sorted set under this key: members in the order of their scores."""
-        return SyncSortedSet(SortedSet(BlockingCalls(self), key, member))
-
-    def hash(self, key: str) -> SyncHash[Value]:
-        """The hash under this key: fields with names and values."""
-        return SyncHash(Hash(BlockingCalls(self), key))
-
-    def list(self, key: str) -> SyncValueList[Value]:
-        """The list under this key."""
-        return SyncValueList(ValueList(BlockingCalls(self), key))
-
-    def unsorted_set(self, key: str, member: type[Member] = str) -> SyncUnsortedSet[Member, Value]:  # type: ignore[assignment]
-        """The set under this key; `set` writes a plain value."""
-        return SyncUnsortedSet(UnsortedSet(BlockingCalls(self), key, member))
-
-    @abstractmethod
     def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
 
-    @abstractmethod
     def _run(
         self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False
     ) -> T: ...
@@ -65,7 +52,7 @@ class SyncTypedKeys(ABC, Generic[Value]):
 class BlockingCalls(Generic[Value]):
     """The CollectionCalls of a SyncClient. Its coroutines block the thread instead of waiting."""
 
-    def __init__(self, client: SyncTypedKeys[Value]) -> None:
+    def __init__(self, client: BlockingClient[Value]) -> None:
         self._client = client
         self._values = client._values
         self._kept_prefixes = client._kept_prefixes

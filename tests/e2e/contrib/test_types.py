@@ -15,15 +15,14 @@ pytest.importorskip("fastapi")
 
 from cacheservice import Client, SyncClient
 from cacheservice.client import Hash, SortedSet, UnsortedSet, ValueList
-from cacheservice.client.collections.typed_keys import TypedKeys
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.dogpile import CacheServiceBackend
 from cacheservice.contrib.fastapi import ResponseCache
 
 PROGRAM = Path(__file__).parent / "typed_program.py"
-COLLECTIONS = (TypedKeys, SortedSet, Hash, ValueList, UnsortedSet)
+COLLECTIONS = (SortedSet, Hash, ValueList, UnsortedSet)
 """Those for threads have the same methods."""
-INTERNAL = {"scan_page", "deserializer", "validate_key"}
+INTERNAL = {"scan_page", "placement", "reads_plainly", "subscribable", "deserializer", "validate_key"}
 """What only our own code calls, or that of a framework."""
 
 

@@ -70,6 +70,7 @@ async def with_asyncio() -> None:
         async for entry in cache.scan("a:", values=True):
             assert_type(entry.value, bytes | None)
         assert_type(cache.undecodable_values, int)
+        assert_type(cache.timeout, float)
         assert_type(await cache.publish("prices", b"17"), int)
         async with cache.subscribe("prices") as messages:
             assert_type(await anext(messages), TopicMessage[bytes] | TopicGap)

@@ -6,9 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from cacheservice.client.batching.batch import Batch
+from cacheservice.client.batching.batch import Batch, LeasedReadBatch
 from cacheservice.client.batching.batcher import Batcher
-from cacheservice.client.batching.reads import LeasedReadBatch
 from cacheservice.v1 import cache_pb2 as pb
 
 TIMES = (1.0, 0.5)

@@ -14,7 +14,7 @@ import pytest
 
 from cacheservice import Client, NearCache, SyncClient
 from cacheservice.certificates import Tls
-from cacheservice.client.sync.lone_reads import FIRST_READS
+from cacheservice.client.sync.direct_reads import FIRST_READS
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.operations import Delete

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from inspect import getmembers, iscoroutinefunction
 
 import pytest
 from opentelemetry import metrics, trace
@@ -68,6 +69,9 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     ]
     await cache.write_through("a", b"1", write)
     assert application.names()[-2:] == ["delete", "write_through"]
+    await cache.publish("topic", b"1")
+    methods = {name for name, _ in getmembers(Client, iscoroutinefunction) if not name.startswith("_")}
+    assert methods - {*application.names()} == {"close", "scan_page", "warm"}, "a new method needs a span"
     sizes = {span.name: attributes(span).get("cacheservice.keys") for span in application.spans()}
     assert {name: size for name, size in sizes.items() if size is not None} == {
         "get_many": 2,
@@ -91,22 +95,6 @@ async def test_operations_on_collections_are_spans(application: Application, cac
     assert application.names() == ["sorted_set_range", "get", "get_or_load", "list_push"]
     assert parent(spans["get"]) == identity(spans["get_or_load"])
     assert attributes(spans["get_or_load"])["cacheservice.outcome"] == "load"
-
-
-async def test_a_method_that_somebody_adds_is_a_span(
-    application: Application, address: str, stack: AsyncExitStack
-) -> None:
-    class Ours(Client[bytes]):
-        async def take(self, key: str) -> bytes | None:
-            value = await self.get(key)
-            await self.delete(key)
-            return value
-
-    application.set_up()
-    cache = Ours(address, timeout=20)
-    stack.push_async_exit(cache)
-    assert await cache.take("a") is None
-    assert application.names() == ["get", "delete", "take"]
 
 
 async def test_the_callers_span_is_the_parent(application: Application, cache: Client) -> None:

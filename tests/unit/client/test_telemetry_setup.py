@@ -10,7 +10,6 @@ import pytest
 from opentelemetry import trace
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.loading.single_flight import SingleFlight
 from cacheservice.otel import sdk
 from tests.unit.client.application import (
     DEADLINE_SECONDS,
@@ -32,13 +31,13 @@ async def test_an_sdk_that_is_set_up_late_is_noticed(
     plain = await stack.enter_async_context(Client(address, timeout=20, telemetry=False))
     unary = await stack.enter_async_context(Client(address, timeout=20))
     await cache.get("a")
-    assert type(cache) is Client
+    assert not cache._telemetry.is_enabled
     if signal == "traces":
         application.set_up_traces()
     else:
         application.set_up_metrics()
     async with asyncio.timeout(DEADLINE_SECONDS):
-        while type(cache) is Client:
+        while not cache._telemetry.is_enabled:
             await cache.get("a")
     await unary.touch("a", 60)
     await unary.touch("a", 60)
@@ -48,7 +47,8 @@ async def test_an_sdk_that_is_set_up_late_is_noticed(
     await cache.get("a")
     assert application.names()[-1:] == ["get"]
     assert ("get",) in application.counts("db.client.operation.duration", "db.operation.name")
-    assert type(plain) is Client
+    assert not plain._telemetry.is_enabled
+    assert type(cache) is Client
 
 
 @pytest.mark.usefixtures("application")
@@ -57,8 +57,7 @@ async def test_without_an_sdk_a_client_is_as_it_was(address: str, stack: AsyncEx
     await cache.set("a", b"v")
     assert await cache.get("a") == b"v"
     assert sdk.telemetry is None
-    assert type(cache) is Client
-    assert type(cache.loads) is SingleFlight
+    assert not cache._telemetry.is_enabled
 
 
 async def test_one_can_do_without(application: Application, address: str, stack: AsyncExitStack) -> None:
@@ -127,7 +126,7 @@ async def test_an_sdk_that_is_set_up_late_is_noticed_by_threads_too(
             cache.get("a")
             application.set_up()
             deadline = time.monotonic() + DEADLINE_SECONDS
-            while type(cache) is SyncClient and time.monotonic() < deadline:
+            while not cache._telemetry.is_enabled and time.monotonic() < deadline:
                 cache.get("a")
             cache.get_or_load("a", load)
 

@@ -15,16 +15,14 @@ from uuid import UUID
 import pytest
 
 from cacheservice.client import Client, SyncClient
+from cacheservice.client.client import MAX_ON_STREAM
 from cacheservice.client.collections.hash import Hash
+from cacheservice.client.collections.list import ValueList
+from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
-from cacheservice.client.collections.typed_keys import TypedKeys
-from cacheservice.client.collections.unsorted_set import UnsortedSet
-from cacheservice.client.collections.value_list import ValueList
-from cacheservice.client.connection import MAX_ON_STREAM
 from cacheservice.client.sync.collections import (
     SyncHash,
     SyncSortedSet,
-    SyncTypedKeys,
     SyncUnsortedSet,
     SyncValueList,
 )
@@ -420,7 +418,6 @@ async def test_waits_have_a_limit(clients: Clients) -> None:
         (Hash, SyncHash),
         (ValueList, SyncValueList),
         (UnsortedSet, SyncUnsortedSet),
-        (TypedKeys, SyncTypedKeys),
     ],
 )
 def test_both_clients_have_the_same_methods(asynchronous: type[Any], blocking: type[Any]) -> None:
@@ -433,10 +430,16 @@ def test_both_clients_have_the_same_methods(asynchronous: type[Any], blocking: t
                 (each.name, each.kind, each.default) for each in inspect.signature(method).parameters.values()
             ]
             for name, method in own.items()
-            if not (name.startswith("_") or getattr(method, "__isabstractmethod__", False))
+            if not name.startswith("_")
         }
 
     assert methods(asynchronous) == methods(blocking)
+
+
+@pytest.mark.parametrize("name", ["sorted_set", "hash", "list", "unsorted_set"])
+def test_both_clients_create_collections_from_the_same_parameters(name: str) -> None:
+    asynchronous, blocking = (inspect.signature(getattr(kind, name)) for kind in (Client, SyncClient))
+    assert asynchronous.parameters == blocking.parameters
 
 
 async def test_a_range_without_a_count_is_complete(make: Callable[..., Any], clients: Clients) -> None:

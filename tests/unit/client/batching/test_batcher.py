@@ -10,16 +10,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.client.batching.batch import Batch, DeleteBatch, HotReadBatch, ReadBatch, WriteBatch
-from cacheservice.client.batching.batcher import LEAST_KEYS, Batcher
-from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
-from cacheservice.client.batching.operations import LookupBatch, NonIdempotentBatch, OperationBatch
-from cacheservice.client.batching.reads import (
+from cacheservice.client.batching.batch import (
+    Batch,
+    DeleteBatch,
+    HotReadBatch,
     LeasedCopyBatch,
     LeasedRead,
     LeasedReadBatch,
+    LookupBatch,
+    NonIdempotentBatch,
+    OperationBatch,
+    ReadBatch,
     VersionedReadBatch,
+    WriteBatch,
 )
+from cacheservice.client.batching.batcher import LEAST_KEYS, Batcher
+from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
 from cacheservice.errors import InvalidArgument, NoOwnerReachable
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.v1 import cache_pb2 as pb

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
-from cacheservice.client.batching.reads import LeasedRead
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading import leases, single_flight
+from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.load import CachingOptions, Load
+from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.errors import Overloaded
 from cacheservice.v1 import cache_pb2 as pb
 from tests.waiting import until
@@ -24,7 +26,7 @@ class BusyNode:
         self.requests: list[Any] = []
 
     async def execute(self, *arguments: Any) -> Any:
-        """See leases.Execute."""
+        """See backend.Execute."""
         _, _, operation, _, longer = arguments
         if not longer:
             raise Overloaded("busy")
@@ -49,7 +51,7 @@ def _are_quick(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_loaded_value_is_stored_once_the_node_has_time() -> None:
     """Otherwise everybody who asks for it waits until the lease expires."""
     node = BusyNode(refusals=2)
-    keeper = leases.LeaseKeeper(never, node.execute)
+    keeper = leases.LeaseKeeper(ValueBackend(never, never, never, node.execute))
     load = Load("a", b"token", None, asyncio.get_running_loop().create_future(), lambda *_: None)
     assert await keeper.fill([(load, b"value")], CachingOptions()) == set()
     await until(lambda: bool(node.requests))
@@ -59,7 +61,7 @@ async def test_a_loaded_value_is_stored_once_the_node_has_time() -> None:
 
 async def test_unwanted_leases_are_released_once_the_node_has_time() -> None:
     node = BusyNode(refusals=2)
-    keeper = leases.LeaseKeeper(never, node.execute)
+    keeper = leases.LeaseKeeper(ValueBackend(never, never, never, node.execute))
     tokens = {f"{number}".encode() for number in range(100)}
     for token in tokens:
         keeper.give_back("a", token)
@@ -80,7 +82,7 @@ async def test_an_error_that_nobody_waits_for_any_more_is_no_defect(caplog: pyte
     async def read(_: str) -> LeasedRead:
         return LeasedRead(None, is_answer=False)
 
-    loads = single_flight.SingleFlight(read, refuse, refuse, refuse)
+    loads = single_flight.SingleFlight(ValueBackend(read, refuse, refuse, refuse), ClientTelemetry(""))
     await loads.acquire_one("a")
     assert await loads._from_elsewhere("a", 0.01) is None
     refused.set()

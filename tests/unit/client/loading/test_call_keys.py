@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.client.loading.call_keys import CallKeys
+from cacheservice.client.loading.decorator import CallKeys
 from cacheservice.client.values.keys import checked_key
 from cacheservice.limits import MAX_KEY_BYTES
 

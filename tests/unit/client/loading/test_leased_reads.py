@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from cacheservice.client.batching.reads import LeasedMultiKeyCaller, LeasedRead, LeasedReadBatch
+from cacheservice.client.batching.batch import LeasedMultiKeyCaller, LeasedRead, LeasedReadBatch
 from cacheservice.errors import Unavailable
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.v1 import cache_pb2 as pb

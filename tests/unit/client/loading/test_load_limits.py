@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 
 from cacheservice.client import SyncClient
-from cacheservice.client.batching.reads import LeasedRead
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading import single_flight
+from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.load import Acquired
+from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.errors import DeadlineExceeded, LoadFailed, Overloaded
 from cacheservice.server.config import NamespaceSettings
 from cacheservice.v1 import cache_pb2 as pb
@@ -93,7 +95,9 @@ async def test_nodes_that_are_busy_with_all_who_wait_are_not_bypassed(
             return answers.pop()
         raise Overloaded("busy")
 
-    loads = single_flight.SingleFlight(read, read, lambda *_: read(None), lambda *_: read(None))
+    loads = single_flight.SingleFlight(
+        ValueBackend(read, read, lambda *_: read(None), lambda *_: read(None)), ClientTelemetry("")
+    )
     for _ in range(2):
         acquired = await loads.acquire_one("a")
         assert isinstance(acquired, Acquired)

@@ -244,13 +244,13 @@ async def test_while_no_node_answers_callers_do_not_wait_for_it_one_by_one(
     cache = await stack.enter_async_context(Client(f"{host}:{port}", timeout=0.05))
     origin = Origin(a=b"1")
     asked: list[str] = []
-    read = cache.loads._read_leased
+    read = cache.loads._backend.read
 
     def counted(key: str) -> Any:
         asked.append(key)
         return read(key)
 
-    cache.loads._read_leased = counted
+    cache.loads._backend.read = counted
     for _ in range(50):
         assert await cache.get_or_load("a", origin.load) == b"1"
     assert len(asked) == circuit_breaker.FAILURES
@@ -267,16 +267,16 @@ async def test_the_cache_is_used_again_once_it_answers(
     monkeypatch.setattr(circuit_breaker, "OPEN_SECONDS", 0.05)
     cache = await connect(address)
     origin = Origin(a=b"1")
-    read = cache.loads._read_leased
+    read = cache.loads._backend.read
 
     async def fails(_: str) -> Any:
         raise Unavailable("no node")
 
-    cache.loads._read_leased = fails
+    cache.loads._backend.read = fails
     for _ in range(5):
         await cache.get_or_load("a", origin.load)
     assert len(origin.calls) == 5
-    cache.loads._read_leased = read
+    cache.loads._backend.read = read
     async with asyncio.timeout(10):
         while await cache.get("a") is None:
             await cache.get_or_load("a", origin.load)

@@ -11,9 +11,8 @@ from typing import Any, Literal
 import pytest
 
 from cacheservice.client import Client, NearCache, Outcome, SyncClient
-from cacheservice.client.batching.batch import ReadBatch
+from cacheservice.client.batching.batch import ReadBatch, VersionedReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller
-from cacheservice.client.batching.reads import VersionedReadBatch
 from cacheservice.client.batching.router import Router
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.app import NodeServer

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, NearCache, SyncClient
-from cacheservice.client.near_cache.collections import read_collection
+from cacheservice.client.near_cache.reads import read_collection
 from cacheservice.errors import WrongKind
 from cacheservice.limits import MAX_MEMBER_BYTES
 from cacheservice.node.operations import CollectionRead

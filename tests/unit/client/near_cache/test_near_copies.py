@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from cacheservice.client import NearCache
-from cacheservice.client.batching.reads import Versioned
-from cacheservice.client.near_cache import copies as module
-from cacheservice.client.near_cache.copies import COPY_BYTES, Copies, Ticket
+from cacheservice.client.batching.batch import Versioned
+from cacheservice.client.near_cache import store as module
+from cacheservice.client.near_cache.store import COPY_BYTES, Copies, Ticket
 from cacheservice.client.near_cache.watch import LIVE_SECONDS, Sources
 from tests.effort import examples
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cachetools import LRUCache
 
-from cacheservice.client.batching.reads import Versioned
+from cacheservice.client.batching.batch import Versioned
 from cacheservice.limits import MAX_KEY_BYTES
 
 MAX_PREFIXES = 100
@@ -87,6 +87,7 @@ class Copies:
     def __init__(self, max_bytes: int, now: Callable[[], float] = time.monotonic) -> None:
         self.live_until = 0.0
         self.ring_epoch = 0
+        self.on_hit: Callable[[], None] | None = None
         self._now = now
         self._max_bytes = max_bytes
         self._copies: LRUCache[str, _Copy] = LRUCache(max_bytes, _size_of)
@@ -110,6 +111,8 @@ class Copies:
             return None
         now = self._now()
         if now < copy.until and now < self.live_until:
+            if self.on_hit is not None and copy.value is not None:
+                self.on_hit()
             return copy.value
         if now >= copy.until:
             del self._copies[key]
@@ -124,7 +127,10 @@ class Copies:
         if now >= copy.until:
             del self._copies[key]
             return None
-        return copy.answers.get(request) if now < self.live_until else None
+        response = copy.answers.get(request) if now < self.live_until else None
+        if self.on_hit is not None and response is not None:
+            self.on_hit()
+        return response
 
     def begin(self) -> Ticket | None:
         """Returns a ticket for `offer`, to be taken before a read is sent; None if nothing is kept now."""

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from cacheservice import Client, JsonCodec, NearCache, SyncClient
-from cacheservice.client.sync import lone_reads
-from cacheservice.client.sync.lone_reads import FIRST_READS, LoneReads
+from cacheservice import JsonCodec, NearCache, SyncClient
+from cacheservice.client.sync import direct_reads as lone_reads
+from cacheservice.client.sync.direct_reads import FIRST_READS, LoneReads
 from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 
@@ -203,7 +203,7 @@ def test_reads_are_left_to_the_client_once_it_records_them(
     """The application may set up telemetry after the client was made."""
     monkeypatch.setattr(lone_reads, "IDLE_SECONDS", 0.05)
     connected(cache)
-    lone(cache)._client.__class__ = type("Observed", (Client,), {})
+    lone(cache)._client._telemetry.is_enabled = True
 
     def is_closed() -> bool:
         cache.get(KEYS[0])

@@ -6,10 +6,17 @@ from collections import abc
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Generic, Unpack
 
-from cacheservice.client.collections.calls import CollectionCalls
-from cacheservice.client.collections.collection import Collection, LoadOptions, WriteOptions, checked_count
-from cacheservice.client.collections.members import Member, Members
-from cacheservice.client.collections.results import MembersWrite, members_write
+from cacheservice.client.collections.collection import (
+    Collection,
+    CollectionCalls,
+    LoadOptions,
+    Member,
+    Members,
+    MembersWrite,
+    WriteOptions,
+    checked_count,
+    members_write,
+)
 from cacheservice.client.values.arguments import checked_not_one
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key

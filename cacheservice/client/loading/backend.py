@@ -1,0 +1,125 @@
+"""The calls to nodes that single-flight loading needs: reading with a lease, and storing under it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+from cacheservice.client.batching.batch import LeasedRead, OperationBatch
+from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.loading.load import CachingOptions
+from cacheservice.errors import CacheServiceError
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import from_status
+
+ReadLeased = Callable[[str], Awaitable[LeasedRead]]
+"""Reads a key, and takes its lease if its value has to be loaded."""
+ReadManyLeased = Callable[[list[str]], Awaitable[dict[str, LeasedRead]]]
+"""Reads distinct keys, and takes the leases of the values that have to be loaded."""
+CallOwner = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float], Awaitable[Any]]
+"""Makes an idempotent call, preferably to a key's primary.
+
+Takes the rpc, the key and extra timeout in seconds.
+"""
+Execute = Callable[[type[OperationBatch], str, pb.KeyOperation, int, float], Awaitable[Any]]
+"""Executes an operation.
+
+Takes batch type, key, operation, value size in bytes and extra timeout in seconds.
+"""
+
+
+class Fill(NamedTuple):
+    """A loader's result, to be stored under the lease `token`."""
+
+    key: str
+    token: bytes
+    data: bytes | None
+    """The encoded result; None if the origin has no such value."""
+    options: CachingOptions
+    load_seconds: float
+
+
+class FillOutcome(Enum):
+    STORED = auto()
+    NOT_STORED = auto()
+    OUTDATED = auto()
+    """Not stored, because the key was written, deleted or invalidated during the load."""
+
+
+class ValueBackend:
+    """Reads and stores plain values for SingleFlight.
+
+    `longer` is in seconds, on top of the client's timeout.
+    """
+
+    def __init__(
+        self, read: ReadLeased, read_many: ReadManyLeased, call_owner: CallOwner, execute: Execute
+    ) -> None:
+        self.read = read
+        self.read_many = read_many
+        self._call_owner = call_owner
+        self._execute = execute
+
+    async def wait(self, key: str, seconds: float) -> LeasedRead:
+        """Reads the key, and lets the node wait up to `seconds` for another caller's load (long polling)."""
+        request = pb.GetRequest(key=key, lease=pb.LeaseOptions(wait_ms=max(1, round(seconds * 1_000))))
+        response = await self._call_owner(
+            lambda node, timeout: node.cache.Get(request, timeout=timeout), key, seconds
+        )
+        return LeasedRead.of(response)
+
+    async def store(self, fills: Sequence[Fill], longer: float) -> Sequence[FillOutcome | CacheServiceError]:
+        """Stores loaded values, and returns the outcome of each. Safe to retry: a lease works only once."""
+        if len(fills) == 1:
+            return [await self._store_one(fills[0], longer)]
+        request = pb.BatchSetRequest(requests=map(_set_request, fills))
+        batch = await self._call_owner(
+            lambda node, timeout: node.cache.BatchSet(request, timeout=timeout), fills[0].key, longer
+        )
+        return [
+            from_status(result.error) if result.HasField("error") else _outcome(result.response)
+            for result in batch.results
+        ]
+
+    async def release(self, key: str, token: bytes, error: str, longer: float) -> LeasedRead | None:
+        """Releases a lease, reporting the loader's `error`. Returns a stale entry if one may be served."""
+        request = pb.ReleaseLeaseRequest(key=key, lease_token=token, error=error)
+        response = await self._execute(OperationBatch, key, pb.KeyOperation(release=request), 0, longer)
+        return LeasedRead.of(response.fallback) if response.HasField("fallback") else None
+
+    async def renew(self, leases: Sequence[tuple[str, bytes]]) -> None:
+        """Renews leases, given as pairs of key and token, in one call."""
+        request = pb.RenewLeasesRequest(
+            leases=[pb.HeldLease(key=key, lease_token=token) for key, token in leases]
+        )
+        await self._call_owner(
+            lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), leases[0][0], 0
+        )
+
+    async def _store_one(self, fill: Fill, longer: float) -> FillOutcome:
+        operation = pb.KeyOperation(set=_set_request(fill))
+        return _outcome(
+            await self._execute(OperationBatch, fill.key, operation, len(fill.data or b""), longer)
+        )
+
+
+def _outcome(response: pb.SetResponse) -> FillOutcome:
+    if response.reason == pb.NOT_STORED_REASON_LEASE_VOID:
+        return FillOutcome.OUTDATED
+    return FillOutcome.STORED if response.outcome == pb.SET_OUTCOME_STORED else FillOutcome.NOT_STORED
+
+
+def _set_request(fill: Fill) -> pb.SetRequest:
+    options = fill.options
+    request = pb.SetRequest(key=fill.key, lease_token=fill.token, tags=options.tags)
+    if fill.data is None:
+        request.absent = True
+        request.ttl_seconds = options.absent_ttl_ms / 1_000
+    else:
+        request.value = fill.data
+        request.ttl_seconds = options.ttl_ms / 1_000
+        request.stale_seconds = options.stale_ms / 1_000
+        request.stale_if_error_seconds = options.stale_if_error_ms / 1_000
+        request.load_seconds = fill.load_seconds
+    return request
