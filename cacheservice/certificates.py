@@ -20,6 +20,7 @@ _log = logging.getLogger(__name__)
 
 MAX_TOKEN_BYTES = 8_192
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]+)-----END")
+_KINDS_OF_NAMES = ("DNS", "URI", "IP Address")
 
 FilePath = str | os.PathLike[str]
 
@@ -63,6 +64,18 @@ def _token_in(field: str, file: BinaryIO) -> str:
         bound = f"1 to {MAX_TOKEN_BYTES} printable ASCII characters"
         raise ValueError(f"{field}: {file.name} must contain {bound}")
     return token
+
+
+def names_in(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
+    """Returns the names in a certificate: its DNS names, addresses and URIs, and its common name as CN=NAME.
+
+    Others, such as mail addresses, may read the same but be checked less strictly by those who sign.
+    """
+    if not certificate:
+        return ()
+    names = [str(name) for kind, name in certificate.get("subjectAltName", ()) if kind in _KINDS_OF_NAMES]
+    subject = dict(part for parts in certificate.get("subject", ()) for part in parts)
+    return (*names, f"CN={subject['commonName']}") if "commonName" in subject else tuple(names)
 
 
 def expiry_of(pem: bytes) -> float:

@@ -1,14 +1,247 @@
-"""Writes protobuf's wire format for columns that are appended to a serialised message.
+"""Reads and writes protobuf's wire format where the library has no API for the job.
 
-Protobuf itself would copy large values several times, and takes longer to create a message than a node takes
-to read a key.
+- Counts the fields of a large request before it is parsed: small fields take many times their encoded size.
+- Parses a request with one large value without copying it. Each copy of 8 MB blocks the event loop for 2 ms.
+- Appends a column of values to a serialised message, and copies each value only once.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError
+
+from cacheservice.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
+
+CHECKED_BYTES: Final = 256 * 1024
+"""Minimum size of messages that are checked. Smaller ones can do no harm."""
+MAX_ELEMENTS: Final = 500_000
+"""Maximum number of fields in a message, including nested ones. The largest valid batch has fewer."""
+ELEMENTS_A_STEP: Final = 10_000
+"""Number of fields that are counted at a time, in about a millisecond."""
+_BYTES_OF_NUMBER: Final = 4
+"""In packed fields, this many bytes count as one field."""
 
 _LENGTH_DELIMITED: Final = 2
+"""Wire type of fields that begin with their length."""
+GROUP: Final = 3
+"""Wire type that begins a nested message in the style of protobuf 2. No message of ours has one."""
+_MAX_BITS: Final = 64
+"""Of a valid number. To read on would take quadratic time."""
+_EXACT_BITS: Final = 49
+_VARINT: Final = 0
+_FIXED64: Final = 1
+_FIXED32: Final = 5
+
+
+class _Fields:
+    """What the fields of a kind of message hold, by their number."""
+
+    def __init__(self) -> None:
+        self.inner: list[_Fields | None] = []
+        """The fields of a nested message, _NUMBERS for packed numbers, and None for all else."""
+
+
+_NUMBERS: Final = _Fields()
+_KNOWN: Final[dict[Any, _Fields]] = {}
+"""By descriptor."""
+
+
+class ElementCount:
+    """Counts the fields of a message with the descriptor `kind`. Malformed ones are left to the parser."""
+
+    def __init__(self, kind: Any, message: bytes) -> None:
+        self._message = message
+        self._elements: i64 = 0
+        self._position: i64 = 0
+        self._end: i64 = len(message)
+        self._fields = _fields(kind)
+        """The end and the fields of the message that the position is in."""
+        self._outer: list[tuple[int, _Fields]] = []
+        """The same of those around it."""
+
+    def step(self) -> bool:
+        """Counts up to ELEMENTS_A_STEP more; returns whether that was all.
+
+        Raises InvalidArgument if the message has more than any valid one.
+        """
+        size: i64 = len(self._message)
+        for _ in range(ELEMENTS_A_STEP):
+            if self._position >= size:
+                break
+            while self._position >= self._end:
+                self._end, self._fields = self._outer.pop()
+            self._count_next()
+        if self._elements > MAX_ELEMENTS:
+            raise InvalidArgument.of("request", f"a message of at most {MAX_ELEMENTS:,} fields", "more")
+        return self._position >= size
+
+    def _count_next(self) -> None:
+        self._elements += 1
+        field_tag, position = read_varint(self._message, self._position)
+        if field_tag & 7 != _LENGTH_DELIMITED:
+            self._position = after_number(self._message, field_tag, position)
+            return
+        length, position = read_varint(self._message, position)
+        inner = self._fields.inner[field_tag >> 3] if field_tag >> 3 < len(self._fields.inner) else None
+        if inner is None or inner is _NUMBERS:
+            self._position = position + length
+            self._elements += 0 if inner is None else length // _BYTES_OF_NUMBER
+            return
+        if position + length < self._end:
+            self._outer.append((self._end, self._fields))
+            self._end = position + length
+        self._position, self._fields = position, inner
+
+
+def after_number(message: bytes, field_tag: i64, position: i64) -> i64:
+    """Returns where the number at the position ends, whose field has this field_tag."""
+    wire_type = field_tag & 7
+    if wire_type == _VARINT:
+        return read_varint(message, position)[1]
+    return position + (8 if wire_type == _FIXED64 else 4 if wire_type == _FIXED32 else 0)
+
+
+def read_varint(message: bytes, position: i64) -> tuple[i64, i64]:
+    """Decodes the number at the position. Returns it with the position after it.
+
+    Of a number that is too large for any field_tag or length, it only tells that much.
+    """
+    size: i64 = len(message)
+    number: i64 = 0
+    shift: i64 = 0
+    byte: i64 = 0x80
+    while byte >= 0x80 and shift < _MAX_BITS:
+        byte = message[position] if position < size else 0
+        position += 1
+        number |= (byte & 0x7F) << (shift if shift < _EXACT_BITS else _EXACT_BITS)
+        shift += 7
+    return number, position
+
+
+def _fields(kind: Any) -> _Fields:
+    fields = _KNOWN.get(kind)
+    if fields is None:
+        # Known before it is complete, because a message may hold others of its kind.
+        fields = _KNOWN[kind] = _Fields()
+        for field in kind.fields:
+            if field.message_type is not None or field.is_packed:
+                fields.inner += [None] * (field.number + 1 - len(fields.inner))
+                fields.inner[field.number] = _NUMBERS if field.is_packed else _fields(field.message_type)
+    return fields
+
+
+VIEW_BYTES: Final = 1024 * 1024
+"""Minimum size of a bytes field that is referenced instead of copied."""
+MAX_FIELDS: Final = 1_000
+"""A message with more is left to the parser, which goes through them much faster."""
+_MAX_PREFIX_BYTES: Final = 6
+"""Of a field's tag and length together. The parser judges longer ones: it allows five bytes for each."""
+
+
+class ViewedMessage:
+    """A parsed message with a field that is a view of the received bytes."""
+
+    def __init__(self, others: Any, field: str, view: memoryview) -> None:
+        """`others` is the message without that field."""
+        self._others = others
+        self._field = field
+        self._view = view
+
+    def __getattr__(self, field: str) -> Any:
+        return self._view if field == self._field else getattr(self._others, field)
+
+
+def parse_large(kind: Any, message: bytes, large_bytes: int = VIEW_BYTES) -> Any:
+    """Parses a message of the class `kind`. If exactly one of its fields is large, that becomes a view.
+
+    Raises DecodeError like the parser of the class.
+    """
+    fields = _fields_of_bytes(kind.DESCRIPTOR)
+    if not fields or len(message) < large_bytes:
+        return kind.FromString(message)
+    found: list[tuple[str, int, int, int]] = []
+    position = seen = 0
+    while position < len(message):
+        start = position
+        seen += 1
+        field_tag, position = read_varint(message, position)
+        if field_tag & 7 == GROUP or seen > MAX_FIELDS:
+            return kind.FromString(message)
+        if field_tag & 7 != _LENGTH_DELIMITED:
+            position = after_number(message, field_tag, position)
+            continue
+        size, position = read_varint(message, position)
+        if (field := fields.get(field_tag >> 3)) is not None:
+            found.append((field, start, position, position + size))
+        position += size
+    large = [row for row in found if row[3] - row[2] >= large_bytes]
+    if len(large) == 1:
+        field, start, first, end = large[0]
+        is_valid = end <= len(message) and first - start <= _MAX_PREFIX_BYTES
+        # The last one counts if there are several.
+        if is_valid and [row[0] for row in found].count(field) == 1:
+            others = kind.FromString(message[:start] + message[end:])
+            return ViewedMessage(others, field, memoryview(message)[first:end])
+    return kind.FromString(message)
+
+
+@cache
+def _fields_of_bytes(kind: Any) -> dict[int, str]:
+    """Returns the names of the fields that hold a single value of bytes, by number."""
+    return {
+        field.number: field.name
+        for field in kind.fields
+        if field.type == FieldDescriptor.TYPE_BYTES and not field.is_repeated
+    }
+
+
+def parsed(parse: Callable[[bytes], Any], message: bytes) -> Any:
+    """Parses the message at once. Raises InvalidArgument if it is malformed or has too many fields."""
+    if len(message) >= CHECKED_BYTES:
+        return LargeRequest(parse, message).parsed()
+    try:
+        return parse(message)
+    except DecodeError as error:
+        raise _malformed(error) from None
+
+
+class LargeRequest:
+    """A message of at least CHECKED_BYTES. The methods raise what `parsed` does.
+
+    The number of fields is checked only if `parse` is the `FromString` of a message class. A single large
+    field of such a message becomes a view.
+    """
+
+    def __init__(self, parse: Callable[[bytes], Any], message: bytes) -> None:
+        self._parse = parse
+        self._message = message
+        self._kind: Any = getattr(parse, "__self__", None)
+        self._count = None if self._kind is None else ElementCount(self._kind.DESCRIPTOR, message)
+
+    def check(self) -> bool:
+        """Goes on checking it for about a millisecond; returns whether it is ready to be parsed."""
+        return self._count is None or self._count.step()
+
+    def parsed(self) -> Any:
+        """Does what is left of the check, and returns the request. Must be called only once."""
+        while not self.check():
+            pass
+        message, self._message, self._count = self._message, b"", None
+        try:
+            return self._parse(message) if self._kind is None else parse_large(self._kind, message)
+        except DecodeError as error:
+            raise _malformed(error) from None
+
+
+def _malformed(error: DecodeError) -> InvalidArgument:
+    return InvalidArgument.of("request", "a message of its type", str(error))
 
 
 def varint(number: int) -> bytes:

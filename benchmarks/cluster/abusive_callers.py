@@ -28,7 +28,7 @@ from cacheservice.rpc.http2.channel import Channel
 from cacheservice.rpc.http2.connect import Connector
 from cacheservice.rpc.http2.connection import MAX_STREAMS
 from cacheservice.rpc.http2.frames import ErrorCode, Flag, FrameKind
-from cacheservice.rpc.http2.headers import block, request_headers
+from cacheservice.rpc.http2.headers import encode_headers, request_headers
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 
@@ -166,7 +166,7 @@ async def calls_without_requests(address: str, until: float) -> Counter[str]:
     """50 connections with 1,000 calls each, which have 15 KB of headers and get no request."""
     seen: Counter[str] = Counter()
     connections = [await Raw.open(address) for _ in range(5 * CHANNELS)]
-    padding = block([("padding", "x" * 15_000)])
+    padding = encode_headers([("padding", "x" * 15_000)])
     for raw in connections * MAX_STREAMS:
         if time.monotonic() < until:
             raw.call("Get", padding)

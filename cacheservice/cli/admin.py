@@ -23,7 +23,7 @@ from cacheservice.cli.output import (
 )
 from cacheservice.cli.tables import print_table
 from cacheservice.client.cluster.placement import is_in_ring, ring_of
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1.admin_pb2 import DrainRequest, DrainResponse, SnapshotRequest
 from cacheservice.v1.cluster_pb2 import Member, MemberState, Topology, WatchTopologyRequest
 from cacheservice.wire import from_call

@@ -18,7 +18,7 @@ from cacheservice.client import Client
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.errors import Unimplemented
-from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
+from cacheservice.rpc.channel import CallFailed, ConnectFailed
 from cacheservice.setting_names import flag_of, variable_of
 from cacheservice.v1 import admin_pb2
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_DEAD, Member, Topology

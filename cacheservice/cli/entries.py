@@ -26,7 +26,7 @@ from cacheservice.cli.output import (
 )
 from cacheservice.client import EntryInfo, Invalidated, Lookup, SetResult
 from cacheservice.errors import InvalidArgument, ResourceExhausted
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1.admin_pb2 import FlushRequest
 from cacheservice.v1.cache_pb2 import Gap, WatchRequest, WatchResponse
 from cacheservice.wire import from_call

@@ -43,7 +43,7 @@ from cacheservice.cli.output import (
 from cacheservice.cli.tables import FoldedTable, console_for_tables, print_table, table_of
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import admin_pb2
 from cacheservice.v1.admin_pb2 import (
     BigKeysRequest,

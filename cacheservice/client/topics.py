@@ -24,7 +24,7 @@ from cacheservice.errors import (
     Unimplemented,
     format_key,
 )
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire import from_call
 

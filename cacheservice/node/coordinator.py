@@ -12,9 +12,10 @@ from functools import partial
 from typing import Any
 
 from cacheservice.errors import AnswerTooLarge, WrongOwner
+from cacheservice.latency import CALL_WAITS, OWNERS, CallWaits
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.deferred import CALL_WAITS, OWNERS, CallWaits, Deferred, MaybeDeferred, T, then
+from cacheservice.node.deferred import Deferred, MaybeDeferred, T, then
 from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.operations import (
     CollectionRead,

@@ -12,9 +12,10 @@ from functools import partial
 
 from cacheservice.clock import Clock
 from cacheservice.errors import AnswerTooLarge, DeadlineExceeded, NoOwnerReachable, WrongOwner, format_key
+from cacheservice.latency import OWNERS, WaitingFor
 from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.deferred import OWNERS, T, WaitingFor
+from cacheservice.node.deferred import T
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, is_idempotent
 from cacheservice.node.primary import Primary

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from cacheservice.clock import Clock
-from cacheservice.node.deferred import LOAD, WaitingFor
+from cacheservice.latency import LOAD, WaitingFor
 from cacheservice.node.operations import Get, GetResult, Result
 from cacheservice.node.shard.response_size import within
 from cacheservice.node.shard.shard import Shard

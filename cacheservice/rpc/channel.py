@@ -1,4 +1,4 @@
-"""Connections to nodes, in plaintext or with TLS, and functions that call the methods of their services."""
+"""The interface for callers: connections to gRPC servers, stubs, and streams. It does not need grpcio."""
 
 from __future__ import annotations
 
@@ -12,9 +12,28 @@ from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from cacheservice.certificates import Certificates
-from cacheservice.rpc.http2.channel import Channel
+from cacheservice.rpc.http2.blocking import BlockingCall
+from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
+from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel
 from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.headers import encode_headers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
+from cacheservice.rpc.http2.protocol import PROBE_SECONDS
+
+__all__ = [
+    "CONNECT_SECONDS",
+    "PROBE_SECONDS",
+    "BlockingCall",
+    "CallFailed",
+    "Channel",
+    "ClientCall",
+    "ConnectFailed",
+    "Connector",
+    "MemoryBudget",
+    "encode_headers",
+    "node_connector",
+    "stub",
+]
 
 
 def node_connector(

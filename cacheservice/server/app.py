@@ -9,18 +9,15 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from importlib.metadata import version
-from typing import Any
-
-from grpc_health.v1 import health_pb2_grpc
 
 from cacheservice.address import is_wildcard, join_address, split_address
+from cacheservice.certificates import names_in
 from cacheservice.clock import SystemClock
 from cacheservice.frontends.grpc.admin import AdminServicer, Drained
 from cacheservice.frontends.grpc.cache import CacheServicer
 from cacheservice.frontends.grpc.cluster import ClusterServicer
 from cacheservice.frontends.grpc.collections import CollectionServicer
-from cacheservice.frontends.grpc.exchange import Exchange, of_caller, requests
-from cacheservice.frontends.grpc.exchange_caller import caller_of
+from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.frontends.grpc.health import Health
 from cacheservice.frontends.grpc.peer import PeerServicer
 from cacheservice.frontends.grpc.pubsub import TopicServicer
@@ -35,16 +32,12 @@ from cacheservice.node.shard.namespaces import JournalMode
 from cacheservice.node.shard.quotas import Quotas
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.snapshot import Snapshots
-from cacheservice.rpc.http2.dispatch import ConnectionLimit
-from cacheservice.rpc.http2.headers import trailers
-from cacheservice.rpc.http2.protocol import names_in
-from cacheservice.rpc.http2.receiver import Receiver
-from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.methods import Methods
-from cacheservice.rpc.requests import Admission
-from cacheservice.rpc.statuses import call_status, too_many_connections
-from cacheservice.rpc.streams import Streams
+from cacheservice.rpc.server import (
+    Method,
+    ServerOptions,
+)
+from cacheservice.server import services
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.other_clusters import only_for
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import PEER_SLACK, Settings
@@ -56,7 +49,7 @@ from cacheservice.server.from_settings import (
     persistence_config,
     store_of,
 )
-from cacheservice.server.listening import bound, own_host
+from cacheservice.server.listening import bind, own_host, rpc_servers
 from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
@@ -71,19 +64,12 @@ from cacheservice.server.process.background import (
 )
 from cacheservice.server.process.memory import NodeBuffers, configure_gc
 from cacheservice.server.readiness import Readiness
-from cacheservice.server.reflection import FIRST, SERVICES, add_reflection
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
-from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.v1.admin_pb2_grpc import add_AdminServiceServicer_to_server
-from cacheservice.v1.cache_pb2_grpc import add_CacheServiceServicer_to_server
-from cacheservice.v1.cluster_pb2_grpc import add_ClusterServiceServicer_to_server
-from cacheservice.v1.collections_pb2_grpc import add_CollectionServiceServicer_to_server
-from cacheservice.v1.peer_pb2_grpc import add_PeerServiceServicer_to_server
-from cacheservice.v1.topics_pb2_grpc import add_TopicServiceServicer_to_server
-from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
 
 _log = logging.getLogger(__name__)
 
+START_SECONDS = 0.5
+"""Time for which calls wait at a starting node. Some proxies use a node as soon as it accepts connections."""
 _REFUSED_PAUSE_SECONDS = 1.0
 _FINISH_SECONDS = 5.0
 """Time that requests in progress get to finish when the node stops."""
@@ -100,37 +86,24 @@ class NodeServer:
         self._siblings = siblings
         self._clock = SystemClock()
         self._health = Health()
-        self._readiness = Readiness(self._health, SERVICES, [self._lacks_entries])
+        self._readiness = Readiness(self._health, services.SERVICES, [self._lacks_entries])
         max_message_bytes = settings.max_message_bytes + PEER_SLACK
         self._certificates = settings.certificates()
         self._buffers = NodeBuffers(settings.buffer_bytes, settings.connection_bytes)
-        tls = None
-        if self._certificates is not None:
-            tls = partial(self._certificates.server_context, CLIENT_CERTIFICATES[settings.tls_client_auth])
         self._access = access_of(settings, self._own_names)
         self._channels = PeerChannels(
             max_message_bytes, self._certificates, self._buffers.of_clients, self._access.is_node
         )
         self._telemetry = NodeTelemetry(settings, self._health, self._access, self._certificates)
-        self._methods, self._health_methods = self._telemetry.methods(FIRST), Methods()
-        limit = ConnectionLimit(
-            settings.connection_limit,
-            tuple(f"/{service}/" for service in FIRST),
-            trailers(call_status(too_many_connections(settings.connection_limit))),
-        )
-        self._server = Server(
-            self._methods.handlers,
+        options = ServerOptions(
             max_message_bytes,
-            tls,
-            self._buffers.of_clients,
-            limit,
-            only_for(settings.cluster_id, self._access.refusal if self._access.is_limited else None),
+            self._certificates,
+            CLIENT_CERTIFICATES[settings.tls_client_auth],
+            only_for(settings.cluster_id, self._access.check_call if self._access.is_limited else None),
+            services.PRIORITY,
         )
-        self._health_server = Server(
-            self._health_methods.handlers, max_message_bytes, buffers=self._buffers.of_clients
-        )
+        self._server, self._health_server = rpc_servers(settings, options, self._buffers.of_clients)
         self._admission = Admission(settings.max_in_flight)
-        self._streams = Streams()
         self._loops: list[asyncio.Task[None]] = []
         self._draining: asyncio.Task[Drained] | None = None
         self._has_served = False
@@ -153,7 +126,7 @@ class NodeServer:
         """
         settings = self._settings
         clock = self._clock
-        address = self._bind()
+        address = await self._bind()
         local = Member(
             settings.node_id,
             address,
@@ -218,10 +191,9 @@ class NodeServer:
             self._settled,
         )
         self._transport.route_by(self._node.ring_epoch())
-        self._add_servicers()
-        self._methods.hold()
-        self._server.start()
-        self._health_server.start()
+        self._server.hold(START_SECONDS)
+        await self._server.start(self._methods())
+        await self._health_server.start(services.service_methods({services.HEALTH: self._health}))
         self._gossip.start()
         await self._telemetry.start(
             self._node,
@@ -270,7 +242,7 @@ class NodeServer:
         await self._gossip.holds_id()
         self._has_served = True
         self._admission.is_open = True
-        self._methods.release()
+        self._server.release()
         await self._gossip.enter()
         self._readiness.serves()
 
@@ -330,17 +302,11 @@ class NodeServer:
             await self.drain(self._settings.drain_seconds)
         finally:
             self._missing_replicas.close()
-            self._streams.close()
             self._watches.close()
             self._topics.close()
             self._cluster.close()
-            await self._server.go_away()
-            await asyncio.gather(
-                self._methods.finish(_FINISH_SECONDS),
-                self._health_methods.finish(0),
-                self._streams.finished(_FINISH_SECONDS),
-            )
-            await asyncio.gather(self._server.close(), self._health_server.close())
+            await self._server.stop(_FINISH_SECONDS)
+            await self._health_server.stop(0)
             for task in self._loops:
                 task.cancel()
             await self._snapshots.close()
@@ -349,24 +315,25 @@ class NodeServer:
             await self._gossip.stop()
             await self._channels.close()
 
-    def _bind(self) -> str:
+    async def _bind(self) -> str:
         settings = self._settings
         try:
-            self.port = bound(self._server, settings.listen)
+            self.port = bind(self._server.bind, settings.listen)
             if settings.health_listen is not None:
-                self.health_port = bound(self._health_server, settings.health_listen)
+                self.health_port = bind(self._health_server.bind, settings.health_listen)
             if settings.http_listen is not None:
-                self.http_port = bound(self._telemetry.server, settings.http_listen)
+                self.http_port = bind(self._telemetry.server.bind, settings.http_listen)
         except OSError:
-            self._server.unbind()
-            self._health_server.unbind()
+            await self._server.stop(0)
+            await self._health_server.stop(0)
             raise
         if settings.advertise is not None:
             return settings.advertise
         host, _ = split_address(settings.listen)
         return join_address(own_host() if is_wildcard(host) else host, self.port)
 
-    def _add_servicers(self) -> None:
+    def _methods(self) -> dict[str, Method]:
+        """Creates the servicers, and returns their methods by path."""
         settings, node, clock = self._settings, self._node, self._clock
         admission, slow_calls = self._admission, self._telemetry.slow_calls
         cluster_scan = ClusterScan(settings.node_id, node, self._transport, settings.max_message_bytes, clock)
@@ -380,22 +347,25 @@ class NodeServer:
             self._buffers.of_clients,
         )
         self._watches = Watches(settings.node_id, node.events, self._channels, clock)
-        server: Any = self._methods
-        add_CacheServiceServicer_to_server(
-            CacheServicer(node, settings, self._bounds, admission, cluster_scan, self._watches, self._access),
-            server,
+        cache = CacheServicer(
+            node,
+            settings,
+            self._bounds,
+            admission,
+            cluster_scan,
+            self._watches,
+            self._access,
+            exchange,
+            self._telemetry.timed,
+            slow_calls.of_client,
         )
         collections = CollectionServicer(node, batches, settings, admission, self._access)
-        add_CollectionServiceServicer_to_server(collections, server)
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)
-        add_ClusterServiceServicer_to_server(self._cluster, server)
         ask = partial(relay, self._gossip, self._channels)
         admin = AdminServicer(
             node, settings, admission, clock, self.drain, slow_calls.told, self._snapshots, ask
         )
-        add_AdminServiceServicer_to_server(admin, server)
         self._topics = TopicServicer(node, self._transport.topics, clock, settings, admission, self._access)
-        add_TopicServiceServicer_to_server(self._topics, server)
         peer = PeerServicer(
             node,
             self._gossip,
@@ -406,41 +376,21 @@ class NodeServer:
             cluster_scan,
             self._topics.answer,
             self._access,
+            self._buffers.of_peers,
+            self._telemetry.traced,
+            slow_calls.of_nodes(),
         )
-        add_PeerServiceServicer_to_server(peer, server)
-        add_reflection(self._methods)
-        health_server: Any = self._health_methods
-        for serving in (server, health_server):
-            health_pb2_grpc.add_HealthServicer_to_server(self._health, serving)
-
-        # Streams bypass the servicer, so that an answer that is ready leaves in the callback that read the
-        # request.
-        begin = self._telemetry.timed(exchange.begin)
-        begin_of_peer = self._telemetry.traced(peer.requests.begin)
-
-        def serve_exchange(call: Stream) -> Receiver:
-            caller = caller_of(call, self._access, node.shard.compression)
-            serve = self._streams.handler(
-                cache_pb2.ExchangeRequest.FromString,
-                of_caller(begin, caller),
-                requests,
-                refusal=exchange.refusal,
-                watch=slow_calls.of_client(caller.name),
-            )
-            return serve(call)
-
-        def serve_peer(call: Stream) -> Receiver:
-            serve = self._streams.handler(
-                peer_pb2.PeerServiceExchangeRequest.FromString,
-                self._access.checking_senders(call, of_caller(begin_of_peer, peer.requests.expander())),
-                buffers=self._buffers.of_peers,
-                refusal=peer.requests.refusal,
-                watch=slow_calls.of_nodes(),
-            )
-            return serve(call)
-
-        self._methods.handlers[EXCHANGE] = serve_exchange
-        self._methods.handlers[PEER_EXCHANGE] = serve_peer
+        servicers = {
+            services.CACHE: cache,
+            services.COLLECTION: collections,
+            services.TOPIC: self._topics,
+            services.CLUSTER: self._cluster,
+            services.ADMIN: admin,
+            services.PEER: peer,
+            services.HEALTH: self._health,
+        }
+        methods = services.service_methods(servicers) | services.reflection_methods()
+        return {path: self._telemetry.observed(path, method) for path, method in methods.items()}
 
     async def _drain(self) -> Drained:
         self._readiness.leaves()

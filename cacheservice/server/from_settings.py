@@ -12,7 +12,7 @@ from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile
 from cacheservice.server.config import Compressing, Journaling, NamespaceSettings, Replication, Settings
-from cacheservice.server.reflection import FOR_NODES, FOR_OPERATORS, OPEN_TO_ALL
+from cacheservice.server.services import FOR_NODES, FOR_OPERATORS, OPEN_TO_ALL
 from cacheservice.store import PartitionedStore, Store
 
 CLIENT_CERTIFICATES = {

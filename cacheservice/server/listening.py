@@ -1,12 +1,20 @@
-"""The addresses at which a node listens and is reached."""
+"""Creates the gRPC servers of a node, and binds them to their addresses."""
 
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 
 from cacheservice.address import split_address
-from cacheservice.rpc.http2.server import Server
-from cacheservice.server.telemetry.http import HttpServer
+from cacheservice.rpc.builtin.server import BuiltinServer
+from cacheservice.rpc.server import MemoryBudget, Server, ServerOptions
+from cacheservice.server.config import Settings
+
+
+def rpc_servers(settings: Settings, options: ServerOptions, budget: MemoryBudget) -> tuple[Server, Server]:
+    """Returns a node's gRPC servers: the main one, and the plaintext one for `health_listen`."""
+    plaintext = ServerOptions(options.max_message_bytes)
+    return BuiltinServer(options, budget, settings.connection_limit), BuiltinServer(plaintext, budget)
 
 
 def own_host() -> str:
@@ -17,13 +25,13 @@ def own_host() -> str:
         return "127.0.0.1"
 
 
-def bound(server: Server | HttpServer, listen: str) -> int:
-    """Binds the server and returns the port. Raises OSError with the system's message if that fails."""
+def bind(bind_port: Callable[[str, int], int], listen: str) -> int:
+    """Binds a server to `listen` (HOST:PORT) and returns the port. Raises OSError that names the address."""
     host, port = split_address(listen)
     if host == "::" and not socket.has_dualstack_ipv6():
         host = "0.0.0.0"
     try:
-        return server.bind(host, port)
+        return bind_port(host, port)
     except (OSError, UnicodeError) as error:
         problem = getattr(error, "strerror", None) or str(error)
         raise OSError(f"cannot listen on {listen}: {problem}") from None

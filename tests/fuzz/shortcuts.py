@@ -11,7 +11,6 @@ from google.protobuf.message import DecodeError
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.rpc.elements import ElementCount
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.connection import Connection
 from cacheservice.rpc.http2.frames import (
@@ -24,10 +23,10 @@ from cacheservice.rpc.http2.frames import (
     frame,
 )
 from cacheservice.rpc.http2.header_reader import HeaderReader
-from cacheservice.rpc.http2.headers import CallStatus, block, timeout_header, trailers
+from cacheservice.rpc.http2.headers import CallStatus, encode_headers, timeout_header, trailers
 from cacheservice.rpc.http2.refused_streams import MANY
-from cacheservice.rpc.large_fields import parse_large
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire_format import ElementCount, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
 from tests.unit.rpc.http2.test_header_reader import expect, read
 
@@ -95,7 +94,9 @@ def _frames(data: bytes) -> Iterator[bytes]:
 
 def refusal_seeds() -> Iterator[bytes]:
     def call(stream: int, seconds: float) -> bytes:
-        head = frame(FrameKind.HEADERS, Flag.END_HEADERS, stream, block(REQUEST) + timeout_header(seconds))
+        head = frame(
+            FrameKind.HEADERS, Flag.END_HEADERS, stream, encode_headers(REQUEST) + timeout_header(seconds)
+        )
         return head + frame(FrameKind.DATA, Flag.END_STREAM, stream, bytes(5))
 
     many = b"".join(call(stream, 0.5) for stream in range(1, 2 * MANY + 3, 2))

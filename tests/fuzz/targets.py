@@ -34,12 +34,12 @@ from cacheservice.rpc.http2.frames import (
 from cacheservice.rpc.http2.headers import END, request_headers
 from cacheservice.rpc.http2.server import Server
 from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.parsing import parsed
 from cacheservice.server.codecs import columns, decode, encode, gossip, peer, replication, watch
 from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire_format import parsed
 from tests.fuzz import shortcuts
 from tests.unit.rpc.both_ends import Heard, joining
 

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from cacheservice.certificates import Certificates, Tls
-from cacheservice.rpc.http2.protocol import names_in
+from cacheservice.certificates import Certificates, Tls, names_in
 from cacheservice.server.config import Settings
 from cacheservice.wire import explained
 from tests.certificates import NAME, Authority, put, settings_of

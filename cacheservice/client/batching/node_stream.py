@@ -32,7 +32,7 @@ from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
 from cacheservice.limits import SLOW_SECONDS
 from cacheservice.otel import TracedFuture
-from cacheservice.rpc.http2.calls import ClientCall
+from cacheservice.rpc.channel import ClientCall
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)

@@ -8,8 +8,7 @@ from typing import Protocol
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.nodes import error_of
 from cacheservice.errors import CacheServiceError, NotReady, Unavailable
-from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
-from cacheservice.rpc.http2.channel import CONNECT_SECONDS
+from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, ConnectFailed
 
 _FIRST_PAUSE_SECONDS = 0.1
 _LONGEST_PAUSE_SECONDS = 2.0

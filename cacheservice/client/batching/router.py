@@ -32,7 +32,7 @@ from cacheservice.client.values.results import SetResult
 from cacheservice.errors import CacheServiceError, NotReady, Unauthenticated, Unavailable
 from cacheservice.otel import TracedFuture, sdk
 from cacheservice.ring import Ring
-from cacheservice.rpc.http2.protocol import PROBE_SECONDS
+from cacheservice.rpc.channel import PROBE_SECONDS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 

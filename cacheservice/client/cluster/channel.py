@@ -8,9 +8,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from cacheservice.certificates import Certificates
-from cacheservice.rpc.channel import node_connector, stub
-from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed
-from cacheservice.rpc.http2.channel import Channel
+from cacheservice.rpc.channel import Channel, ClientCall, ConnectFailed, node_connector, stub
 from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, topics_pb2
 from cacheservice.wire import EXCHANGE, from_call
 

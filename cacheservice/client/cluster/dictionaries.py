@@ -10,14 +10,14 @@ from cacheservice.compressed import (
     has_zstandard,
 )
 from cacheservice.limits import MAX_BATCH
-from cacheservice.rpc.http2.headers import block
+from cacheservice.rpc.channel import encode_headers
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD
 
 
 def dictionaries_header() -> bytes:
     """Returns the header with which an Exchange stream asks for compressed values; none without zstandard."""
-    return block([(DICTIONARIES_HEADER, ZSTANDARD)]) if has_zstandard() else b""
+    return encode_headers([(DICTIONARIES_HEADER, ZSTANDARD)]) if has_zstandard() else b""
 
 
 class ReceivedDictionaries:

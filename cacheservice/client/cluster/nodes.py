@@ -21,8 +21,7 @@ from cacheservice.errors import (
     Unavailable,
 )
 from cacheservice.otel import sdk
-from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
-from cacheservice.rpc.http2.headers import block
+from cacheservice.rpc.channel import CallFailed, ConnectFailed, encode_headers
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 from cacheservice.wire import CLUSTER_HEADER, from_call
 
@@ -88,7 +87,7 @@ class Nodes:
         self.addresses = list(dict.fromkeys([*members, *self.targets]))
         wanted = set(self.addresses)
         self._of_members = self._of_members.union(members) & wanted
-        self._cluster_header = block([(CLUSTER_HEADER, quote(cluster_id))])
+        self._cluster_header = encode_headers([(CLUSTER_HEADER, quote(cluster_id))])
         self._aside_until = {a: until for a, until in self._aside_until.items() if a in wanted}
         for gone in [address for address in self._stubs if address not in wanted]:
             # Calls in flight get the time to finish: they all end within the timeout.

@@ -10,7 +10,7 @@ from typing import Any
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.otel import apart
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1.cluster_pb2 import (
     DescribeRequest,
     Topology,

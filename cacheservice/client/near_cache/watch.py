@@ -13,7 +13,7 @@ from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.near_cache.store import Copies
 from cacheservice.errors import Unavailable
 from cacheservice.remote_clock import RemoteClock
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import cache_pb2 as pb
 
 _UNHEARD = (0.0, 0)

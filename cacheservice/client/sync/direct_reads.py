@@ -19,10 +19,7 @@ from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
 from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.otel import sdk
-from cacheservice.rpc.channel import node_connector
-from cacheservice.rpc.http2.blocking import BlockingCall
-from cacheservice.rpc.http2.calls import CallFailed
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.channel import BlockingCall, CallFailed, Connector, node_connector
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import EXCHANGE
 from cacheservice.wire_format import tag, with_column

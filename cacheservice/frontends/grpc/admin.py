@@ -12,13 +12,12 @@ from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import NamespaceSize
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.persistence.snapshot import Snapshots
-from cacheservice.rpc.context import Context, time_left_ms
-from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.server import Context, time_left_ms
+from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import decode
 from cacheservice.server.config import Settings
 from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb
-from cacheservice.v1.admin_pb2_grpc import AdminServiceServicer
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +33,7 @@ class Drained:
 NAMESPACES_TOLD = 100
 
 
-class AdminServicer(AdminServiceServicer):
+class AdminServicer:
     def __init__(
         self,
         node: Node,

@@ -1,7 +1,4 @@
-"""CacheService. Each method decodes a request, lets the node execute it, and encodes the result.
-
-Exchange is served by exchange.py.
-"""
+"""CacheService. Each method decodes a request, lets the node execute it, and encodes the result."""
 
 from __future__ import annotations
 
@@ -10,6 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.frontends.grpc.exchange import Exchange, of_caller, requests
+from cacheservice.frontends.grpc.exchange_caller import caller_of
 from cacheservice.frontends.grpc.scan import ClusterScan
 from cacheservice.frontends.grpc.single_operations import SingleOperations
 from cacheservice.frontends.grpc.watch import Watches
@@ -18,14 +17,20 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import Operation, Result
 from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard.tombstones import FenceKind
-from cacheservice.rpc.context import Context, stream_of, time_left_ms
-from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.server import (
+    Context,
+    MaybePending,
+    OnSlow,
+    Pipeline,
+    PipelineContext,
+    time_left_ms,
+)
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rights import hide_compressed_sizes
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.config import Settings
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer
 from cacheservice.wire import to_status
 
 BYTES_A_TURN = 1024 * 1024
@@ -37,7 +42,7 @@ ERROR_BYTES = BYTES_A_TURN // 32
 Results: TypeAlias = pb.BatchGetResponse | pb.BatchSetResponse | pb.BatchDeleteResponse
 
 
-class CacheServicer(CacheServiceServicer):
+class CacheServicer:
     def __init__(
         self,
         node: Node,
@@ -47,7 +52,14 @@ class CacheServicer(CacheServiceServicer):
         cluster_scan: ClusterScan,
         watches: Watches,
         access: Access,
+        exchange: Exchange,
+        observe: Callable[[Any], Callable[[Any, Any], MaybePending]],
+        on_slow: Callable[[str], OnSlow],
     ) -> None:
+        """`observe` adds telemetry to `exchange.begin`. `on_slow` returns the slow log of a named caller."""
+        self._begin_batch = observe(exchange.begin)
+        self._shed_batch = exchange.refusal
+        self._on_slow = on_slow
         self._access = access
         self._watches = watches
         self._node = node
@@ -107,8 +119,10 @@ class CacheServicer(CacheServiceServicer):
         )
         return await self._results(pb.BatchDeleteResponse(), answers, encode.fill_delete)
 
-    Exchange: Any = None
-    """Served by `Streams`, which has less overhead between the socket and the node."""
+    def Exchange(self, context: PipelineContext) -> Pipeline:
+        caller = caller_of(context, self._access, self._node.shard.compression)
+        begin = of_caller(self._begin_batch, caller)
+        return Pipeline(begin, split=requests, shed=self._shed_batch, on_slow=self._on_slow(caller.name))
 
     def ReleaseLease(self, request: pb.ReleaseLeaseRequest, context: Context) -> Any:
         return self._execute(decode.release(request), encode.release, context)
@@ -120,7 +134,7 @@ class CacheServicer(CacheServiceServicer):
             ring_epoch=self._node.ring_epoch(),
         )
 
-    async def Watch(self, request: pb.WatchRequest, context: Context) -> None:  # type: ignore[override]
+    async def Watch(self, request: pb.WatchRequest, context: Context) -> None:
         self._admission.check_open()
         account = self._access.account(context, request.caller)
         await self._watches.serve(
@@ -149,7 +163,7 @@ class CacheServicer(CacheServiceServicer):
         with self._admission:
             page = await self._cluster_scan.page(request, time_left_ms(context, self._default_timeout_ms))
         self._access.has_listed(len(page.entries), context)
-        if not self._access.may_read(stream_of(context), ""):  # See hide_compressed_sizes.
+        if not self._access.may_read(context, ""):  # See hide_compressed_sizes.
             for entry in page.entries:
                 entry.held_bytes = entry.value_bytes
         return page
@@ -169,7 +183,7 @@ class CacheServicer(CacheServiceServicer):
         answers = await self._node.lease_waits.wait_for_loads(
             reads, answers, wait_ms, time_left_ms(context, self._default_timeout_ms)
         )
-        if not self._access.may_read(stream_of(context), ""):
+        if not self._access.may_read(context, ""):
             hide_compressed_sizes(answers)
         return answers
 

@@ -5,16 +5,15 @@ from __future__ import annotations
 from cacheservice.errors import NotReady
 from cacheservice.frontends.grpc.subscribers import Changes
 from cacheservice.node.node import Node
-from cacheservice.rpc.context import Context
-from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.server import Context
+from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import cluster_pb2 as pb
-from cacheservice.v1.cluster_pb2_grpc import ClusterServiceServicer
 
 
-class ClusterServicer(ClusterServiceServicer):
+class ClusterServicer:
     """Call `changed` after every change of the members, and `close` before the node stops."""
 
     def __init__(self, node: Node, gossip: Gossip, settings: Settings, admission: Admission) -> None:
@@ -29,7 +28,7 @@ class ClusterServicer(ClusterServiceServicer):
     async def Describe(self, request: pb.DescribeRequest, context: Context) -> pb.DescribeResponse:
         return pb.DescribeResponse(topology=self._topology(), ring_epoch=self._node.ring_epoch())
 
-    async def WatchTopology(self, request: pb.WatchTopologyRequest, context: Context) -> None:  # type: ignore[override]
+    async def WatchTopology(self, request: pb.WatchTopologyRequest, context: Context) -> None:
         self._admission.check_open()
 
         async def send(topology: pb.Topology) -> None:

@@ -8,17 +8,15 @@ from cacheservice.frontends.grpc.single_operations import SingleOperations
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.node import Node
 from cacheservice.node.tasks import resolve
-from cacheservice.rpc.context import Context, stream_of, time_left_ms
-from cacheservice.rpc.requests import Admission
-from cacheservice.rpc.statuses import no_room
+from cacheservice.rpc.server import Context, time_left_ms
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import collections as codec
 from cacheservice.server.config import Settings
 from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceServicer
 
 
-class CollectionServicer(CollectionServiceServicer):
+class CollectionServicer:
     def __init__(
         self, node: Node, batches: Coordinator, settings: Settings, admission: Admission, access: Access
     ) -> None:
@@ -37,8 +35,8 @@ class CollectionServicer(CollectionServiceServicer):
     SetAdd = SetRemove = SetContains = SetMembers = SetCombine = _execute
 
     def ListPop(self, request: pb.ListPopRequest, context: Context) -> Any:
-        if not stream_of(context).has_room_for(self._max_collection_bytes):
-            raise no_room()
+        # The response will be the only copy of the elements.
+        context.reserve_response(self._max_collection_bytes)
         return self._execute(request, context)
 
     def SortedSetRange(self, request: pb.SortedSetRangeRequest, context: Context) -> Any:

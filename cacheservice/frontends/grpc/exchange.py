@@ -18,14 +18,17 @@ from cacheservice.node.operations import Delete, GetResult, ReleaseResult, Resul
 from cacheservice.node.shard.columns import Errors, Reads, Writes, rows_of
 from cacheservice.node.shard.response_size import pop_limit, without_reads
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.rpc.http2.memory_budget import SMALL_BYTES, MemoryBudget
-from cacheservice.rpc.requests import (
-    Admission,
+from cacheservice.rpc.server import (
+    OVERLOAD_RETRY_MS,
+    SMALL_BYTES,
     MaybePending,
+    MemoryBudget,
     PendingResponse,
-    completed,
+    internal_error,
+    no_room,
+    too_late,
 )
-from cacheservice.rpc.statuses import OVERLOAD_RETRY_MS, internal_error, no_room, too_late
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.rights import hide_compressed_sizes
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode
@@ -66,6 +69,18 @@ def of_caller(
     return lambda request: begin(request, caller)
 
 
+def completed(
+    later: Deferred[Any], answer: Callable[[Any], bytes], refused: Callable[[CacheServiceError], bytes]
+) -> bytes:
+    """Creates the answer to a finished request, from its result or its error."""
+    try:
+        return answer(later.result())
+    except CacheServiceError as error:
+        return refused(error)
+    except Exception:
+        return refused(internal_error())
+
+
 class Exchange:
     """Answers batches. Streams call `begin` for each one."""
 
@@ -93,7 +108,7 @@ class Exchange:
             self._admission.check()
             result, refused, encode = self._execute(request, caller)
             if isinstance(result, Deferred):
-                self._admission.goes_on()
+                self._admission.acquire()
                 return PendingResponse(
                     result.future, partial(self._completed, batch_id, result, refused, encode)
                 )
@@ -174,7 +189,7 @@ class Exchange:
         return decode.Decoded(operations, lambda item: permit(operation_from_proto(item, self._bounds)))
 
     def _completed(self, batch_id: int, later: Deferred[Any], refused: Errors, encode: Encode) -> bytes:
-        self._admission.ended()
+        self._admission.release()
         answer = partial(self._answer, batch_id, refused, encode)
         return completed(later, answer, partial(self._refused, batch_id))
 

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 from cacheservice.node.operations import Operation
 from cacheservice.node.shard.columns import Errors, Reads
 from cacheservice.node.shard.compression import Compression, prefix_of
-from cacheservice.rpc.http2.stream import Stream
+from cacheservice.rpc.server import PipelineContext
 from cacheservice.server.auth.access import Access
 from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
@@ -82,7 +82,7 @@ class ExchangeCaller:
         self.dictionaries = dictionaries
 
 
-def caller_of(call: Stream, access: Access, compression: Compression) -> ExchangeCaller:
+def caller_of(call: PipelineContext, access: Access, compression: Compression) -> ExchangeCaller:
     """Returns the caller of a new stream."""
     caller = ExchangeCaller(access.name_of(call))
     may_read = partial(access.may_read, call)

@@ -7,17 +7,16 @@ from typing import Any
 
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
-from grpc_health.v1.health_pb2_grpc import HealthServicer
 
 from cacheservice.frontends.grpc.subscribers import Changes
-from cacheservice.rpc.context import Context
+from cacheservice.rpc.server import Context
 
 
-class Health(HealthServicer):
+class Health:
     """Reports the health of services as given to `set`. Slow watchers delay neither `set` nor each other."""
 
     List: Any = None
-    """Not served, so that callers get UNIMPLEMENTED. The inherited method would be logged as a defect."""
+    """Not served, so that callers get UNIMPLEMENTED."""
 
     def __init__(self) -> None:
         self.reason = ""

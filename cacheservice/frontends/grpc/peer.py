@@ -1,4 +1,4 @@
-"""PeerService: requests from other nodes. Those on streams are served by `requests`."""
+"""PeerService: requests from other nodes."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from collections.abc import Callable
 from typing import Any
 
 from cacheservice.clock import Clock
+from cacheservice.frontends.grpc.exchange import of_caller
 from cacheservice.frontends.grpc.peer_exchange import OwnedExchange, PeerExchange
 from cacheservice.frontends.grpc.scan import ClusterScan
 from cacheservice.node.node import Node
-from cacheservice.rpc.context import Context, stream_of
-from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.server import Context, MaybePending, MemoryBudget, OnSlow, Pipeline, PipelineContext
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import peer_pb2
-from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer
 
 _Response = peer_pb2.PeerServiceExchangeResponse
 
 
-class PeerServicer(PeerServiceServicer):
+class PeerServicer:
     def __init__(
         self,
         node: Node,
@@ -34,7 +34,13 @@ class PeerServicer(PeerServiceServicer):
         cluster_scan: ClusterScan,
         topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
         access: Access,
+        budget: MemoryBudget,
+        observe: Callable[[Any], Callable[[Any, Any], MaybePending]],
+        on_slow: OnSlow,
     ) -> None:
+        """`budget` is the memory for messages of peers. `observe` adds telemetry to `PeerExchange.begin`."""
+        self._budget = budget
+        self._on_slow = on_slow
         self._access = access
         self._cluster_scan = cluster_scan
         self._node = node
@@ -45,12 +51,14 @@ class PeerServicer(PeerServiceServicer):
         slow = {"invalidate": self._invalidate, "scan": self._scan}
         owned = OwnedExchange(node.primary, settings, bounds)
         self.requests = PeerExchange(node, gossip, clock, settings, bounds, admission, owned, slow, topics)
+        self._begin = observe(self.requests.begin)
 
-    Exchange: Any = None
-    """Served by `Streams`, which has less overhead between the socket and the node."""
+    def Exchange(self, context: PipelineContext) -> Pipeline:
+        begin = self._access.checking_senders(context, of_caller(self._begin, self.requests.expander()))
+        return Pipeline(begin, shed=self.requests.refusal, on_slow=self._on_slow, budget=self._budget)
 
     async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
-        self._access.check_sender(stream_of(context), request.sender.node_id)
+        self._access.check_sender(context, request.sender.node_id)
         response = self._gossip.receive(request)
         response.ring_epoch = self._node.ring_epoch()
         return response

@@ -20,6 +20,7 @@ from cacheservice.errors import (
     NodeIdMismatch,
     WrongOwner,
 )
+from cacheservice.frontends.grpc.exchange import completed
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Result
@@ -28,8 +29,8 @@ from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import Errors, Writes, rows_of
 from cacheservice.node.shard.response_size import beyond
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.rpc.requests import Admission, MaybePending, PendingResponse, completed
-from cacheservice.rpc.statuses import internal_error
+from cacheservice.rpc.server import MaybePending, PendingResponse, internal_error
+from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs import peer as peer_codec

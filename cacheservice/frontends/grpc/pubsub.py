@@ -11,15 +11,14 @@ from cacheservice.node.node import Node
 from cacheservice.node.pubsub.backlog import Delivery
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.pubsub.transport import TopicTransport
-from cacheservice.rpc.context import Context, time_left_ms
-from cacheservice.rpc.requests import Admission
+from cacheservice.rpc.server import Context, time_left_ms
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.config import Settings
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
-from cacheservice.v1.topics_pb2_grpc import TopicServiceServicer
 from cacheservice.wire import to_status
 
 HEARTBEAT_SECONDS = 10.0
@@ -27,7 +26,7 @@ BYTES_AT_A_TIME = 64 * 1024
 """Size of the messages that are taken from a subscriber's queue before they are sent."""
 
 
-class TopicServicer(TopicServiceServicer):
+class TopicServicer:
     """Call `topics.ring_changed` after every change of the members, and `close` before the node stops."""
 
     def __init__(
@@ -69,7 +68,7 @@ class TopicServicer(TopicServiceServicer):
             subscribers = await self.topics.publish(topic, value, timeout_ms)
         return pb.PublishResponse(subscribers=subscribers, ring_epoch=self._ring_epoch())
 
-    async def Subscribe(self, request: pb.SubscribeRequest, context: Context) -> None:  # type: ignore[override]
+    async def Subscribe(self, request: pb.SubscribeRequest, context: Context) -> None:
         topic, seen = codec.subscription(request)
         self._access.check("read", topic, context)
         self._admission.check_open()

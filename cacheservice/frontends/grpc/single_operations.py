@@ -13,9 +13,8 @@ from cacheservice.node.operations import Get, GetResult, Operation, Result
 from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.rpc.context import Context, stream_of, time_left_ms
-from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.requests import Admission, PendingResponse
+from cacheservice.rpc.server import Context, PendingResponse, time_left_ms
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rights import hide_compressed_sizes
 
@@ -41,11 +40,10 @@ class SingleOperations:
 
     def permit(self, context: Context, count: int = 1) -> Callable[[Operation], Operation]:
         """Same as Access.permit. From here on, operations count as those of the caller."""
-        call = stream_of(context)
-        self._name_caller(call)
-        return self._access.permit(call, count)
+        self._name_caller(context)
+        return self._access.permit(context, count)
 
-    def _name_caller(self, call: Stream) -> None:
+    def _name_caller(self, call: Context) -> None:
         if self._is_limited or call.headers is not self._headers:
             self._caller, self._headers = self._access.name_of(call), call.headers
         if CALLER.get() != self._caller:
@@ -55,15 +53,15 @@ class SingleOperations:
         """Executes the operation if the caller may. The results are those of Method.work."""
         if self._is_limited:
             self.permit(context)(operation)
-            if isinstance(operation, Get) and not self._access.may_read(stream_of(context), ""):
+            if isinstance(operation, Get) and not self._access.may_read(context, ""):
                 encode = partial(_without_compressed_size, encode)
         else:
-            self._name_caller(stream_of(context))
+            self._name_caller(context)
         self._admission.check()
         timeout_ms = time_left_ms(context, self._default_timeout_ms)
         done = self._node.coordinator.execute((operation,), timeout_ms)
         if isinstance(done, Deferred):
-            self._admission.goes_on()
+            self._admission.acquire()
             return PendingResponse(done.future, partial(self._completed, done, encode))
         return self.answer(done, encode)
 
@@ -75,7 +73,7 @@ class SingleOperations:
         return encode(answer, self._ownership.ring_epoch())
 
     def _completed(self, done: Deferred[list[Result]], encode: EncodeResult) -> Any:
-        self._admission.ended()
+        self._admission.release()
         return self.answer(done.result(), encode)
 
 

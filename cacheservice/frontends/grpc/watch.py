@@ -10,8 +10,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.shard.events import Backlog, Events, Lost, News
 from cacheservice.remote_clock import RemoteClock
-from cacheservice.rpc.channel import stub
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.v1 import cache_pb2 as pb

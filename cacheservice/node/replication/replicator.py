@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
+from cacheservice.latency import CALL_WAITS, REPLICAS
 from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.deferred import CALL_WAITS, REPLICAS
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.shard import Shard

@@ -11,7 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from cacheservice.errors import NotOnDisk
-from cacheservice.node.deferred import CALL_WAITS, DISK, Deferred, MaybeDeferred, T
+from cacheservice.latency import CALL_WAITS, DISK
+from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 

@@ -10,7 +10,7 @@ from typing import Any, Generic, Self, TypeVar
 from cacheservice.error_copies import copy_error
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.rpc.http2.connect import Connector
-from cacheservice.rpc.http2.headers import block
+from cacheservice.rpc.http2.headers import encode_headers
 from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
 
 CONNECT_SECONDS = 1.0
@@ -141,7 +141,7 @@ class Channel:
             protocol = await self.connect(until - loop.time())
             timeout = None if timeout is None else max(0.001, until - loop.time())
         if traceparent := self._traceparent():
-            head += block([("traceparent", traceparent)])
+            head += encode_headers([("traceparent", traceparent)])
         call = UnaryCall(protocol, self._connector.authorized(head), request, timeout)
         self._calls.add(call.answer)
         try:

@@ -10,7 +10,7 @@ from functools import lru_cache
 
 from cacheservice.address import endpoint
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed
-from cacheservice.rpc.http2.headers import PERMISSION_DENIED, block, request_head
+from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import Http2Protocol
 
@@ -69,7 +69,7 @@ class Connector:
     def head(self, path: str, target: str) -> bytes:
         """Returns the encoded headers of calls to the method at `path`."""
         head = request_head(path, self._server_name or target, is_tls=self._tls is not None)
-        return head + block([("user-agent", self._user_agent)]) if self._user_agent else head
+        return head + encode_headers([("user-agent", self._user_agent)]) if self._user_agent else head
 
     def authorized(self, head: bytes) -> bytes:
         """Adds what identifies the caller at this time."""
@@ -135,7 +135,7 @@ class Connector:
 
 @lru_cache(maxsize=16)
 def _authorization_header(value: str) -> bytes:
-    return block([("authorization", value)])
+    return encode_headers([("authorization", value)])
 
 
 def _told(error: Exception) -> str:

@@ -77,7 +77,7 @@ def request_headers(path: str, authority: str, *, is_tls: bool) -> list[tuple[st
 
 def request_head(path: str, authority: str, *, is_tls: bool) -> bytes:
     """Returns the encoded headers of a request, which can be used for any number of calls."""
-    return _SMALLEST_TABLE + block(request_headers(path, authority, is_tls=is_tls))
+    return _SMALLEST_TABLE + encode_headers(request_headers(path, authority, is_tls=is_tls))
 
 
 def timeout_header(seconds: float) -> bytes:
@@ -135,7 +135,7 @@ def trailers(status: CallStatus, metadata: Metadata = ()) -> bytes:
         headers.append(("grpc-message", _quoted(status.message)))
     if status.details and len(status.details) <= MAX_DETAILS_BYTES:
         headers.append((_DETAILS, b64encode(status.details).decode().rstrip("=")))
-    return block(headers + from_metadata(metadata))
+    return encode_headers(headers + from_metadata(metadata))
 
 
 def status_of(end: End) -> CallStatus:
@@ -153,7 +153,7 @@ def status_of(end: End) -> CallStatus:
     )
 
 
-def block(headers: list[tuple[str, str]]) -> bytes:
+def encode_headers(headers: list[tuple[str, str]]) -> bytes:
     """Encodes headers independently of earlier ones, so that the result can be cached and reused.
 
     Without Huffman's code, which would save few bytes, and take most of the time of a refusal.
@@ -190,14 +190,14 @@ def _decoded(text: str) -> bytes:
         return b""
 
 
-RESPONSE: Final = _SMALLEST_TABLE + block([(":status", "200"), ("content-type", _CONTENT_TYPE)])
+RESPONSE: Final = _SMALLEST_TABLE + encode_headers([(":status", "200"), ("content-type", _CONTENT_TYPE)])
 """Encoded first headers of an answer. Clients decode them for each call, so they are few."""
-ACCEPTED_ENCODINGS = block([("grpc-accept-encoding", "identity,gzip")])
+ACCEPTED_ENCODINGS = encode_headers([("grpc-accept-encoding", "identity,gzip")])
 """Encoded header after these, which gRPC requires for callers that compress."""
 DONE: Final = CallStatus(OK)
-END: Final = block([("grpc-status", str(OK))])
+END: Final = encode_headers([("grpc-status", str(OK))])
 """Encoded trailers of a successful call."""
-GZIP = block([("grpc-encoding", "gzip")])
+GZIP = encode_headers([("grpc-encoding", "gzip")])
 """Encoded header, after the first ones of an answer, for messages that may be compressed."""
-NO_GRPC = _SMALLEST_TABLE + block([(":status", "415")])
+NO_GRPC = _SMALLEST_TABLE + encode_headers([(":status", "415")])
 """Encoded answer to a request that is not a gRPC call."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
-from typing import Any, Final, cast
+from collections.abc import Callable
+from typing import Final, cast
 
+from cacheservice.certificates import names_in
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
 from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -48,22 +49,9 @@ SMALL_BYTES: Final = 1_024
 """Larger data leaves at once, and what waits with it, so that the peer can already work on it."""
 
 _PING = b"alive?  "
-_KINDS_OF_NAMES = ("DNS", "URI", "IP Address")
 
 
 def _discard(_: object) -> None: ...
-
-
-def names_in(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
-    """Returns the names in a certificate: its DNS names, addresses and URIs, and its common name as CN=NAME.
-
-    Others, such as mail addresses, may read the same but be checked less strictly by those who sign.
-    """
-    if not certificate:
-        return ()
-    names = [str(name) for kind, name in certificate.get("subjectAltName", ()) if kind in _KINDS_OF_NAMES]
-    subject = dict(part for parts in certificate.get("subject", ()) for part in parts)
-    return (*names, f"CN={subject['commonName']}") if "commonName" in subject else tuple(names)
 
 
 class CorkedWriter:

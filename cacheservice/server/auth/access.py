@@ -22,12 +22,7 @@ from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.operations import Operation
 from cacheservice.node.shard.columns import Errors
 from cacheservice.node.shard.quotas import Quota
-from cacheservice.rpc.context import Context, stream_of
-from cacheservice.rpc.http2.dispatch import CallCheck
-from cacheservice.rpc.http2.headers import trailers
-from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.requests import MaybePending
-from cacheservice.rpc.statuses import call_status
+from cacheservice.rpc.server import CallCheck, Context, Identity, MaybePending
 from cacheservice.server.auth.rights import required_rights
 from cacheservice.server.auth.rules import AccessFile, Action, Caller, Permission
 from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
@@ -127,7 +122,7 @@ class Access:
     async def run(self, end_calls: Callable[[CallCheck], None], end_refused: Callable[[], None]) -> None:
         """Reads the file again whenever it has changed, and judges by the new rules what is open.
 
-        `end_calls` ends the calls for which its argument returns trailers, and `end_refused` the connections
+        `end_calls` ends the calls that its argument refuses, and `end_refused` the connections
         to other nodes for which `is_node` returns False.
         """
         while True:
@@ -136,7 +131,7 @@ class Access:
                 self._known.clear()
                 self._rates.clear()
                 self.budgets.accounts = self._file.rules.accounts
-                end_calls(self._refusal_by_now)
+                end_calls(self._check_open_call)
                 end_refused()
             self._log()
 
@@ -144,7 +139,7 @@ class Access:
         """Whether a certificate with these names is that of a node; with `node_id`, of that one."""
         return self._file is None or self._file.rules.is_node(names, node_id)
 
-    def check_sender(self, call: Stream, node_id: str) -> None:
+    def check_sender(self, call: Identity, node_id: str) -> None:
         """Raises PermissionDenied unless the calling node has a certificate for the id that it claims."""
         if self._ties_ids and not (caller := self.caller(call)).may_be(node_id):
             self.refuse(caller.name)
@@ -153,7 +148,7 @@ class Access:
                 f"the caller has a certificate for node {ids}, not for {format_key(node_id)}"
             )
 
-    def checking_senders(self, call: Stream, begin: BeginRequest) -> BeginRequest:
+    def checking_senders(self, call: Identity, begin: BeginRequest) -> BeginRequest:
         """Returns a function that does the same, but refuses requests in the name of another node."""
 
         def checked(request: PeerServiceExchangeRequest) -> MaybePending:
@@ -173,25 +168,22 @@ class Access:
         """Returns how much memory applications may hold by the present rules."""
         return () if self._file is None else self._file.rules.quotas
 
-    def refusal(self, call: Stream, path: str) -> bytes:
-        """Returns encoded trailers for a call of a method that the caller may not call at all; else b""."""
+    def check_call(self, call: Identity, path: str) -> None:
+        """Raises Unauthenticated or PermissionDenied if the caller may not call the method at `path`."""
         if self._file is None or path.startswith(self._open):
-            return b""
-        try:
-            caller = self.caller(call)
-            if caller.role != "node" and path.startswith(self._for_nodes):
-                raise self._denied(caller, "nodes")
-            if caller.role == "application" and path.startswith(self._for_operators):
-                raise self._denied(caller, "operators")
-        except CacheServiceError as error:
-            return trailers(call_status(error))
-        return b""
+            return
+        caller = self.caller(call)
+        if caller.role != "node" and path.startswith(self._for_nodes):
+            raise self._denied(caller, "nodes")
+        if caller.role == "application" and path.startswith(self._for_operators):
+            raise self._denied(caller, "operators")
 
-    def _refusal_by_now(self, call: Stream, path: str) -> bytes:
-        """Refuses open calls, except on Exchange: each batch is judged there, and clients can repeat it."""
-        return b"" if path == EXCHANGE else self.refusal(call, path)
+    def _check_open_call(self, call: Identity, path: str) -> None:
+        """Checks an open call again, except Exchange: each batch is checked, and clients can retry it."""
+        if path != EXCHANGE:
+            self.check_call(call, path)
 
-    def caller(self, call: Stream) -> Caller:
+    def caller(self, call: Identity) -> Caller:
         """Returns who makes the call. Raises Unauthenticated if the access file does not say."""
         authorization = call.headers.get("authorization", "")
         identity = (call.peer_names, authorization)
@@ -217,13 +209,13 @@ class Access:
         self._known[identity] = found
         return found
 
-    def name_of(self, call: Stream) -> str:
+    def name_of(self, call: Identity) -> str:
         """Returns the name of the calling application, for statistics; "" if it has none."""
         if self._file is not None:
             return self.caller(call).name
         return _first_product(call.headers.get("user-agent", ""))
 
-    def rights(self, call: Stream, count: int) -> Caller:
+    def rights(self, call: Identity, count: int) -> Caller:
         """Returns the caller with its rights, for `count` operations. Raises Overloaded beyond its rate."""
         caller = self.caller(call)
         if caller.requests_per_second:
@@ -237,7 +229,7 @@ class Access:
                 raise
         return caller
 
-    def denied(self, call: Stream, keys: Sequence[str], *, reads: bool, writes: bool) -> Errors:
+    def denied(self, call: Identity, keys: Sequence[str], *, reads: bool, writes: bool) -> Errors:
         """Returns the errors of the keys that the caller may not read, or not change, by position."""
         caller = self.rights(call, len(keys))
         denied = caller.write.denied(keys) if writes else {}
@@ -247,11 +239,11 @@ class Access:
             self.refuse(caller.name, len(denied))
         return denied
 
-    def may_read(self, call: Stream, prefix: str) -> bool:
+    def may_read(self, call: Identity, prefix: str) -> bool:
         """Whether the caller may read all keys that start with `prefix`. If not, nothing is refused."""
         return self._file is None or bool(self.caller(call).read.allows(prefix))
 
-    def permit(self, call: Stream, count: int = 1) -> Callable[[Operation], Operation]:
+    def permit(self, call: Identity, count: int = 1) -> Callable[[Operation], Operation]:
         """Returns a function that returns the operations that the call's caller may execute, and raises
         PermissionDenied for others."""
         if self._file is None:
@@ -268,22 +260,21 @@ class Access:
     def check(self, action: Action, pattern: str, context: Context) -> None:
         """Raises PermissionDenied unless the caller may do this with all keys that start with `pattern`."""
         if self._file is not None:
-            caller = self.rights(stream_of(context), 1)
+            caller = self.rights(context, 1)
             self._check(caller, getattr(caller, action), pattern)
 
     def has_listed(self, count: int, context: Context) -> None:
         """Counts the entries that a scan has listed towards its caller's rate, as if it had read each one."""
-        if self._file is not None and (rate := self._rates.get(self.caller(stream_of(context)).name)):
+        if self._file is not None and (rate := self._rates.get(self.caller(context).name)):
             rate.spend(count)
 
     def reader_of(self, key: str, context: Context) -> Callable[[], None]:
         """Returns a function that raises PermissionDenied if the caller may not read the key any longer."""
         if self._file is None:
             return _nothing
-        call = stream_of(context)
 
         def check() -> None:
-            caller = self.caller(call)
+            caller = self.caller(context)
             self._check(caller, caller.read, key)
 
         return check
@@ -292,7 +283,7 @@ class Access:
         """Returns the account that is charged for a stream. Only a node can name another caller."""
         if self._file is None:
             return UNRESTRICTED
-        caller = self.caller(stream_of(context))
+        caller = self.caller(context)
         if caller.role == "application":
             return caller.name
         return on_behalf_of if caller.role == "node" else UNRESTRICTED
@@ -303,7 +294,7 @@ class Access:
     def narrowed(self, request: WatchRequest, context: Context) -> WatchRequest:
         """Returns the request, limited to what the caller may read if it asks for all keys."""
         if self._file is not None:
-            caller = self.rights(stream_of(context), 1)
+            caller = self.rights(context, 1)
             for prefix in request.prefixes:
                 self._check(caller, caller.read, prefix)
             if not request.prefixes and not caller.read.allows(""):
@@ -317,11 +308,10 @@ class Access:
         read. It raises NotReady if the caller may read other keys than at first, so that it watches those."""
         if self._file is None:
             return context.write
-        call = stream_of(context)
-        read = self.caller(call).read
+        read = self.caller(context).read
 
         async def write(event: WatchResponse) -> None:
-            caller = self.caller(call)
+            caller = self.caller(context)
             if caller.read.prefixes != read.prefixes:
                 raise NotReady(f"the rights of {caller.name} have changed; watch again")
             if event.invalidation.HasField("tag") and not read.allows(event.invalidation.tag):

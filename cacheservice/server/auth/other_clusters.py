@@ -5,10 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from cacheservice.errors import NotReady
-from cacheservice.rpc.http2.dispatch import CallCheck
-from cacheservice.rpc.http2.headers import trailers
-from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.statuses import call_status
+from cacheservice.rpc.server import CallCheck, Identity
 from cacheservice.wire import CLUSTER_HEADER
 
 _TOPOLOGY = "/cacheservice.v1.ClusterService/"
@@ -18,12 +15,12 @@ _TOPOLOGY = "/cacheservice.v1.ClusterService/"
 def only_for(cluster_id: str, then: CallCheck | None) -> CallCheck:
     """Returns a check that refuses such calls, so that clients ask another node. `then` judges the rest."""
     own = quote(cluster_id)
-    refusal = trailers(call_status(NotReady("the node at this address belongs to another cluster")))
 
-    def check(call: Stream, path: str) -> bytes:
+    def check(call: Identity, path: str) -> None:
         meant = call.headers.get(CLUSTER_HEADER)
         if meant and meant != own and not path.startswith(_TOPOLOGY):
-            return refusal
-        return b"" if then is None else then(call, path)
+            raise NotReady("the node at this address belongs to another cluster")
+        if then is not None:
+            then(call, path)
 
     return check

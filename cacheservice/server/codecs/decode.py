@@ -27,10 +27,10 @@ from cacheservice.node.operations import (
     Value,
 )
 from cacheservice.node.shard.stats.hourly_reads import HOURS
-from cacheservice.rpc.large_fields import ViewedMessage
 from cacheservice.server.codecs.page_token import from_token
 from cacheservice.v1 import admin_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire_format import ViewedMessage
 
 MAX_TAGS = 16
 MAX_LEASE_WAIT_MS = 60_000

@@ -8,10 +8,10 @@ from typing import Final
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest
-from cacheservice.rpc.large_fields import ViewedMessage
 from cacheservice.server.codecs.decode import key_
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
+from cacheservice.wire_format import ViewedMessage
 
 MAX_MESSAGE_BYTES: Final = 1024 * 1024
 """Maximum size of the value of a message."""

@@ -6,8 +6,7 @@ from typing import Any, Final
 
 from cacheservice.errors import InvalidArgument, Unavailable, format_key
 from cacheservice.membership import Member
-from cacheservice.rpc.channel import stub
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import admin_pb2 as pb

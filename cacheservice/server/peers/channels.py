@@ -10,11 +10,16 @@ from functools import partial
 from weakref import WeakSet
 
 from cacheservice.certificates import Certificates
-from cacheservice.rpc.channel import node_connector
-from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
-from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel
-from cacheservice.rpc.http2.connect import Connector
-from cacheservice.rpc.http2.memory_budget import MemoryBudget
+from cacheservice.rpc.channel import (
+    CONNECT_SECONDS,
+    CallFailed,
+    Channel,
+    ClientCall,
+    ConnectFailed,
+    Connector,
+    MemoryBudget,
+    node_connector,
+)
 from cacheservice.server.peers.requests import RequestBatcher
 from cacheservice.wire import PEER_EXCHANGE, from_call
 

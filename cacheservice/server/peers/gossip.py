@@ -35,9 +35,7 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
-from cacheservice.rpc.channel import stub
-from cacheservice.rpc.http2.calls import CallFailed
-from cacheservice.rpc.http2.channel import Channel
+from cacheservice.rpc.channel import CallFailed, Channel, stub
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.seeds import Seeds

@@ -10,8 +10,8 @@ from typing import Any, cast
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
+from cacheservice.latency import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.deferred import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest

@@ -17,9 +17,7 @@ from functools import cache
 from itertools import chain
 from pathlib import Path
 
-from cacheservice.rpc.http2.headers import trailers
-from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.statuses import call_status, no_room
+from cacheservice.rpc.server import MemoryBudget, refusing_budget
 from cacheservice.store import PartitionedStore, Store
 
 _log = logging.getLogger(__name__)
@@ -114,7 +112,7 @@ class NodeBuffers:
 
     def __init__(self, max_bytes: int, of_one: int) -> None:
         soon = asyncio.get_running_loop().call_soon
-        self.of_clients = MemoryBudget(max_bytes * 3 // 4, of_one, trailers(call_status(no_room())), soon)
+        self.of_clients = refusing_budget(max_bytes * 3 // 4, of_one)
         """Also covers messages from this node to others, which are sent on behalf of clients."""
         self.of_peers = MemoryBudget(max_bytes // 4, max_bytes // 4, soon=soon)
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from opentelemetry.sdk.metrics.export import Metric
 
 from cacheservice.certificates import Certificates
+from cacheservice.latency import REASONS
 from cacheservice.node.budgets import UNRESTRICTED
-from cacheservice.node.deferred import REASONS
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
@@ -20,7 +20,7 @@ from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import COUNTS_ONE_IN, NamespaceSize
 from cacheservice.otel import Labels
 from cacheservice.persistence.snapshot import SnapshotStats
-from cacheservice.rpc.requests import Admission
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip

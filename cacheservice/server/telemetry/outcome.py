@@ -10,8 +10,7 @@ from google.rpc.code_pb2 import Code
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.otel import Labels
-from cacheservice.rpc.call import Aborted
-from cacheservice.rpc.context import Context
+from cacheservice.rpc.server import Aborted, Context
 from cacheservice.wire import status_code
 
 AT_DEADLINE_SECONDS: Final = 0.05

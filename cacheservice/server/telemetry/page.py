@@ -14,7 +14,7 @@ from google.protobuf.json_format import MessageToDict
 from cacheservice.errors import CacheServiceError
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
-from cacheservice.rpc.http2.calls import CallFailed
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels

@@ -12,10 +12,10 @@ from heapq import heappush, heappushpop, nlargest
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from cacheservice.latency import QUEUE, REASONS, CallWaits
 from cacheservice.namespace import namespace_of
-from cacheservice.node.deferred import QUEUE, REASONS, CallWaits
 from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
-from cacheservice.rpc.requests import Watch
+from cacheservice.rpc.server import OnSlow
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
@@ -61,7 +61,7 @@ class SlowCalls:
         self._minute_ends = 0.0
 
     def add(self, describe: Describe, request: Any, waits: CallWaits, queued: float, seconds: float) -> None:
-        """Keeps a call that has just been answered, if it is among the slowest ones. See Watch."""
+        """Keeps a call that has just been answered, if it is among the slowest ones. See OnSlow."""
         now = self.now()
         if now >= self._minute_ends:
             self._minute_ends = now + _MINUTE
@@ -82,11 +82,11 @@ class SlowCalls:
         else:
             heappushpop(slowest, late)
 
-    def of_client(self, caller: str) -> Watch:
+    def of_client(self, caller: str) -> OnSlow:
         """Returns what keeps the late batches of a stream of that application."""
         return partial(self.add, partial(described_batch, caller))
 
-    def of_nodes(self) -> Watch:
+    def of_nodes(self) -> OnSlow:
         """Returns what keeps the late requests on streams of other nodes."""
         return partial(self.add, described_peer_request)
 

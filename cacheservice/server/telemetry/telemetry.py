@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Callable
 from http import HTTPStatus
 from importlib.metadata import version
 from typing import Any
@@ -17,8 +16,8 @@ from cacheservice.node.node import Node
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.otel import SCOPE
 from cacheservice.persistence.snapshot import SnapshotStats
-from cacheservice.rpc.methods import Methods
-from cacheservice.rpc.requests import Admission, MaybePending
+from cacheservice.rpc.server import MaybePending, Method
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.channels import PeerChannels
@@ -27,7 +26,6 @@ from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.server.readiness import READINESS
 from cacheservice.server.telemetry.http import HttpServer, Response
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
-from cacheservice.server.telemetry.observed_methods import Observe, ObservedMethods
 from cacheservice.server.telemetry.otlp import Push, exporter_of_environment
 from cacheservice.server.telemetry.page import PAGE, ClusterPage
 from cacheservice.server.telemetry.prometheus import CONTENT_TYPE, info_of, text_of
@@ -71,14 +69,17 @@ class NodeTelemetry:
             }
         )
 
-    def methods(self, first: Collection[str]) -> Methods:
-        """Returns a register for methods, which reports them if necessary. `first` is that of Methods."""
-        observers: list[Observe] = [partial(watched, self.slow_calls)]
+    def observed(self, path: str, method: Method) -> Method:
+        """Adds the slow log, spans and metrics to a unary method. Streams last as long as callers like."""
+        if method.request_streaming or method.response_streaming:
+            return method
+        name = path.removeprefix("/")
+        handler = watched(self.slow_calls, name, method.handler)
         if self._tracing is not None:
-            observers.append(self._tracing.unary)
+            handler = self._tracing.unary(name, handler)
         if self._is_on:
-            observers.append(partial(timed, self._durations.calls))
-        return ObservedMethods(observers, first)
+            handler = timed(self._durations.calls, name, handler)
+        return method._replace(handler=handler)
 
     def timed(self, begin: BeginBatch) -> BeginBatch:
         """Returns a function that does the same for clients' batches, and reports them if necessary."""

@@ -9,11 +9,10 @@ from random import Random
 from time import monotonic, perf_counter
 from typing import Any, Final, Protocol
 
-from cacheservice.node.deferred import CALL_WAITS, CallWaits
+from cacheservice.latency import CALL_WAITS, CallWaits
 from cacheservice.node.shard.stats.sampler import Sampler
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.rpc.context import seconds_since_arrival
-from cacheservice.rpc.requests import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
+from cacheservice.rpc.server import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.series import DurationHistograms
 from cacheservice.server.telemetry.slow_calls import Described, SlowCalls, first_key
@@ -48,7 +47,7 @@ def until_end(answer: Callable[[], Any], ended: Callable[[BaseException | None],
 def _after(response: Any, ended: Callable[[BaseException | None], None]) -> Any:
     """The same for a method that has been called."""
     if isinstance(response, PendingResponse):
-        return PendingResponse(response.future, partial(until_end, response.answer, ended))
+        return PendingResponse(response.future, partial(until_end, response.build, ended))
     if is_awaitable(response):
         return UntilEnd(response, ended)
     ended(None)
@@ -101,7 +100,7 @@ class _Watched:
         waits = self._waits
         if CALL_WAITS.get() is not waits:
             CALL_WAITS.set(waits)
-        queued = seconds_since_arrival(context)
+        queued = context.seconds_since_arrival()
         try:
             response = self._work(request, context)
         except Exception:
@@ -114,7 +113,7 @@ class _Watched:
         return response
 
     def _ended(self, request: Any, context: Any, waits: CallWaits, queued: float, _: object = None) -> None:
-        seconds = seconds_since_arrival(context)
+        seconds = context.seconds_since_arrival()
         if seconds >= LATE_SECONDS:
             self._slow_calls.add(self._describe, request, waits, queued, seconds)
 

@@ -22,8 +22,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from cacheservice.limits import MAX_TRACES
 from cacheservice.otel import SCOPE, traceparent
-from cacheservice.rpc.context import Context, stream_of
-from cacheservice.rpc.requests import MaybePending, PendingResponse
+from cacheservice.rpc.server import Context, MaybePending, PendingResponse
 from cacheservice.rpc.traces import HEADER, TRACES, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
@@ -102,7 +101,7 @@ class Tracing:
                 return response
 
         def traced(request: Any, context: Context) -> Any:
-            return (in_span if HEADER in stream_of(context).headers else work)(request, context)
+            return (in_span if HEADER in context.headers else work)(request, context)
 
         return traced
 
@@ -151,5 +150,5 @@ async def _settled(response: Any) -> Any:
         # If the caller hangs up, the future is cancelled, too. Its error, if any, comes from `answer`.
         with suppress(Exception, asyncio.CancelledError):
             await response.future
-        return response.answer()
+        return response.build()
     return await response if hasattr(response, "__await__") else response

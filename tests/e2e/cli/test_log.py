@@ -13,8 +13,9 @@ import grpc
 import pytest
 
 from cacheservice.cli.log import JsonFormatter, TextFormatter
-from cacheservice.rpc.methods import Methods
+from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.testing import NodeProcess, wait_until
+from tests.unit.rpc.handlers import add_handlers
 from tests.unit.server.serving import serving
 
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -62,9 +63,7 @@ async def test_what_a_call_logs_has_its_trace(
 
     caplog.handler.setFormatter(formatter)
     methods = Methods()
-    methods.add_registered_method_handlers(
-        "t.T", {"M": grpc.unary_unary_rpc_method_handler(fail, bytes, bytes)}
-    )
+    add_handlers(methods, "t.T", {"M": grpc.unary_unary_rpc_method_handler(fail, bytes, bytes)})
     async with serving(methods) as channel:
         ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/t.T/M")
         for metadata in ((("traceparent", f"00-{TRACE_ID}-00f067aa0ba902b7-01"),), ()):
@@ -82,9 +81,7 @@ async def test_headers_stay_out_of_it_at_every_level(caplog: pytest.LogCaptureFi
         return b""
 
     methods = Methods()
-    methods.add_registered_method_handlers(
-        "t.T", {"M": grpc.unary_unary_rpc_method_handler(answer, bytes, bytes)}
-    )
+    add_handlers(methods, "t.T", {"M": grpc.unary_unary_rpc_method_handler(answer, bytes, bytes)})
     with caplog.at_level(logging.DEBUG):
         async with serving(methods) as channel:
             ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/t.T/M")

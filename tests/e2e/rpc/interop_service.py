@@ -16,9 +16,10 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
+from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.methods import Methods
+from tests.unit.rpc.handlers import add_handlers
 
 SERVICE = "grpc.testing.TestService"
 ECHOED = "x-grpc-test-echo-initial"
@@ -190,7 +191,8 @@ def interop_methods() -> Methods:
         ),
     }
     methods = Methods()
-    methods.add_registered_method_handlers(
+    add_handlers(
+        methods,
         SERVICE,
         {
             name: make(work, message(request).FromString, message(response).SerializeToString)

@@ -10,7 +10,7 @@ import pytest
 from cacheservice.rpc.http2 import connection, frames
 from cacheservice.rpc.http2.connection import Connection, WriteMany
 from cacheservice.rpc.http2.frames import Flag, FrameKind, Setting
-from cacheservice.rpc.http2.headers import block, request_headers
+from cacheservice.rpc.http2.headers import encode_headers, request_headers
 from cacheservice.rpc.http2.memory_budget import WINDOW_BYTES, MemoryBudget
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.http2.stream import Stream
@@ -132,7 +132,7 @@ class BothEnds:
 
     def open(self) -> tuple[Stream, Heard]:
         heard = Heard()
-        return self.client.open(block(REQUEST), heard), heard
+        return self.client.open(encode_headers(REQUEST), heard), heard
 
     def opened(self) -> tuple[tuple[Stream, Heard], tuple[Stream, Heard]]:
         """A stream at either end: the client's, and the server's."""

@@ -13,11 +13,12 @@ from grpc_health.v1 import health_pb2
 from hpack import Decoder, Encoder
 
 from cacheservice.errors import NotReady, Overloaded
+from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.frames import PREFACE, Flag, FrameKind, Setting, frame
 from cacheservice.rpc.http2.headers import request_headers
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.methods import Methods
+from tests.unit.rpc.handlers import add_handlers
 from tests.unit.server.serving import MAX_MESSAGE_BYTES, serving
 
 SERVICE = "test.Test"
@@ -169,7 +170,7 @@ def methods_fixture(servicer: Servicer) -> Methods:
         "all_of": grpc.stream_unary_rpc_method_handler,
     }
     handlers = {name: kind(getattr(servicer, name), _parsed, bytes) for name, kind in kinds.items()}
-    made.add_registered_method_handlers(SERVICE, handlers)
+    add_handlers(made, SERVICE, handlers)
     return made
 
 

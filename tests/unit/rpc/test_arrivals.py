@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cacheservice.rpc.requests import MARGIN, QueueDelayEstimator
+from cacheservice.rpc.timing import MARGIN, QueueDelayEstimator
 
 TIMEOUT = 0.5
 REFUSAL_COST = 0.00005

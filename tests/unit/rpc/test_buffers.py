@@ -9,17 +9,18 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.rpc.builtin.calls import Methods
+from cacheservice.rpc.builtin.pipelines import Pipelines
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.headers import RESOURCE_EXHAUSTED, request_head, status_of
 from cacheservice.rpc.http2.memory_budget import COPIES, SMALL_BYTES, MemoryBudget
 from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, Http2Protocol
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.methods import Methods
-from cacheservice.rpc.streams import Streams
 from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.v1 import cache_pb2 as pb
 from tests.loop_time import let_pass
 from tests.unit.rpc.both_ends import Heard
+from tests.unit.rpc.handlers import add_handlers, pipelined
 from tests.unit.rpc.methods import SERVICE, Servicer
 from tests.unit.rpc.test_direct_stream import Work
 from tests.waiting import until
@@ -53,8 +54,8 @@ async def client(work: Work, servicer: Servicer, buffers: MemoryBudget) -> Async
     handler: Any = grpc.unary_unary_rpc_method_handler(servicer.one, bytes, bytes)
     both: Any = grpc.stream_stream_rpc_method_handler(servicer.both, bytes, bytes)
     many: Any = grpc.unary_stream_rpc_method_handler(servicer.many, bytes, bytes)
-    methods.add_registered_method_handlers(SERVICE, {"One": handler, "Both": both, "Many": many})
-    stream = Streams().handler(pb.GetRequest.FromString, work.begin)
+    add_handlers(methods, SERVICE, {"One": handler, "Both": both, "Many": many})
+    stream = Pipelines().handler(pipelined(pb.GetRequest.FromString, work.begin))
     server = Server({**methods.handlers, STREAM: stream}, MAX_MESSAGE_BYTES, buffers=buffers)
     port = server.bind("127.0.0.1", 0)
     server.start()

@@ -9,8 +9,9 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice.rpc.methods import CHECK_SECONDS, Methods
-from cacheservice.rpc.requests import QueueDelayEstimator
+from cacheservice.rpc.builtin.calls import CHECK_SECONDS, Methods
+from cacheservice.rpc.timing import QueueDelayEstimator
+from tests.unit.rpc.handlers import add_handlers
 from tests.unit.rpc.methods import (
     SERVICE,
     Servicer,
@@ -142,7 +143,7 @@ async def test_a_method_past_its_deadline_is_cancelled_once(methods: Methods) ->
         return b""
 
     handler = grpc.unary_unary_rpc_method_handler(careful, bytes, bytes)
-    methods.add_registered_method_handlers(SERVICE, {"careful": handler})
+    add_handlers(methods, SERVICE, {"careful": handler})
     async with serving(methods) as channel:
         method: Any = channel.unary_unary(f"/{SERVICE}/careful")
         await failure(method(b"", metadata=(("grpc-timeout", "10m"),)))

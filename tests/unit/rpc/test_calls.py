@@ -9,16 +9,17 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health, health_pb2
-from grpc_health.v1.health_pb2_grpc import HealthStub, add_HealthServicer_to_server
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.errors import AnswerTooLarge, InternalError, InvalidArgument, NotReady, Overloaded
 from cacheservice.frontends.grpc.health import Health
-from cacheservice.rpc.call import MAX_REQUESTS, ServedCall
-from cacheservice.rpc.call_tasks import WRITES_AT_A_TIME
+from cacheservice.rpc.builtin.calls import MAX_REQUESTS, Methods, ServedCall
+from cacheservice.rpc.builtin.tasks import WRITES_AT_A_TIME
 from cacheservice.rpc.http2.connection import MAX_STREAMS
 from cacheservice.rpc.http2.frames import Setting
-from cacheservice.rpc.methods import Methods
+from cacheservice.server.services import HEALTH, service_methods
 from tests.grpcio import from_rpc_error
+from tests.unit.rpc.handlers import add_handlers
 from tests.unit.rpc.methods import (
     SERVICE,
     Servicer,
@@ -205,7 +206,7 @@ async def test_a_status_that_is_too_long_is_cut(methods: Methods, channel: grpc.
         raise InvalidArgument("\u00e9" * 20_000, field="x" * 5_000)
 
     handler = grpc.unary_unary_rpc_method_handler(refuse, bytes, bytes)
-    methods.add_registered_method_handlers(SERVICE, {"refuse": handler})
+    add_handlers(methods, SERVICE, {"refuse": handler})
     method: Any = channel.unary_unary(f"/{SERVICE}/refuse")
     error = await failure(method(b""))
     assert error.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -215,8 +216,8 @@ async def test_a_status_that_is_too_long_is_cut(methods: Methods, channel: grpc.
 
 async def test_health_of_grpcio(methods: Methods) -> None:
     servicer: Any = health.aio.HealthServicer()
-    registering: Any = methods
-    add_HealthServicer_to_server(servicer, registering)
+    for path, method in service_methods({HEALTH: servicer}).items():
+        methods.add(path, method)
     async with serving(methods) as channel:
         stub: Any = HealthStub(channel)
         request = health_pb2.HealthCheckRequest
@@ -234,8 +235,8 @@ async def test_health_of_grpcio(methods: Methods) -> None:
 async def test_health_is_told_to_who_takes_it_and_not_held_up_by_who_does_not(methods: Methods) -> None:
     servicer = Health()
     servicer.set({"": True, "a": False})
-    registering: Any = methods
-    add_HealthServicer_to_server(servicer, registering)
+    for path, method in service_methods({HEALTH: servicer}).items():
+        methods.add(path, method)
     serving_, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
     async with http2_client(methods, {Setting.INITIAL_WINDOW_SIZE: 0}) as (client, _):
         client.call("/grpc.health.v1.Health/Watch", b"")

@@ -8,10 +8,10 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice.rpc.context import Context, stream_of
+from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.http2 import protocol
-from cacheservice.rpc.methods import Methods
 from tests.loop_time import let_pass
+from tests.unit.rpc.handlers import add_handlers
 from tests.unit.server.serving import serving
 
 
@@ -21,8 +21,8 @@ async def test_calls_go_on_while_the_connection_is_replaced(monkeypatch: pytest.
     connections = set()
     is_held, is_replaced = asyncio.Event(), asyncio.Event()
 
-    async def echo(request: bytes, context: Context) -> bytes:
-        connections.add(stream_of(context)._connection)
+    async def echo(request: bytes, context: Any) -> bytes:
+        connections.add(context.stream._connection)
         if len(connections) > 1:
             is_replaced.set()
         if request == b"held":
@@ -36,7 +36,7 @@ async def test_calls_go_on_while_the_connection_is_replaced(monkeypatch: pytest.
 
     methods = Methods()
     handler = grpc.unary_unary_rpc_method_handler(echo, bytes, bytes)
-    methods.add_registered_method_handlers("t.T", {"M": handler})
+    add_handlers(methods, "t.T", {"M": handler})
     async with serving(methods) as channel:
         ask: Any = channel.unary_unary("/t.T/M")
         held = ask(b"held")

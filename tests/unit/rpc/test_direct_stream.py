@@ -12,16 +12,17 @@ import pytest
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.deferred import Deferred
+from cacheservice.rpc.builtin.pipelines import MAX_AT_WORK, MAX_UNSENT_BYTES, Pipelines
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall
 from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.requests import MAX_AT_WORK, MAX_UNSENT_BYTES, PendingResponse
-from cacheservice.rpc.streams import Streams
+from cacheservice.rpc.server import PendingResponse
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_call
 from tests.loop_time import let_pass
+from tests.unit.rpc.handlers import pipelined
 from tests.waiting import until
 
 MiB = 1024 * 1024
@@ -94,13 +95,13 @@ def work() -> Work:
 
 
 @pytest.fixture
-def streams() -> Streams:
-    return Streams()
+def streams() -> Pipelines:
+    return Pipelines()
 
 
 @pytest.fixture
-async def port(stack: AsyncExitStack, streams: Streams, work: Work) -> int:
-    handler = streams.handler(pb.GetRequest.FromString, work.begin)
+async def port(stack: AsyncExitStack, streams: Pipelines, work: Work) -> int:
+    handler = streams.handler(pipelined(pb.GetRequest.FromString, work.begin))
     server = Server({METHOD: handler}, 64 * MiB)
     stack.push_async_callback(server.close)
     port = server.bind("127.0.0.1", 0)
@@ -159,7 +160,7 @@ async def test_no_more_is_begun_than_the_caller_takes(caller: Caller, work: Work
     assert [answer[:1].decode() for answer in caller.answers] == work.begun
 
 
-async def test_what_is_no_message_ends_the_stream(caller: Caller, streams: Streams) -> None:
+async def test_what_is_no_message_ends_the_stream(caller: Caller, streams: Pipelines) -> None:
     caller.ask("a")
     caller.stream.stream.send(b"\xff\xff")
     error = from_call(*await caller.status())
@@ -169,7 +170,7 @@ async def test_what_is_no_message_ends_the_stream(caller: Caller, streams: Strea
     await streams.finished(0)
 
 
-async def test_after_that_nothing_is_begun_nor_kept(caller: Caller, work: Work, streams: Streams) -> None:
+async def test_after_that_nothing_is_begun_nor_kept(caller: Caller, work: Work, streams: Pipelines) -> None:
     caller.stop_taking()
     for _ in range(30):
         caller.ask("a", MiB)
@@ -185,7 +186,7 @@ async def test_after_that_nothing_is_begun_nor_kept(caller: Caller, work: Work, 
     await until(lambda: not streams._open)
 
 
-async def test_a_deadline_ends_the_stream_after_what_was_answered(port: int, streams: Streams) -> None:
+async def test_a_deadline_ends_the_stream_after_what_was_answered(port: int, streams: Pipelines) -> None:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         call: Any = channel.stream_stream(METHOD)(metadata=(("grpc-timeout", "600S"),))
         await call.write(pb.GetRequest(key="a").SerializeToString())
@@ -208,7 +209,7 @@ async def test_a_defect_is_told_without_its_traceback(
 
 
 async def test_a_stream_that_stops_reading_answers_what_was_begun(
-    caller: Caller, work: Work, streams: Streams
+    caller: Caller, work: Work, streams: Pipelines
 ) -> None:
     for number in range(MAX_AT_WORK + 5):
         caller.ask(f"slow {number}")
@@ -222,7 +223,7 @@ async def test_a_stream_that_stops_reading_answers_what_was_begun(
     assert len(caller.answers) == len(work.begun) == MAX_AT_WORK
 
 
-async def test_a_caller_that_comes_too_late_is_sent_away_in_order(caller: Caller, streams: Streams) -> None:
+async def test_a_caller_that_comes_too_late_is_sent_away_in_order(caller: Caller, streams: Pipelines) -> None:
     streams.close()
     assert await caller.status() == (0, "", b"")
     again = Caller(caller.protocol)
@@ -230,7 +231,7 @@ async def test_a_caller_that_comes_too_late_is_sent_away_in_order(caller: Caller
 
 
 async def test_who_goes_away_leaves_nothing_behind_and_what_was_begun_goes_on(
-    caller: Caller, work: Work, streams: Streams
+    caller: Caller, work: Work, streams: Pipelines
 ) -> None:
     for number in range(MAX_AT_WORK + 5):
         caller.ask(f"slow {number}")

@@ -11,11 +11,10 @@ from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
-from cacheservice.rpc.elements import CHECKED_BYTES, MAX_ELEMENTS, ElementCount, read_varint
-from cacheservice.rpc.parsing import parsed
 from cacheservice.server.codecs.decode import MAX_TAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire_format import CHECKED_BYTES, MAX_ELEMENTS, ElementCount, parsed, read_varint
 
 MESSAGES: dict[str, Any] = {
     "keys": pb.BatchGetRequest(keys=["k"] * (MAX_ELEMENTS + 1)),

@@ -9,7 +9,7 @@ from itertools import groupby
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.rpc.fair_queue import (
+from cacheservice.rpc.builtin.fair_queue import (
     CALLS_A_TURN,
     CALM_SECONDS,
     CONNECTIONS_A_TURN,

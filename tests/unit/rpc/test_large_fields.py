@@ -9,8 +9,8 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.rpc.large_fields import MAX_FIELDS, parse_large
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire_format import MAX_FIELDS, parse_large
 
 LEAST_BYTES = 20
 

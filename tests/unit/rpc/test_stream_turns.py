@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from cacheservice.rpc.elements import ELEMENTS_A_STEP
+from cacheservice.rpc.builtin.pipelines import REQUESTS_A_TURN, PipelinedCall
 from cacheservice.rpc.http2.memory_budget import ConnectionBudget, MemoryBudget
-from cacheservice.rpc.requests import REQUESTS_A_TURN, TIMER_SECONDS, DirectStream, QueueDelayEstimator, never
+from cacheservice.rpc.timing import TIMER_SECONDS, QueueDelayEstimator
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire_format import ELEMENTS_A_STEP
+from tests.unit.rpc.handlers import pipelined
 from tests.unit.rpc.victim import Victim
 
 
@@ -29,12 +31,11 @@ class Loop:
         requests: Callable[[Any], Iterable[int]] = list,
         *,
         counts: bool = True,
-    ) -> DirectStream:
+    ) -> PipelinedCall:
         [call] = Victim(is_server=True).connection.streams
         call.share.move(self._buffers)
-        return DirectStream(
-            call, parse, self._answer, requests, lambda _: None, self._arrivals, never, None, counts=counts
-        )
+        method = pipelined(parse, self._answer, split=requests, budget=None if counts else self._buffers)
+        return PipelinedCall(call, method, self._arrivals, lambda _: None)
 
     def _answer(self, request: int) -> bytes:
         self.answers.append(request)

@@ -17,7 +17,7 @@ from cacheservice.rpc.http2.frames import (
     ProtocolError,
     frame,
 )
-from cacheservice.rpc.http2.headers import block
+from cacheservice.rpc.http2.headers import encode_headers
 from cacheservice.rpc.http2.stream import Stream
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, Heard, joining
 
@@ -41,7 +41,7 @@ class Victim:
             self.receive(self.headers(1))
         else:
             self.heard.append(Heard())
-            self.connection.open(block(REQUEST), self.heard[0])
+            self.connection.open(encode_headers(REQUEST), self.heard[0])
 
     def _accept(self, stream: Stream, headers: dict[str, str]) -> None:
         self.heard.append(Heard())

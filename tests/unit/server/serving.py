@@ -8,8 +8,8 @@ from typing import Any
 
 import grpc
 
+from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.methods import Methods
 from cacheservice.server.app import NodeServer
 from cacheservice.testing import LocalCluster
 from tests.waiting import until

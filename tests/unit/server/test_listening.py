@@ -19,14 +19,14 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from cacheservice.address import is_wildcard, split_address
 from cacheservice.client import Client
 from cacheservice.errors import Overloaded
-from cacheservice.rpc.methods import START_SECONDS
-from cacheservice.server.app import NodeServer
+from cacheservice.server.app import START_SECONDS, NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import Authority, settings_of
 from tests.grpcio import from_rpc_error
 from tests.loop_time import let_pass
+from tests.unit.rpc.handlers import builtin_of
 from tests.unit.rpc.methods import failure
 from tests.unit.rpc.raw_client import connected
 from tests.unit.server.serving import address_of, channel_to, settled, started
@@ -84,7 +84,7 @@ async def test_beyond_max_connections_only_health_is_answered(start: Start, stac
 async def test_health_is_answered_while_other_calls_wait(start: Start, stack: AsyncExitStack) -> None:
     server = await start()
     channel = await channel_to(stack, server)
-    queue = server._methods._queue
+    queue = builtin_of(server)._methods._queue
     await let_pass(START_SECONDS)  # The timer of the start would release the queue.
     await until(lambda: not queue._is_scheduled)
     queue.hold()
@@ -100,7 +100,7 @@ async def test_health_is_answered_while_other_calls_wait(start: Start, stack: As
 async def test_other_nodes_are_served_while_clients_wait(stack: AsyncExitStack) -> None:
     """Else a node with too many calls would be suspected, and hold up the writes of others."""
     busy = await started(stack)
-    queue = busy._methods._queue
+    queue = builtin_of(busy)._methods._queue
     await let_pass(START_SECONDS)
     await until(lambda: not queue._is_scheduled)
     queue.hold()
@@ -136,7 +136,7 @@ async def test_a_node_stops_without_an_error_to_who_is_there(
 
         callers = [asyncio.create_task(go_on(number)) for number in range(10)]
         async with asyncio.timeout(20):
-            while not all(server._streams._open for server in servers):
+            while not all(builtin_of(server)._pipelines._open for server in servers):
                 await asyncio.sleep(0.01)
         await servers[1].stop()
         await asyncio.sleep(0.2)
@@ -155,7 +155,7 @@ async def test_it_stops_while_somebody_shakes_hands(tmp_path: Path, stack: Async
     stack.callback(writer.close)
     writer.write(b"\x16\x03\x01")
     async with asyncio.timeout(20):
-        while not server._server._handshakes:
+        while not builtin_of(server)._http2._handshakes:
             await asyncio.sleep(0.01)
         await server.stop()
         assert await reader.read() == b""

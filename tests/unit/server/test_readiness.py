@@ -67,7 +67,7 @@ async def test_a_call_that_comes_too_early_is_answered_once_the_node_has_joined(
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As from a proxy that uses each node that accepts connections."""
-    monkeypatch.setattr("cacheservice.rpc.methods.START_SECONDS", 600.0)
+    monkeypatch.setattr("cacheservice.server.app.START_SECONDS", 600.0)
     server = await beginning(stack)
     async with grpc.aio.insecure_channel(address_of(server)) as channel:
         stub: Any = CacheServiceStub(channel)

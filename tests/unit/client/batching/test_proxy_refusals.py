@@ -14,8 +14,9 @@ from cacheservice.rpc.http2.frames import ErrorCode
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.receiver import NOBODY, Receiver
 from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.statuses import call_status
+from cacheservice.rpc.server import call_status
 from cacheservice.v1.cache_pb2 import IncrementRequest
+from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.serving import address_of, started
 
 Refuse = Callable[[Stream], None]
@@ -49,7 +50,7 @@ class RefusingTwice:
 @pytest.mark.parametrize("method", ["Exchange", "Increment"])
 async def test_even_an_increment_is_sent_again(stack: AsyncExitStack, method: str, refuse: Refuse) -> None:
     server = await started(stack)
-    handlers, path = server._methods.handlers, f"/cacheservice.v1.CacheService/{method}"
+    handlers, path = builtin_of(server)._methods.handlers, f"/cacheservice.v1.CacheService/{method}"
     handlers[path] = refusing = RefusingTwice(handlers[path], refuse)
     async with Client(address_of(server), routing="proxy", timeout=20) as cache:
         if method == "Exchange":

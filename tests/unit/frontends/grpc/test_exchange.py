@@ -16,10 +16,11 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.columns import Reads
+from cacheservice.rpc.builtin.calls import Methods
+from cacheservice.rpc.builtin.pipelines import MAX_AT_WORK, Pipelines
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.methods import Methods
-from cacheservice.rpc.requests import MAX_AT_WORK, Admission, QueueDelayEstimator
-from cacheservice.rpc.streams import Streams
+from cacheservice.rpc.timing import QueueDelayEstimator
+from cacheservice.server.admission import Admission
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import Settings
@@ -28,6 +29,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.wire import EXCHANGE, from_status
 from tests.grpcio import from_rpc_error
+from tests.unit.rpc.handlers import pipelined
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import serving as serving_methods
 
@@ -366,8 +368,8 @@ async def serving(
     shared: Any = buffers or MemoryBudget()
     exchange = Exchange(batches, admission, settings, bounds, lambda: 1, shared)  # type: ignore[arg-type]
     methods = Methods()
-    methods.handlers[EXCHANGE] = Streams(arrivals).handler(
-        pb.ExchangeRequest.FromString, exchange.begin, requests, refusal=exchange.refusal
+    methods.handlers[EXCHANGE] = Pipelines(arrivals).handler(
+        pipelined(pb.ExchangeRequest.FromString, exchange.begin, split=requests, shed=exchange.refusal)
     )
     async with serving_methods(methods) as channel:
         yield CacheServiceStub(channel)

@@ -22,7 +22,7 @@ from cacheservice.node.operations import (
     Result,
 )
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.requests import QueueDelayEstimator
+from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -22,15 +23,16 @@ from cacheservice.node.operations import GetOutcome, GetResult, Operation, Resul
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
-from cacheservice.rpc.requests import Admission
-from cacheservice.rpc.statuses import OVERLOAD_RETRY_MS
+from cacheservice.rpc.builtin.calls import Methods
+from cacheservice.rpc.server import OVERLOAD_RETRY_MS
+from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
-from cacheservice.server.telemetry.observed_methods import ObservedMethods
+from cacheservice.server.services import CACHE, service_methods
 from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.store import Store
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub, add_CacheServiceServicer_to_server
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.grpcio import from_rpc_error
 from tests.unit.node.no_transport import NoTransport
 from tests.unit.server.serving import serving as serving_methods
@@ -61,9 +63,10 @@ def admission(limit: int) -> Admission:
 @asynccontextmanager
 async def serving(node: SlowNode, in_flight: Admission) -> AsyncIterator[Any]:
     tracing = Tracing(InMemorySpanExporter(), Resource({}))
-    methods: Any = ObservedMethods((tracing.unary,))
-    parts: Any = node, Settings(), None, in_flight, None, None, Access(None)
-    add_CacheServiceServicer_to_server(CacheServicer(*parts), methods)
+    methods = Methods()
+    parts: Any = node, Settings(), None, in_flight, None, None, Access(None), Mock(), Mock(), None
+    for path, method in service_methods({CACHE: CacheServicer(*parts)}).items():
+        methods.add(path, method._replace(handler=tracing.unary(path[1:], method.handler)))
     async with serving_methods(methods) as channel:
         yield CacheServiceStub(channel)
     await tracing.close()

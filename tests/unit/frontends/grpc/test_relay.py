@@ -11,6 +11,7 @@ from cacheservice.cli.connecting import AllNodes
 from cacheservice.client import Client
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
+from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.serving import address_of, channel_to, two_settled
 
 
@@ -34,7 +35,7 @@ async def test_the_named_member_answers_or_refuses(stack: AsyncExitStack) -> Non
 async def test_commands_pass_over_targets_that_are_down_or_cannot_relay(stack: AsyncExitStack) -> None:
     """A node of an earlier version cannot. If none can, the reason given is that of the member's address."""
     first, second = await two_settled(stack)
-    del first._methods.handlers["/cacheservice.v1.AdminService/Relay"]
+    del builtin_of(first)._methods.handlers["/cacheservice.v1.AdminService/Relay"]
     for others, answering in (([], ["n1"]), (["127.0.0.1:2", address_of(second)], ["n1", "n2"])):
         async with Client([address_of(first), *others], timeout=60) as client:
             topology = await client.nodes.topology()

@@ -12,7 +12,6 @@ from unittest.mock import Mock, patch
 import pytest
 from google.protobuf.message import Message
 
-from cacheservice.rpc.elements import ELEMENTS_A_STEP, MAX_ELEMENTS
 from cacheservice.rpc.http2.connection import Connection
 from cacheservice.rpc.http2.headers import request_head, status_of, timeout_header
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -21,7 +20,9 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.peers.channels import OpenStream, PeerStream
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
+from cacheservice.wire_format import ELEMENTS_A_STEP, MAX_ELEMENTS
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, Heard, joining
+from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.serving import settled, started, two_settled
 from tests.waiting import until
 
@@ -39,7 +40,7 @@ class Caller:
         self._sent: list[bytes] = []
         self._ours = Connection(self._sent.append, joining(self._sent.append), MAX_MESSAGE_BYTES, None)
         buffers = MemoryBudget(soon=asyncio.get_running_loop().call_soon)
-        self._theirs = Http2Protocol(MAX_MESSAGE_BYTES, server._server._accept, buffers)
+        self._theirs = Http2Protocol(MAX_MESSAGE_BYTES, builtin_of(server)._http2._accept, buffers)
         self.socket.write.side_effect = self._ours.receive
         self.socket.writelines.side_effect = lambda parts: self._ours.receive(b"".join(parts))
         self._ours.begin()

@@ -23,7 +23,14 @@ from cacheservice.rpc.http2.frames import (
     ProtocolError,
     frame,
 )
-from cacheservice.rpc.http2.headers import RESPONSE, TABLE_BYTES, CallStatus, block, timeout_header, trailers
+from cacheservice.rpc.http2.headers import (
+    RESPONSE,
+    TABLE_BYTES,
+    CallStatus,
+    encode_headers,
+    timeout_header,
+    trailers,
+)
 from cacheservice.rpc.http2.memory_budget import MAX_UNSENT_BYTES
 from tests.unit.rpc.both_ends import REQUEST
 from tests.unit.rpc.victim import END_HEADERS, END_STREAM, SETTINGS, Victim, held
@@ -173,7 +180,7 @@ def test_an_overloaded_node_refuses_new_calls_and_goes_on_with_the_others(server
 
     def brief(stream: int, flags: int) -> bytes:
         """Headers of a call that allows half a second."""
-        return frame(FrameKind.HEADERS, flags, stream, block(REQUEST) + timeout_header(0.5))
+        return frame(FrameKind.HEADERS, flags, stream, encode_headers(REQUEST) + timeout_header(0.5))
 
     [stream] = server.connection.streams
     stream.refuse_others(1.0, full)
@@ -221,7 +228,7 @@ def test_calls_are_refused_in_the_same_way_however_they_arrive(calls: list[str],
         for stream, kind in zip(range(3, 99, 2), calls, strict=False):
             timeout = b"" if kind == "patient" else timeout_header(0.5)
             flags = END_HEADERS | END_STREAM if kind == "empty" else END_HEADERS
-            parts.append(frame(FrameKind.HEADERS, flags, stream, block(REQUEST) + timeout))
+            parts.append(frame(FrameKind.HEADERS, flags, stream, encode_headers(REQUEST) + timeout))
             if kind != "empty":
                 last = 0 if kind == "open" else END_STREAM
                 parts.append(frame(FrameKind.DATA, last, stream, EMPTY_MESSAGE[9:]))
@@ -242,7 +249,7 @@ def test_calls_are_refused_in_the_same_way_however_they_arrive(calls: list[str],
 
 def test_many_refusals_take_few_bytes_each(server: Victim) -> None:
     server.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full" * 50, bytes(200))))
-    head = block(REQUEST) + timeout_header(0.5)
+    head = encode_headers(REQUEST) + timeout_header(0.5)
     calls = [frame(FrameKind.HEADERS, END_HEADERS | END_STREAM, stream, head) for stream in range(3, 203, 2)]
     server.receive(b"".join(calls))
     assert len(as_understood(server.written[-1], TABLE_BYTES)) == 100
@@ -251,7 +258,7 @@ def test_many_refusals_take_few_bytes_each(server: Victim) -> None:
 
 def test_calls_that_an_overloaded_node_refuses_are_no_flood(server: Victim) -> None:
     server.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")))
-    head = block(REQUEST) + timeout_header(0.5)
+    head = encode_headers(REQUEST) + timeout_header(0.5)
     for stream in range(3, 2 * MAX_IDLE_FRAMES + 5, 2):
         call = frame(FrameKind.HEADERS, END_HEADERS, stream, head)
         server.receive(call + frame(FrameKind.DATA, END_STREAM, stream, EMPTY_MESSAGE[9:]))

@@ -19,7 +19,7 @@ from cacheservice.rpc.http2 import frames, protocol, server
 from cacheservice.rpc.http2.deadlines import MAX_TICKS
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.rpc.http2.frames import PREFACE, ErrorCode, Flag, FrameKind, frame
-from cacheservice.rpc.http2.headers import CallStatus, block, request_headers, trailers
+from cacheservice.rpc.http2.headers import CallStatus, encode_headers, request_headers, trailers
 from tests.effort import examples
 from tests.loop_time import let_pass
 from tests.unit.rpc.echo import MAX_MESSAGE_BYTES, METHOD, Echoes
@@ -417,7 +417,7 @@ async def test_who_sends_many_new_headers_lets_others_be_read_first(
     assert await client.echoes()
     [busy] = echoes._open
     assert busy._transport is not None
-    head = block([*request_headers(METHOD, "node", is_tls=False), ("padding", "x" * size)])
+    head = encode_headers([*request_headers(METHOD, "node", is_tls=False), ("padding", "x" * size)])
     busy.data_received(frame(FrameKind.HEADERS, Flag.END_HEADERS, 3, head))
     assert busy._transport.is_reading() is (size < protocol.DECODED_BYTES)
     assert await client.echoes()

@@ -13,10 +13,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from cacheservice.certificates import Certificates, Tls
+from cacheservice.certificates import Certificates, Tls, names_in
 from cacheservice.rpc.http2 import server
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
-from cacheservice.rpc.http2.protocol import names_in
 from tests.certificates import Authority
 from tests.unit.rpc.echo import Echoes
 from tests.unit.rpc.raw_client import (

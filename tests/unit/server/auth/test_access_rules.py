@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 from grpc import StatusCode
 
+from cacheservice.certificates import names_in
 from cacheservice.errors import PermissionDenied
 from cacheservice.node.shard.columns import Reads
-from cacheservice.rpc.http2.protocol import names_in
 from cacheservice.server.auth.rules import AccessFile, Rules
 from cacheservice.server.codecs import columns
 from tests.certificates import Authority

@@ -14,6 +14,7 @@ from grpc import StatusCode
 from cacheservice.certificates import Certificates, Tls
 from tests.certificates import NAME
 from tests.grpcio import open_channel
+from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.auth.test_access import Start, authority, identity, rules, start
 from tests.unit.server.serving import address_of
 
@@ -98,7 +99,7 @@ async def test_each_caller_may_do_what_the_file_says(
     start: Start, identity: Callable[[str], Tls], name: str
 ) -> None:
     server = await start()
-    paths = {path.rpartition(".")[2]: path for path in sorted(server._methods.handlers)}
+    paths = {path.rpartition(".")[2]: path for path in sorted(builtin_of(server)._methods.handlers)}
     assert {rpc for rpc, _, _ in TABLE} == set(paths)
     certificates = Certificates(identity(name))
     authorization = certificates.authorization()

@@ -13,9 +13,9 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.frontends.grpc.peer_exchange import PeerExchange
-from cacheservice.node.deferred import LOAD, OWNERS, REPLICAS, CallWaits
+from cacheservice.latency import LOAD, OWNERS, REPLICAS, CallWaits
 from cacheservice.ring import Ring, RingMember
-from cacheservice.rpc.requests import PendingResponse
+from cacheservice.rpc.server import PendingResponse
 from cacheservice.server.app import NodeServer
 from cacheservice.server.telemetry.slow_calls import (
     MINUTES,
@@ -32,6 +32,7 @@ from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2 import SetAddRequest
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.serving import address_of, settled, started
 from tests.waiting import until
 
@@ -210,7 +211,7 @@ async def test_a_batch_waits_until_those_before_it_are_answered(
     stack: AsyncExitStack, slow: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_work = MOST_KEPT - 1  # So the last batch is kept, even if all others were slower.
-    monkeypatch.setattr("cacheservice.rpc.requests.MAX_AT_WORK", at_work)
+    monkeypatch.setattr("cacheservice.rpc.builtin.pipelines.MAX_AT_WORK", at_work)
     slow("owned")
     _, channel = await two_nodes(stack)
     cache: Any = CacheServiceStub(channel)
@@ -240,14 +241,14 @@ async def test_a_call_for_a_collection_has_its_reason(
 async def test_a_unary_call_waits_for_its_turn(
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cacheservice.rpc.methods.START_SECONDS", 600.0)
+    monkeypatch.setattr("cacheservice.server.app.START_SECONDS", 600.0)
     node, channel = await two_nodes(stack)
     cache: Any = CacheServiceStub(channel)
-    node._methods.hold()
+    node._server.hold(600)
     call = cache.Get(pb.GetRequest(key=OWN))
-    await until(lambda: node._methods._queue._queues)
+    await until(lambda: builtin_of(node)._methods._queue._queues)
     await asyncio.sleep(LATE)
-    node._methods.release()
+    node._server.release()
     await call
     assert spent(await told(channel, "Get"), "queue") >= AT_LEAST
 

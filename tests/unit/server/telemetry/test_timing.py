@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import Any
 
 import grpc
 import pytest
 
 from cacheservice.errors import Overloaded
-from cacheservice.server.telemetry.observed_methods import ObservedMethods
+from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.server.telemetry.series import DurationHistograms
 from cacheservice.server.telemetry.timing import BOUNDARIES, timed
+from tests.unit.rpc.handlers import add_handlers
 from tests.unit.server.serving import serving
 from tests.waiting import until
 
@@ -43,9 +43,11 @@ async def test_calls_are_told_with_the_status_that_their_caller_got(
     request_: bytes, status: str, is_error: bool
 ) -> None:
     durations = DurationHistograms(BOUNDARIES)
-    methods = ObservedMethods([partial(timed, durations)])
-    methods.add_registered_method_handlers(
-        "t.T", {"M": grpc.unary_unary_rpc_method_handler(_work, bytes, bytes)}
+    methods = Methods()
+    add_handlers(
+        methods,
+        "t.T",
+        {"M": grpc.unary_unary_rpc_method_handler(timed(durations, "t.T/M", _work), bytes, bytes)},
     )
     async with serving(methods) as channel:
         ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/t.T/M")
@@ -72,9 +74,11 @@ async def test_a_call_that_is_given_up_has_no_more_time_left_than_before() -> No
         finally:
             left.append(context.time_remaining())
 
-    methods = ObservedMethods([])
-    methods.add_registered_method_handlers(
-        "t.T", {"M": grpc.unary_unary_rpc_method_handler(wait, bytes, bytes)}
+    methods = Methods()
+    add_handlers(
+        methods,
+        "t.T",
+        {"M": grpc.unary_unary_rpc_method_handler(wait, bytes, bytes)},
     )
     async with serving(methods) as channel:
         ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/t.T/M")

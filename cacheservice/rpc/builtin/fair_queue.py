@@ -12,7 +12,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, Protocol
 
-from cacheservice.rpc.requests import MARGIN
+from cacheservice.rpc.timing import MARGIN
 
 CALLS_A_TURN: Final = 32
 """Maximum number of calls that begin before the event loop reads and writes again."""

@@ -2,34 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-import grpc
 from google.protobuf import descriptor_pool
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from cacheservice.rpc.methods import Methods
+from cacheservice.rpc.server import Method, methods_of
 from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, peer_pb2, topics_pb2
 
 _REFLECTION_V1 = "grpc.reflection.v1.ServerReflection"
-_CACHE = cache_pb2.DESCRIPTOR.services_by_name["CacheService"].full_name
-_COLLECTION = collections_pb2.DESCRIPTOR.services_by_name["CollectionService"].full_name
-_TOPIC = topics_pb2.DESCRIPTOR.services_by_name["TopicService"].full_name
-_CLUSTER = cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name
-_ADMIN = admin_pb2.DESCRIPTOR.services_by_name["AdminService"].full_name
-_PEER = peer_pb2.DESCRIPTOR.services_by_name["PeerService"].full_name
-_HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
+CACHE = cache_pb2.DESCRIPTOR.services_by_name["CacheService"].full_name
+COLLECTION = collections_pb2.DESCRIPTOR.services_by_name["CollectionService"].full_name
+TOPIC = topics_pb2.DESCRIPTOR.services_by_name["TopicService"].full_name
+CLUSTER = cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name
+ADMIN = admin_pb2.DESCRIPTOR.services_by_name["AdminService"].full_name
+PEER = peer_pb2.DESCRIPTOR.services_by_name["PeerService"].full_name
+HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
 
-SERVICES = (_CACHE, _COLLECTION, _TOPIC, _CLUSTER, _ADMIN, _PEER, _HEALTH, reflection.SERVICE_NAME)
+SERVICES = (CACHE, COLLECTION, TOPIC, CLUSTER, ADMIN, PEER, HEALTH, reflection.SERVICE_NAME)
 
-FIRST = (_PEER, _HEALTH)
+PRIORITY = (PEER, HEALTH)
 """Services whose calls do not wait for those of clients, or an overloaded node would be declared dead."""
 
-FOR_NODES = (_PEER,)
-FOR_OPERATORS = (_ADMIN,)
-OPEN_TO_ALL = (_HEALTH, reflection.SERVICE_NAME, _REFLECTION_V1)
+FOR_NODES = (PEER,)
+FOR_OPERATORS = (ADMIN,)
+OPEN_TO_ALL = (HEALTH, reflection.SERVICE_NAME, _REFLECTION_V1)
 """Services by who may call them if there is an access file; the others are for all callers in it."""
 
 
@@ -50,14 +50,23 @@ class _PoolWithMethods:
         return service.file
 
 
-def add_reflection(methods: Methods) -> None:
-    """Serves reflection as v1alpha, which grpcio implements, and as v1, which has the same messages."""
+def service_methods(servicers: Mapping[str, object]) -> dict[str, Method]:
+    """Returns the methods of the servicers by path. `servicers` is keyed by the full name of the service."""
+    methods: dict[str, Method] = {}
+    for name, servicer in servicers.items():
+        methods |= methods_of(descriptor_pool.Default().FindServiceByName(name), servicer)
+    return methods
+
+
+def reflection_methods() -> dict[str, Method]:
+    """Returns the reflection rpc by path: as v1alpha, and as v1, which has the same messages."""
     pool: Any = _PoolWithMethods()
     servicer = reflection.aio.ReflectionServicer(SERVICES, pool)
-    handler = grpc.stream_stream_rpc_method_handler(
+    method = Method(
         servicer.ServerReflectionInfo,
         reflection_pb2.ServerReflectionRequest.FromString,
         reflection_pb2.ServerReflectionResponse.SerializeToString,
+        request_streaming=True,
+        response_streaming=True,
     )
-    for service in (reflection.SERVICE_NAME, _REFLECTION_V1):
-        methods.add_registered_method_handlers(service, {"ServerReflectionInfo": handler})
+    return {f"/{name}/ServerReflectionInfo": method for name in (reflection.SERVICE_NAME, _REFLECTION_V1)}

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol, TypeVar
 
 from opentelemetry.context import attach
 
+from cacheservice.rpc.builtin.in_flight import InFlight
 from cacheservice.rpc.http2.headers import DONE, UNAVAILABLE, CallStatus
+from cacheservice.rpc.http2.stream import Stream
+from cacheservice.rpc.server import Method
 from cacheservice.rpc.traces import HEADER, caller_context
-
-if TYPE_CHECKING:
-    from cacheservice.rpc.call import ServedCall
-    from cacheservice.rpc.in_flight import InFlight
 
 CANCEL_SECONDS = 1.0
 """Time that cancelled methods get to finish."""
@@ -23,13 +22,36 @@ LASTING_BYTES = 16_384
 """Size from which the request of a stream of responses counts for as long as that lasts, maybe for days."""
 
 
-async def execute_later(call: ServedCall) -> None:
+class _Call(Protocol):
+    """The members of calls.ServedCall that the coroutines use."""
+
+    method: Method
+    requests: list[bytes]
+    has_all: bool
+    written: int
+
+    @property
+    def stream(self) -> Stream: ...
+    def execute(self) -> None: ...
+    def next_request(self) -> Any: ...
+    def progress(self) -> asyncio.Future[None]: ...
+    def encoded(self, message: bytes) -> bytes: ...
+    def respond(self, response: Any) -> None: ...
+    def fail(self, error: BaseException) -> None: ...
+    def end(self, status: CallStatus) -> None: ...
+    def cancel(self, status: CallStatus) -> asyncio.Task[None] | None: ...
+
+
+_AnyCall = TypeVar("_AnyCall", bound=_Call)
+
+
+async def execute_later(call: _Call) -> None:
     """Executes a unary call once the caller has accepted enough of its earlier answers."""
     await _may_answer(call)
     call.execute()
 
 
-async def finish(call: ServedCall, work: Coroutine[Any, Any, Any]) -> None:
+async def finish(call: _Call, work: Coroutine[Any, Any, Any]) -> None:
     """Answers a unary call with the result of its method."""
     try:
         # Others that began in the same turn may have answered meanwhile.
@@ -39,7 +61,7 @@ async def finish(call: ServedCall, work: Coroutine[Any, Any, Any]) -> None:
         call.fail(error)
 
 
-async def stream(call: ServedCall, requests: AsyncIterator[Any] | None) -> None:
+async def stream(call: _Call, requests: AsyncIterator[Any] | None) -> None:
     """Runs a method with several requests or responses, and sends its responses and the final status.
 
     Without `requests`, there is one, which is parsed when the method begins.
@@ -49,21 +71,21 @@ async def stream(call: ServedCall, requests: AsyncIterator[Any] | None) -> None:
         attach(caller_context(traceparent))
     try:
         await _may_answer(call)
-        work = call.method.work(_only_request(call) if requests is None else requests, call)
-        if not call.method.has_many_responses:
+        work = call.method.handler(_only_request(call) if requests is None else requests, call)
+        if not call.method.response_streaming:
             call.respond(await work)
             return
         if isinstance(work, Awaitable):
             await work
         else:
             async for response in work:
-                await call.write(response)
+                await write(call, response)
         call.end(DONE)
     except (Exception, asyncio.CancelledError) as error:
         call.fail(error)
 
 
-async def each_request(call: ServedCall) -> AsyncIterator[Any]:
+async def each_request(call: _Call) -> AsyncIterator[Any]:
     """Yields the requests as they arrive. The memory of each counts until the next is asked for."""
     while call.requests or not call.has_all:
         if call.requests:
@@ -74,19 +96,19 @@ async def each_request(call: ServedCall) -> AsyncIterator[Any]:
             await call.progress()
 
 
-def _only_request(call: ServedCall) -> Any:
+def _only_request(call: _Call) -> Any:
     if (size := len(call.requests[0])) < LASTING_BYTES:
         call.stream.release(size)
     return call.next_request()
 
 
-def _next_request(call: ServedCall) -> Any:
+def _next_request(call: _Call) -> Any:
     request = call.next_request()
     call.stream.resume()
     return request
 
 
-async def write(call: ServedCall, response: Any) -> None:
+async def write(call: _Call, response: Any) -> None:
     """See `ServedCall.write`."""
     call.stream.respond()
     call.stream.send(call.encoded(call.method.serialize(response)))
@@ -97,7 +119,7 @@ async def write(call: ServedCall, response: Any) -> None:
         await call.progress()
 
 
-async def end_all(calls: InFlight[ServedCall], seconds: float) -> None:
+async def end_all(calls: InFlight[_AnyCall], seconds: float) -> None:
     """See `Methods.finish`."""
     await calls.ended(seconds)
     stopping = CallStatus(UNAVAILABLE, "the node is about to stop")
@@ -115,6 +137,6 @@ async def raised(error: Exception) -> NoReturn:
     raise error
 
 
-async def _may_answer(call: ServedCall) -> None:
+async def _may_answer(call: _Call) -> None:
     while not call.stream.may_answer():
         await call.progress()

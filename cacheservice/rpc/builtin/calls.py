@@ -1,44 +1,55 @@
-"""A call of a servicer's method: its messages, its deadline and its final status.
+"""Serves calls that are not pipelined: their messages, deadlines and final status.
 
-What it does while it waits is in call_tasks.py.
+This module is compiled, so its coroutines are in tasks.py.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine
-from functools import partial
+from functools import lru_cache, partial
 from time import monotonic
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
 import grpc
 from opentelemetry.context import attach, detach
 
-from cacheservice.errors import AnswerTooLarge, CacheServiceError
-from cacheservice.rpc import call_tasks
-from cacheservice.rpc.elements import CHECKED_BYTES
-from cacheservice.rpc.fair_queue import FairQueue
+from cacheservice.errors import CacheServiceError
+from cacheservice.rpc.builtin import tasks
+from cacheservice.rpc.builtin.fair_queue import FairQueue
+from cacheservice.rpc.builtin.in_flight import InFlight
+from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.gzip import compressed
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
+    DEADLINE_EXCEEDED,
     DONE,
     GZIP,
     UNIMPLEMENTED,
     CallStatus,
     Metadata,
-    block,
+    encode_headers,
     from_metadata,
     to_metadata,
     trailers,
 )
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.http2.stream import Stream
-from cacheservice.rpc.in_flight import InFlight
-from cacheservice.rpc.parsing import LargeRequest, parsed
-from cacheservice.rpc.requests import PendingResponse, QueueDelayEstimator, is_awaitable
-from cacheservice.rpc.statuses import call_status, internal_error, no_room, overloaded
+from cacheservice.rpc.server import (
+    OVERLOAD_RETRY_MS,
+    Aborted,
+    Method,
+    PendingResponse,
+    call_status,
+    is_awaitable,
+    no_room,
+    response_too_large,
+    too_late,
+)
+from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.rpc.traces import HEADER, caller_context
-from cacheservice.v1.collections_pb2 import ListPopResponse
+from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parsed
 
 ANSWER_SECONDS: Final = 1.0
 """Time after a call's deadline for its answer to be sent. The caller itself has usually given up by then."""
@@ -48,27 +59,14 @@ MAX_REQUESTS: Final = 16
 _CANCELLED: Final = CallStatus(CANCELLED, "the call was cancelled")
 
 
-class Method(NamedTuple):
-    """A servicer's method, with the type of its request and response streams.
-
-    `work` gets the request, or an iterator of requests, and the call. It returns an iterator of responses, or
-    the response, or a PendingResponse or an awaitable of it. A call needs a task only for what can be
-    awaited.
-    """
-
-    work: Callable[[Any, Any], Any]
-    parse: Callable[[bytes], Any]
-    serialize: Callable[[Any], bytes]
-    has_many_requests: bool
-    has_many_responses: bool
+def overloaded(wait: float) -> bytes:
+    """Encoded trailers for calls that would wait for so many seconds, longer than their deadline allows."""
+    return _overloaded(OVERLOAD_RETRY_MS * max(1, math.ceil(wait * 1_000 / OVERLOAD_RETRY_MS)))
 
 
-class Aborted(Exception):
-    """Raised by `abort` to end the method."""
-
-    def __init__(self, status: CallStatus) -> None:
-        super().__init__(status.message)
-        self.status = status
+@lru_cache(maxsize=100)
+def _overloaded(retry_ms: int) -> bytes:
+    return trailers(call_status(too_late(retry_ms)))
 
 
 class ServedCall:
@@ -85,6 +83,8 @@ class ServedCall:
         """Leaves `in_flight` when it ends. Without a `queue`, the method begins once it has its request."""
         self.method = method
         self._call = call
+        self.headers = call.headers
+        self._is_response_reserved = False
         self._in_flight = in_flight
         self._arrivals = arrivals
         self._arrived = 0.0
@@ -112,14 +112,23 @@ class ServedCall:
         self._compresses_next = True
         self.written = 0
         """Number of responses sent so far."""
-        if method.has_many_requests:
-            self._start(call_tasks.stream(self, call_tasks.each_request(self)))
+        if method.request_streaming:
+            self._start(tasks.stream(self, tasks.each_request(self)))
         else:
             call.has_one_request = True
 
     @property
     def stream(self) -> Stream:
         return self._call
+
+    @property
+    def peer_names(self) -> tuple[str, ...]:
+        return self._call.peer_names
+
+    def reserve_response(self, size: int) -> None:
+        if not self._call.has_room_for(size):
+            raise no_room()
+        self._is_response_reserved = True
 
     def time_remaining(self) -> float | None:
         """Seconds until the deadline; None if the caller set none."""
@@ -134,7 +143,7 @@ class ServedCall:
 
     def write(self, response: Any) -> Coroutine[Any, Any, None]:
         """Sends one of several responses. Returns when the caller accepts more (backpressure)."""
-        return call_tasks.write(self, response)
+        return tasks.write(self, response)
 
     def invocation_metadata(self) -> Metadata:
         """Returns the metadata that the caller sent."""
@@ -143,9 +152,9 @@ class ServedCall:
     def send_initial_metadata(self, metadata: Metadata) -> Coroutine[Any, Any, None]:
         """Sends metadata before the first response. Has no effect after that."""
         if self._call.response:
-            self._call.response += block(from_metadata(metadata))
+            self._call.response += encode_headers(from_metadata(metadata))
             self._call.respond()
-        return call_tasks.nothing()
+        return tasks.nothing()
 
     def set_trailing_metadata(self, metadata: Metadata) -> None:
         """Sets metadata that is sent after the last response."""
@@ -168,7 +177,7 @@ class ServedCall:
     ) -> Coroutine[Any, Any, NoReturn]:
         """Ends the call with that status, and with the metadata if there is any."""
         self._metadata = metadata or self._metadata
-        return call_tasks.raised(Aborted(CallStatus(code.value[0], details)))
+        return tasks.raised(Aborted(CallStatus(code.value[0], details)))
 
     def cancel(self, status: CallStatus) -> asyncio.Task[None] | None:
         """Ends the call with that status, and cancels its method. Returns the method's task, if there is one.
@@ -215,12 +224,12 @@ class ServedCall:
             self._call.share.wait_in_line(self._check_large)
 
     def _begin_method(self) -> None:
-        if self.method.has_many_responses:
-            self._start(call_tasks.stream(self, None))
+        if self.method.response_streaming:
+            self._start(tasks.stream(self, None))
         elif self._call.may_answer():
             self.execute()
         else:
-            self._start(call_tasks.execute_later(self))
+            self._start(tasks.execute_later(self))
 
     def refuse(self, wait: float) -> None:
         if self._is_open:
@@ -242,7 +251,7 @@ class ServedCall:
             return
         self._call.keep(len(message))
         self.requests.append(message)
-        if not self.method.has_many_requests and len(self.requests) > 1:
+        if not self.method.request_streaming and len(self.requests) > 1:
             self.end(CallStatus(UNIMPLEMENTED, "more than one request in a call of one"))
         if len(self.requests) >= MAX_REQUESTS:
             self._call.pause()
@@ -250,7 +259,7 @@ class ServedCall:
 
     def sending_ended(self) -> None:
         self.has_all = True
-        if self.method.has_many_requests:
+        if self.method.request_streaming:
             self._go_on()
         elif not self.requests:
             self.end(CallStatus(UNIMPLEMENTED, "no request in a call of one"))
@@ -278,10 +287,10 @@ class ServedCall:
         traceparent = self._call.headers.get(HEADER)
         outer = attach(caller_context(traceparent)) if traceparent else None
         try:
-            work = self.method.work(self.next_request(), self)
+            work = self.method.handler(self.next_request(), self)
             if isinstance(work, PendingResponse):
                 self._pending = work.future
-                work.future.add_done_callback(partial(self._completed, work.answer))
+                work.future.add_done_callback(partial(self._completed, work.build))
             elif is_awaitable(work):
                 self._await(work)
             else:
@@ -294,7 +303,7 @@ class ServedCall:
 
     def _await(self, work: Any) -> None:
         # If the task is cancelled before its first step, nobody awaits the method.
-        self._start(call_tasks.finish(self, work)).add_done_callback(lambda _: work.close())
+        self._start(tasks.finish(self, work)).add_done_callback(lambda _: work.close())
 
     def _completed(self, answer: Callable[[], Any], _: asyncio.Future[Any]) -> None:
         try:
@@ -310,9 +319,8 @@ class ServedCall:
         message = b"" if parts else self.method.serialize(response)
         size = sum(map(len, parts)) if parts else len(message)
         if size > self._call.max_message_bytes:
-            raise AnswerTooLarge("the answer does not fit into one message; request less at a time")
-        # A pop has checked for room before it removed its elements, of which this is the only copy.
-        if not self._call.has_room_for(size) and not isinstance(response, ListPopResponse):
+            raise response_too_large()
+        if not (self._is_response_reserved or self._call.has_room_for(size)):
             raise no_room()
         self._close()
         last = trailers(DONE, self._metadata)
@@ -325,7 +333,7 @@ class ServedCall:
         self._task = task = asyncio.create_task(work)
         # A task that is cancelled before its first step never runs, so it cannot end the call itself.
         task.add_done_callback(self._cancelled)
-        if self.method.has_many_responses:
+        if self.method.response_streaming:
             # Callers may wait for the first headers. The method's first step can add metadata to them.
             task.get_loop().call_soon(self._call.respond)
         return task
@@ -353,14 +361,8 @@ class ServedCall:
         """Ends the call with the status of an exception that is being handled."""
         if isinstance(error, asyncio.CancelledError):
             self.end(self._why or _CANCELLED)
-        elif isinstance(error, Aborted):
-            self.end(error.status)
         else:
-            self.end(
-                call_status(
-                    error.without_traceback() if isinstance(error, CacheServiceError) else internal_error()
-                )
-            )
+            self.end(call_status(error))
 
     def end(self, status: CallStatus) -> None:
         """Ends the call with that status, unless it has ended."""
@@ -384,3 +386,62 @@ class ServedCall:
             self._pending.cancel()
         if self.deadline is not None:
             self.deadline += ANSWER_SECONDS
+
+
+CHECK_SECONDS = 0.1
+"""Interval at which deadlines are checked. Callers time out by themselves; this ends the methods."""
+
+
+def _soon(call: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_soon(call)
+
+
+class Methods:
+    """Starts, queues and times out the calls of all methods that are not pipelined."""
+
+    def __init__(self) -> None:
+        self._queue = FairQueue(monotonic, _soon)
+        self._arrivals = QueueDelayEstimator()
+        self.handlers: dict[str, Handler] = {}
+        """Handlers by path."""
+        self._open: InFlight[ServedCall] = InFlight()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, path: str, method: Method, *, has_priority: bool = False) -> None:
+        """Adds the method to `handlers`. Calls with priority bypass the fair queue."""
+        self.handlers[path] = partial(self._begun, method, None if has_priority else self._queue)
+
+    def hold(self, seconds: float) -> None:
+        """Delays calls without priority until `release`, for at most `seconds`."""
+        self._queue.hold()
+        asyncio.get_running_loop().call_later(seconds, self._queue.release)
+
+    def release(self) -> None:
+        """Begins the calls that are waiting since `hold`."""
+        self._queue.release()
+
+    def finish(self, seconds: float) -> Coroutine[Any, Any, None]:
+        """Waits until no call is in progress. After `seconds`, cancels those that are left."""
+        return tasks.end_all(self._open, seconds)
+
+    def _begun(self, method: Method, queue: FairQueue | None, call: Stream) -> ServedCall:
+        served = ServedCall(method, call, self._open, self._arrivals, queue)
+        self._open.add(served)
+        if served.deadline is not None and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
+        return served
+
+    def _check(self) -> None:
+        """Cancels calls whose deadline has passed."""
+        loop = asyncio.get_running_loop()
+        now = monotonic()
+        late: list[ServedCall] = []
+        is_any_limited = False
+        for call in self._open:
+            if (deadline := call.deadline) is not None:
+                is_any_limited = True
+                if deadline <= now:
+                    late.append(call)
+        for call in late:
+            call.cancel(CallStatus(DEADLINE_EXCEEDED, "its caller waits no longer"))
+        self._timer = loop.call_later(CHECK_SECONDS, self._check) if is_any_limited else None

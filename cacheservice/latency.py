@@ -1,0 +1,101 @@
+"""Attributes the latency of a call to its causes: queueing, loads, other nodes and the disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from types import TracebackType
+from typing import Final
+
+QUEUE: Final = 0
+"""Waiting until this node begins the call."""
+LOAD: Final = 1
+"""Waiting for a value that another caller is loading."""
+OWNERS: Final = 2
+"""Waiting for other nodes that own the keys."""
+REPLICAS: Final = 3
+"""Waiting for other nodes that hold copies."""
+DISK: Final = 4
+"""Waiting until this node's disk has what was written."""
+EVENT_LOOP: Final = 5
+"""Everything else: this node works on the call, or on others before it gets back to it."""
+REASONS: Final = ("queue", "load", "owners", "replicas", "disk", "event loop")
+"""The names of these reasons."""
+
+
+class CallWaits:
+    """Measures what a call waits for after it has begun.
+
+    Each moment counts once: if a call waits for several things at a time, for the first of them in REASONS.
+    Without any of them this costs nothing.
+    """
+
+    __slots__ = ("_now", "_open", "_since", "_waited")
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        """`now` returns the time in seconds."""
+        self._now = now
+        self._open: list[int] | None = None
+        """How many waits are in progress, by reason; None before the first one."""
+        self._waited: list[float] = []
+        """Seconds by reason."""
+        self._since = 0.0
+        """When one of the two has changed."""
+
+    def begin(self, reason: int) -> None:
+        """Records that the call waits for one more thing."""
+        if self._open is None:
+            self._open = [0] * len(REASONS)
+            self._waited = [0.0] * len(REASONS)
+        self._settle(self._open)
+        self._open[reason] += 1
+
+    def end(self, reason: int) -> None:
+        """Records that one of these waits is over."""
+        if self._open is not None:
+            self._settle(self._open)
+            self._open[reason] -= 1
+
+    def divided(self, queued: float, total: float) -> list[float]:
+        """Returns by reason what the call has spent `total` seconds on, `queued` of them before it began."""
+        if self._open is None:
+            spent = [0.0] * len(REASONS)
+        else:
+            self._settle(self._open)
+            spent = self._waited.copy()
+        spent[QUEUE] = queued
+        spent[EVENT_LOOP] = max(0.0, total - sum(spent))
+        return spent
+
+    def _settle(self, open_waits: list[int]) -> None:
+        """Counts the time since the last change."""
+        now = self._now()
+        for reason, count in enumerate(open_waits):
+            if count:
+                self._waited[reason] += now - self._since
+                break
+        self._since = now
+
+
+CALL_WAITS: Final[ContextVar[CallWaits | None]] = ContextVar("call_waits", default=None)
+"""Those of the call that the current code runs for; None if nobody wants to know."""
+
+
+class WaitingFor:
+    """What runs within `with` counts as waiting for this reason."""
+
+    __slots__ = ("_reason", "_waits")
+
+    def __init__(self, reason: int) -> None:
+        self._reason = reason
+        self._waits = CALL_WAITS.get()
+
+    def __enter__(self) -> None:
+        if self._waits is not None:
+            self._waits.begin(self._reason)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._waits is not None:
+            self._waits.end(self._reason)

@@ -1,0 +1,76 @@
+"""Implements rpc.server.Server with this package's own HTTP/2 stack."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from functools import partial
+
+from cacheservice.errors import CacheServiceError, Overloaded
+from cacheservice.rpc.builtin.calls import Methods
+from cacheservice.rpc.builtin.pipelines import Pipelines
+from cacheservice.rpc.http2.dispatch import ConnectionLimit
+from cacheservice.rpc.http2.headers import trailers
+from cacheservice.rpc.http2.server import Server
+from cacheservice.rpc.server import CallCheck, Identity, MemoryBudget, Method, ServerOptions, call_status
+
+CONNECT_RETRY_MS = 1_000
+"""Time after which a client should retry if the node has too many connections."""
+
+
+class BuiltinServer:
+    """The default gRPC server. See rpc.server.Server for its methods.
+
+    All connections share the memory `budget`. Those beyond `max_connections` only reach priority services.
+    """
+
+    def __init__(
+        self, options: ServerOptions, budget: MemoryBudget | None = None, max_connections: int | None = None
+    ) -> None:
+        self._priority_paths = tuple(f"/{service}/" for service in options.priority_services)
+        self._methods = Methods()
+        self._pipelines = Pipelines()
+        tls = limit = None
+        if options.certificates is not None:
+            tls = partial(options.certificates.server_context, options.client_certificates)
+        if max_connections is not None:
+            why = f"{max_connections:,} clients are connected to this node already (max_connections)"
+            status = call_status(Overloaded(why, retry_after_ms=str(CONNECT_RETRY_MS)))
+            limit = ConnectionLimit(max_connections, self._priority_paths, trailers(status))
+        refusal = None if options.check is None else partial(_refusal, options.check)
+        self._http2 = Server(self._methods.handlers, options.max_message_bytes, tls, budget, limit, refusal)
+
+    def bind(self, host: str, port: int) -> int:
+        return self._http2.bind(host, port)
+
+    async def start(self, methods: Mapping[str, Method]) -> None:
+        for path, method in methods.items():
+            if method.is_pipelined:
+                self._methods.handlers[path] = self._pipelines.handler(method)
+            else:
+                self._methods.add(path, method, has_priority=path.startswith(self._priority_paths))
+        self._http2.start()
+
+    def hold(self, seconds: float) -> None:
+        self._methods.hold(seconds)
+
+    def release(self) -> None:
+        self._methods.release()
+
+    def end_calls(self, check: CallCheck) -> None:
+        self._http2.end_calls(partial(_refusal, check))
+
+    async def stop(self, grace: float) -> None:
+        self._pipelines.close()
+        await self._http2.go_away()
+        await asyncio.gather(self._methods.finish(grace), self._pipelines.finished(grace))
+        await self._http2.close()
+
+
+def _refusal(check: CallCheck, caller: Identity, path: str) -> bytes:
+    """Returns the encoded trailers for a call that `check` refuses; b"" for a call that it accepts."""
+    try:
+        check(caller, path)
+    except CacheServiceError as error:
+        return trailers(call_status(error))
+    return b""

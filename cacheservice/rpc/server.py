@@ -1,0 +1,257 @@
+"""The interface between servicers and a gRPC server. builtin/ and grpcio.py implement it.
+
+A servicer has one method for each rpc of its service. The signature depends on the kind of rpc:
+
+    unary            (request, Context) -> a response, an awaitable of one, or a PendingResponse
+    server stream    async (request, Context), which sends each response with `Context.write`
+    bidirectional    (PipelineContext) -> Pipeline
+
+A unary response is a message, or a list of the parts of a serialised message. A method fails by raising
+CacheServiceError. Any other exception is logged, and the caller gets INTERNAL without its text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeAlias
+
+import grpc
+from google.protobuf.descriptor import ServiceDescriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from cacheservice.certificates import Certificates
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, InternalError, Overloaded
+from cacheservice.latency import CallWaits
+from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
+from cacheservice.rpc.http2.memory_budget import SMALL_BYTES as SMALL_BYTES
+from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
+from cacheservice.wire import status_code, to_status
+
+_log = logging.getLogger(__name__)
+
+OVERLOAD_RETRY_MS: Final = 100
+"""Time after which callers should retry when the node is overloaded."""
+LATE_SECONDS: Final = 0.01
+"""Latency from which a request counts as slow."""
+
+
+class Identity(Protocol):
+    """The credentials that a caller has presented."""
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The call's text metadata, by lower-case name. Calls may share the dict, so it is read-only."""
+
+    @property
+    def peer_names(self) -> tuple[str, ...]:
+        """The names in the caller's verified certificate (see `names_in`); empty without a certificate."""
+
+
+class Context(Identity, Protocol):
+    """A call as its servicer sees it. The first four methods are those of grpc.aio.ServicerContext."""
+
+    def time_remaining(self) -> float | None:
+        """Returns the seconds until the caller's deadline; None if the caller set none."""
+
+    def write(self, response: Any) -> Awaitable[None]:
+        """Sends one response of a stream. Completes when the caller accepts more (backpressure)."""
+
+    def set_trailing_metadata(self, metadata: Metadata) -> None:
+        """Sets the metadata that is sent with the call's status."""
+
+    def abort(self, code: grpc.StatusCode, details: str = "") -> Awaitable[NoReturn]:
+        """Ends the call with an error status, by raising Aborted."""
+
+    def seconds_since_arrival(self) -> float:
+        """Returns how long ago the request of a unary call arrived."""
+
+    def reserve_response(self, size: int) -> None:
+        """Raises Overloaded if the server's memory budget, if any, has no room for `size` bytes.
+
+        Otherwise the response will not be refused for lack of memory. Destructive reads need this guarantee.
+        """
+
+
+def time_left_ms(context: Context, default_ms: int) -> int:
+    """Returns the milliseconds until the caller's deadline, or `default_ms` if the call has none."""
+    remaining = context.time_remaining()
+    return default_ms if remaining is None else int(remaining * 1_000 + 0.5)
+
+
+class PendingResponse:
+    """A response that `build` returns once `future` is done. Unlike a coroutine, it needs no task.
+
+    The server calls `build` exactly once, even if the caller has gone, so `build` may release resources.
+    """
+
+    def __init__(self, future: asyncio.Future[Any], build: Callable[[], Any]) -> None:
+        self.future = future
+        self.build = build
+
+
+MaybePending: TypeAlias = bytes | PendingResponse
+"""A serialised response, available now or later."""
+OnSlow: TypeAlias = Callable[[Any, CallWaits, float, float], None]
+"""Receives a slow request, its waits, its seconds in the queue, and its total latency in seconds."""
+
+
+def is_awaitable(result: object) -> bool:
+    """Whether the result of a servicer's method has to be awaited."""
+    # Asking a message for an attribute that it lacks takes longer than serialising it.
+    return not isinstance(result, Message) and hasattr(result, "__await__")
+
+
+class PipelineContext(Identity, Protocol):
+    """A bidirectional stream as its servicer sees it."""
+
+    def send(self, message: bytes) -> None:
+        """Sends a serialised message that is not a response, ahead of all responses that are built later."""
+
+
+class Pipeline:
+    """Handles the requests of one bidirectional stream. Each response is sent as soon as it is ready.
+
+    If the caller disconnects, requests in flight continue, so that a write still reaches its replicas.
+    """
+
+    def __init__(
+        self,
+        begin: Callable[[Any], MaybePending],
+        *,
+        split: Callable[[Any], Iterable[Any]] | None = None,
+        shed: Callable[[Any, float, float], bytes | None] | None = None,
+        on_slow: OnSlow | None = None,
+        budget: MemoryBudget | None = None,
+    ) -> None:
+        self.begin = begin
+        """Starts one request. The server calls it in the order of arrival."""
+        self.split = split
+        """Returns the requests in a message. By default, each message is one request."""
+        self.shed = shed
+        """Gets each request before `begin`, with the seconds that it has waited and its expected latency.
+        Returns a response that refuses the request, or None to accept it."""
+        self.on_slow = on_slow
+        self.budget = budget
+        """A separate memory budget for the caller's connection. Requests in flight do not count towards it,
+        because they may be waiting for other users of the same budget."""
+
+
+class Method(NamedTuple):
+    """A servicer's method, with its kind of rpc and the codecs of its messages.
+
+    Unless it is pipelined, a method with a stream of requests gets an async iterator, as in grpc.aio.
+    """
+
+    handler: Callable[..., Any]
+    parse: Callable[[bytes], Any]
+    serialize: Callable[[Any], bytes]
+    request_streaming: bool = False
+    response_streaming: bool = False
+    is_pipelined: bool = False
+
+
+def methods_of(service: ServiceDescriptor, servicer: object) -> dict[str, Method]:
+    """Returns the servicer's methods by path ("/package.Service/Method"), except those set to None."""
+    return {
+        f"/{service.full_name}/{rpc.name}": Method(
+            getattr(servicer, rpc.name),
+            GetMessageClass(rpc.input_type).FromString,
+            GetMessageClass(rpc.output_type).SerializeToString,
+            rpc.client_streaming,
+            rpc.server_streaming,
+            is_pipelined=rpc.client_streaming and rpc.server_streaming,
+        )
+        for rpc in service.methods
+        if getattr(servicer, rpc.name) is not None
+    }
+
+
+CallCheck: TypeAlias = Callable[[Identity, str], None]
+"""Gets the caller and the path of a call. Raises CacheServiceError to refuse the call."""
+
+
+class ServerOptions(NamedTuple):
+    """The configuration of a gRPC server, for either transport."""
+
+    max_message_bytes: int
+    certificates: Certificates | None = None
+    """None for plaintext. Each new connection uses the current contents of the files."""
+    client_certificates: ssl.VerifyMode = ssl.CERT_NONE
+    check: CallCheck | None = None
+    """Runs at the start of each call, before a request is read."""
+    priority_services: tuple[str, ...] = ()
+    """Full names of the services whose calls never wait behind other calls."""
+
+
+class Server(Protocol):
+    """A gRPC server. Call `bind`, then `start`, and finally `stop`."""
+
+    def bind(self, host: str, port: int) -> int:
+        """Binds an address and returns the port; 0 picks a free one. Raises OSError."""
+
+    def start(self, methods: Mapping[str, Method]) -> Awaitable[None]:
+        """Starts to serve the methods, which are given by path."""
+
+    def hold(self, seconds: float) -> None:
+        """Delays new calls until `release` or for `seconds`, except request streams and priority calls."""
+
+    def release(self) -> None:
+        """Starts the calls that `hold` has delayed."""
+
+    def end_calls(self, check: CallCheck) -> None:
+        """Ends each open call that `check` refuses, with the status of the error."""
+
+    def stop(self, grace: float) -> Awaitable[None]:
+        """Stops accepting calls and pipelined requests, and cancels calls still open after `grace` seconds.
+
+        Also frees the address of a server that was never started.
+        """
+
+
+class Aborted(Exception):
+    """Raised by `Context.abort` to end a servicer's method with a status."""
+
+    def __init__(self, status: CallStatus) -> None:
+        super().__init__(status.message)
+        self.status = status
+
+
+def call_status(error: BaseException) -> CallStatus:
+    """Returns the final status of a call that failed with the error. Logs unexpected exceptions."""
+    if isinstance(error, Aborted):
+        return error.status
+    known = error.without_traceback() if isinstance(error, CacheServiceError) else internal_error()
+    return CallStatus(status_code(known), known.message, to_status(known).SerializeToString())
+
+
+def internal_error() -> InternalError:
+    """Logs the exception that is being handled, and returns the error to send instead."""
+    _log.exception("bug while handling a request")
+    return InternalError("internal error in the node; its log has the details")
+
+
+def no_room() -> Overloaded:
+    """Returns the error for a call or message that exceeds the memory budget."""
+    why = "this node has too many calls or large messages in flight"
+    return Overloaded(why, retry_after_ms=str(OVERLOAD_RETRY_MS))
+
+
+def too_late(retry_ms: int) -> Overloaded:
+    """Returns the error for a request that is shed because it would miss its deadline."""
+    why = "this node has more calls than it can serve before their deadlines"
+    return Overloaded(why, retry_after_ms=str(retry_ms))
+
+
+def response_too_large() -> AnswerTooLarge:
+    """Returns the error for a response that exceeds the maximum message size."""
+    return AnswerTooLarge("the response does not fit into one message; request less at a time")
+
+
+def refusing_budget(limit: int, per_connection: int) -> MemoryBudget:
+    """Returns a budget of `limit` bytes that refuses calls with `no_room` once too many wait for memory."""
+    refusal = trailers(call_status(no_room()))
+    return MemoryBudget(limit, per_connection, refusal, asyncio.get_running_loop().call_soon)
