@@ -7,7 +7,7 @@ from cacheservice.cli.early_signals import exit_on_signals
 
 
 def main() -> None:
-    """Runs the command line, or says what it lacks: it needs more packages than the client."""
+    """Runs the command line. Exits with a hint if the `server` extra is not installed."""
     exit_on_signals(sys.argv[1] if len(sys.argv) > 1 else "")
     try:
         from cacheservice.cli.main import main as run

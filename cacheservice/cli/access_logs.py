@@ -31,14 +31,14 @@ from pydantic import ByteSize, TypeAdapter, ValidationError
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from cacheservice.cli.connecting import chosen_tls, connected, open_client
+from cacheservice.cli.connecting import current_tls, open_client, with_tls_flags
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
-    STOPPED,
+    STOPPED_MESSAGE,
     Json,
     Target,
-    counted,
     fail,
+    pluralize,
     print_json,
     printable,
     run,
@@ -60,8 +60,8 @@ TraceOption = Annotated[
 Limit = Annotated[int | None, typer.Option("--limit", min=1, help="Stop after this many requests.")]
 
 MS_PER_REQUEST = 1
-UPKEEP_MS = 1_000
-_LEAST_BYTES = 1_024
+MAINTENANCE_MS = 1_000
+_MIN_MEMORY_BYTES = 1_024
 
 _SCHEME = "sqlite:"
 _SHOWN_ERRORS = 5
@@ -75,8 +75,8 @@ Arguments = ParamSpec("Arguments")
 
 _WARM_TIMEOUT_SECONDS = 5.0
 _MAX_HOT_KEYS_BYTES = 1 << 24
-_KEYS_COUNTED = 10
-"""So many times as many keys are counted as wanted. With more in the log, the counts are approximate."""
+_COUNTERS_PER_KEY = 10
+"""Space-Saving counters per key to warm. Counts are approximate if the log has more keys than counters."""
 
 Item = TypeVar("Item")
 
@@ -92,7 +92,7 @@ FormatOption = Annotated[
     typer.Option(
         "--format",
         callback=_check_format,
-        help="Who wrote the log, if that cannot be detected: "
+        help="Format of the log, detected by default: "
         + "; ".join(f"{each.name} ({each.written_by})" for each in FORMATS.values())
         + ".",
     ),
@@ -121,7 +121,7 @@ def simulate(
     value_size: Annotated[
         int,
         typer.Option(
-            "--size", min=0, max=MAX_SIZE, help="Size of the values in bytes, where the log does not tell it."
+            "--size", min=0, max=MAX_SIZE, help="Value size in bytes for requests that have none in the log."
         ),
     ] = 0,
     trace_format: FormatOption = None,
@@ -161,7 +161,9 @@ def simulate(
         )
     else:
         ratio = f"miss ratio {outcome.miss_ratio:.2%}"
-        print(f"{policy}: {counted(outcome.requests, 'request')}, {counted(outcome.hits, 'hit')}, {ratio}")
+        print(
+            f"{policy}: {pluralize(outcome.requests, 'request')}, {pluralize(outcome.hits, 'hit')}, {ratio}"
+        )
 
 
 def run_trace(store: Store, requests: Iterable[Request], value_size: int = 0) -> HitCount:
@@ -171,18 +173,18 @@ def run_trace(store: Store, requests: Iterable[Request], value_size: int = 0) ->
     """
     outcome = HitCount()
     now = 0
-    began: float | None = None
-    upkeep_at = UPKEEP_MS
+    started_at: float | None = None
+    maintenance_at = MAINTENANCE_MS
     version = 0
     for key, size, ttl, op, timestamp in requests:
         if timestamp is None:
             now += MS_PER_REQUEST
         else:
-            began = timestamp if began is None else began
-            now = max(now, MS_PER_REQUEST + round((timestamp - began) * 1_000))
+            started_at = timestamp if started_at is None else started_at
+            now = max(now, MS_PER_REQUEST + round((timestamp - started_at) * 1_000))
         version += 1
-        if now >= upkeep_at:
-            upkeep_at = now + UPKEEP_MS
+        if now >= maintenance_at:
+            maintenance_at = now + MAINTENANCE_MS
             while store.upkeep(now):
                 pass
         if op == "delete":
@@ -216,7 +218,7 @@ def _parse_memory(text: str) -> int:
         size = TypeAdapter(ByteSize).validate_python(text)
     except ValidationError:
         raise typer.BadParameter(f"{text!r} is not a size such as 64MiB", param_hint="--max-memory") from None
-    if size < _LEAST_BYTES:
+    if size < _MIN_MEMORY_BYTES:
         raise typer.BadParameter(
             f"{size:,} bytes are too few for an entry; give the unit, as in 64MiB", param_hint="--max-memory"
         )
@@ -235,14 +237,14 @@ class ReplayReport:
     errors: list[str] = field(default_factory=list)
     latencies: array[float] = field(default_factory=lambda: array("d"))
 
-    def failed_with(self, error: CacheServiceError) -> None:
+    def record_error(self, error: CacheServiceError) -> None:
         self.failed += 1
         text = f"{error.reason}: {error.message}"
         if len(self.errors) < _SHOWN_ERRORS and text not in self.errors:
             self.errors.append(text)
 
 
-@connected
+@with_tls_flags
 def replay(
     trace: TraceOption,
     origin: Annotated[
@@ -321,7 +323,7 @@ async def _replay_requests(
         try:
             await _replay_request(cache, origin, request, first_sizes, report)
         except CacheServiceError as error:
-            report.failed_with(error)
+            report.record_error(error)
         report.latencies.append(time.perf_counter() - started)
 
 
@@ -391,7 +393,7 @@ def value_of(key: str, size: int | None) -> bytes:
 
 
 class SqliteOrigin:
-    """Runs queries one at a time in a thread of its own, as SQLite requires. `queries` counts them."""
+    """The origin database of a replay: a SQLite table, queried from one dedicated thread."""
 
     def __init__(self, path: Path) -> None:
         self.queries = 0
@@ -464,13 +466,13 @@ _CODECS: dict[CodecOption, Callable[[], Codec[Any]]] = {
 }
 
 
-@connected
+@with_tls_flags
 def warm(
     source: Annotated[
         Path,
         typer.Option(
             "--from",
-            help="An access log, or what `cacheservice hotkeys --json` prints.",
+            help="An access log, or the output of `cacheservice hotkeys --json`.",
             exists=True,
             dir_okay=False,
             readable=True,
@@ -485,7 +487,7 @@ def warm(
         ),
     ],
     rate: Annotated[
-        float | None, typer.Option("--rate", min=0.01, help="Maximum number of loads a second.")
+        float | None, typer.Option("--rate", min=0.01, help="Maximum number of loads per second.")
     ] = None,
     concurrency: Annotated[
         int, typer.Option("--concurrency", min=1, max=1_000, help="Maximum number of loads at a time.")
@@ -515,7 +517,7 @@ def warm(
     Run it where the loader's module can be imported. The exit code is 1 if a key could not be loaded.
     """
     targets = split_targets(target)
-    function = _imported(loader)
+    function = _import_loader(loader)
     try:
         keys = _hot_keys(source, limit) or _most_read(read_trace(source, None, trace_format), limit)
     except ValueError as error:
@@ -526,41 +528,41 @@ def warm(
     async def work() -> Warmed:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(concurrency))
         chosen = _CODECS[codec]() if codec else None
-        async with Client(targets, timeout=_WARM_TIMEOUT_SECONDS, codec=chosen, tls=chosen_tls()) as client:
+        async with Client(targets, timeout=_WARM_TIMEOUT_SECONDS, codec=chosen, tls=current_tls()) as client:
             return await client.warm(
                 with_progress(keys, len(keys), "warm", show=not json),
-                partial(_called, function),
+                partial(_call_loader, function),
                 rate=rate,
                 concurrency=concurrency,
                 ttl=ttl,
-                on_progress=note,
+                on_progress=record_progress,
             )
 
     latest: Warmed | None = None
 
-    def note(done: Warmed) -> None:
+    def record_progress(done: Warmed) -> None:
         nonlocal latest
         latest = done
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     try:
         done = run(work())
     except KeyboardInterrupt:
         if latest is not None:
-            _print_warmed(latest, time.monotonic() - began, json)
-        fail(STOPPED, code=130)
-    _print_warmed(done, time.monotonic() - began, json)
+            _print_warmed(latest, time.monotonic() - started_at, json)
+        fail(STOPPED_MESSAGE, code=130)
+    _print_warmed(done, time.monotonic() - started_at, json)
     if done.failed:
-        fail(f"{counted(done.failed, 'key')} could not be loaded")
+        fail(f"{pluralize(done.failed, 'key')} could not be loaded")
 
 
-async def _called(function: Callable[[str], Any], key: str) -> Any:
+async def _call_loader(function: Callable[[str], Any], key: str) -> Any:
     """Calls the loader; in a thread, unless it is async."""
     found = function(key) if iscoroutinefunction(function) else await asyncio.to_thread(function, key)
     return await found if isawaitable(found) else found
 
 
-def _imported(name: str) -> Callable[[str], Any]:
+def _import_loader(name: str) -> Callable[[str], Any]:
     """Returns the function MODULE:FUNCTION. Its module may be in the current folder.
 
     Exits with code 2 if there is none.
@@ -579,7 +581,7 @@ def _imported(name: str) -> Callable[[str], Any]:
 
 
 def _hot_keys(path: Path, limit: int) -> list[str]:
-    """Returns the keys in the output of `hotkeys --json`; none if the file is something else."""
+    """Returns the keys in a file from `hotkeys --json`; an empty list for any other file."""
     if not path.is_file():
         return []  # A log that comes through a pipe can only be read once.
     with path.open("rb") as file:
@@ -592,7 +594,7 @@ def _hot_keys(path: Path, limit: int) -> list[str]:
 
 def _most_read(requests: Iterable[Request], limit: int) -> list[str]:
     """Returns the keys with the most reads, the most read first."""
-    counts = SpaceSaving(_KEYS_COUNTED * limit)
+    counts = SpaceSaving(_COUNTERS_PER_KEY * limit)
     for request in requests:
         if request.op == "get":
             counts.add(request.key)
@@ -605,12 +607,12 @@ def _print_warmed(done: Warmed, seconds: float, as_json: bool) -> None:
         print_json({**done._asdict(), "errors": errors, "seconds": round(seconds, 3)})
         return
     print(
-        f"loaded {counted(done.loaded, 'key')} in {seconds:.1f} s; cached already: {done.cached:,},"
+        f"loaded {pluralize(done.loaded, 'key')} in {seconds:.1f} s; cached already: {done.cached:,},"
         f" without a value: {done.absent:,}, failed: {done.failed:,}"
     )
     for key, error in list(errors.items())[:_SHOWN_ERRORS]:
         print(f"{printable(key)}: {printable(error)}", file=sys.stderr)
-    if wait := _wait(done):
+    if wait := _retry_after_seconds(done):
         print(
             "LoadFailed means that the loader was not called: earlier loads failed, or there were too many."
             f" Try again in {wait} s.",
@@ -618,14 +620,14 @@ def _print_warmed(done: Warmed, seconds: float, as_json: bool) -> None:
         )
 
 
-def _wait(done: Warmed) -> int:
-    """Returns the number of seconds until all keys may be loaded whose earlier loads failed."""
+def _retry_after_seconds(done: Warmed) -> int:
+    """Returns the longest retry delay among the LoadFailed errors, rounded up to seconds."""
     failed = [error for error in done.errors.values() if isinstance(error, LoadFailed)]
     return ceil(max((int(error.metadata.get("retry_after_ms", 0)) for error in failed), default=0) / 1_000)
 
 
 def with_progress(items: Iterable[Item], total: int, command: str, *, show: bool) -> Iterator[Item]:
-    """Yields the items, and shows on a terminal how many of them were taken."""
+    """Yields the items, with a progress bar if `show` is set and stderr is a terminal."""
     console = Console(stderr=True)
     step = min(256, total // 100 + 1)
     with Progress(

@@ -10,13 +10,19 @@ from typing import Annotated, Any
 
 import typer
 
-from cacheservice.cli.connecting import ask_all, connected, end_if_incomplete, open_client, topology_of
+from cacheservice.cli.connecting import (
+    exit_if_incomplete,
+    fetch_topology,
+    open_client,
+    query_all_nodes,
+    with_tls_flags,
+)
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
-    counted,
     fail,
+    pluralize,
     print_json,
     run,
     split_targets,
@@ -36,7 +42,7 @@ _SNAPSHOT_TIMEOUT_SECONDS = 3_600.0
 """Time that each node has to write all its entries."""
 
 
-@connected
+@with_tls_flags
 def members(
     target: Target = DEFAULT_TARGET,
     json: Json = False,
@@ -51,7 +57,7 @@ def members(
         except KeyboardInterrupt:
             raise typer.Exit from None
     else:
-        _print_members(run(topology_of(target)), json)
+        _print_members(run(fetch_topology(target)), json)
 
 
 def state_of(member: Member) -> str:
@@ -126,9 +132,9 @@ def _print_change(
 
 
 async def _topologies(targets: list[str]) -> AsyncIterator[Topology]:
-    """Yields a node's view after each change. Moves on to another node if that one disconnects, forever.
+    """Yields the topology after each change, and fails over to another node when the stream ends.
 
-    Raises Unavailable if no node answers at first.
+    Raises Unavailable if the first request reaches no node.
     """
     async with open_client(targets) as client:
         topology = await client.nodes.topology()
@@ -145,14 +151,14 @@ async def _topologies(targets: list[str]) -> AsyncIterator[Topology]:
             await asyncio.sleep(_RETRY_SECONDS)
 
 
-@connected
+@with_tls_flags
 def ring(
     key: Annotated[str | None, typer.Option("--key", help="Show which nodes hold this key.")] = None,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
     """Show each node's share of the ring, and which nodes hold a key."""
-    topology = run(topology_of(target))
+    topology = run(fetch_topology(target))
     whole = ring_of(topology)
     shares = whole.shares()
     owners = whole.owners(key, topology.replication_factor) if key else ()
@@ -168,13 +174,13 @@ def ring(
         )
         return
     copies = min(topology.replication_factor, whole.failure_domain_count)
-    print(f"ring {topology.ring_epoch}, each entry on {counted(copies, 'node')}")
+    print(f"ring {topology.ring_epoch}, each entry on {pluralize(copies, 'node')}")
     print_table(("node_id", "share"), [(node_id, f"{share:.1%}") for node_id, share in shares.items()])
     if owners:
         print(f"{key}: owner {owners[0]}, replicas {', '.join(owners[1:]) or 'none'}")
 
 
-@connected
+@with_tls_flags
 def drain(
     deadline: Annotated[
         float,
@@ -207,29 +213,29 @@ def drain(
     if json:
         print_json({"handed_off": done.handed_off, "left_behind": done.left_behind})
     else:
-        entries = counted(done.handed_off, "entry", "entries")
+        entries = pluralize(done.handed_off, "entry", "entries")
         print(f"handed off {entries}, left {done.left_behind} behind")
     if done.left_behind:
         raise typer.Exit(1)
 
 
-@connected
+@with_tls_flags
 def snapshot(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     """Make each node write a snapshot of its entries, and wait until it is on the disk.
 
     The nodes must have a data_dir. The exit code is 1 if one of them wrote nothing.
     """
     request = SnapshotRequest()
-    written, silent = run(
-        ask_all(target, lambda node: node.Snapshot(request, timeout=_SNAPSHOT_TIMEOUT_SECONDS))
+    written, failures = run(
+        query_all_nodes(target, lambda node: node.Snapshot(request, timeout=_SNAPSHOT_TIMEOUT_SECONDS))
     )
     if json:
         nodes = {
             node_id: {"entries": one.entries, "bytes": one.bytes, "path": one.path}
             for node_id, one in written.items()
         }
-        print_json({"nodes": nodes, "silent": silent})
+        print_json({"nodes": nodes, "silent": failures})
     else:
         rows = [(node_id, one.entries, one.bytes, one.path) for node_id, one in written.items()]
         print_table(("node_id", "entries", "bytes", "path"), rows)
-    end_if_incomplete(silent)
+    exit_if_incomplete(failures)

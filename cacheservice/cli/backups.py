@@ -1,4 +1,4 @@
-"""backup and restore: write all entries of a cluster to a file, and bring them back."""
+"""The commands backup and restore, which save a cluster's entries to a file and load them again."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from typing import IO, Annotated
 
 import typer
 
-from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, connected, open_client
+from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, open_client, with_tls_flags
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
-    counted,
     fail,
+    pluralize,
     print_json,
     printable,
     run,
     split_targets,
 )
-from cacheservice.cli.transfer import ENTRY_RATE, run_transfer
+from cacheservice.cli.transfer import RATE_OPTION, run_transfer
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.tools.backups import (
@@ -44,10 +44,10 @@ from cacheservice.v1.admin_pb2 import StatsRequest
 _TIMEOUT_SECONDS = 30.0
 _PIPE = "-"
 
-PrefixOption = Annotated[str, typer.Option("--prefix", help="Only keys that begin with this.")]
+PrefixOption = Annotated[str, typer.Option("--prefix", help="Only keys with this prefix.")]
 
 
-@connected
+@with_tls_flags
 def backup(
     file: Annotated[str, typer.Argument(help="The file to write, or - for standard output.")],
     target: Target = DEFAULT_TARGET,
@@ -55,7 +55,7 @@ def backup(
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace the file if it exists, once the new one is complete.")
     ] = False,
-    rate: Annotated[int | None, ENTRY_RATE] = None,
+    rate: Annotated[int | None, RATE_OPTION] = None,
     json: Json = False,
 ) -> None:
     """Write all entries with their kinds, times to live and tags to a file, while the cluster is in use.
@@ -71,7 +71,7 @@ def backup(
             await run_transfer("backup", transfer, None, lambda: 0.0, show=False)
             return transfer
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     try:
         with destination as opened:
             done = run(work(opened))
@@ -79,7 +79,7 @@ def backup(
         fail(f"no backup was made, because entries may be missing: {error}. Run it again.")
     except OSError as error:
         fail(f"no backup was made: cannot write {file}: {error.strerror or error}")
-    seconds, entries = time.monotonic() - began, done.tally.imported
+    seconds, entries = time.monotonic() - started_at, done.tally.imported
     if json:
         print_json({"entries": entries, "bytes": done.size, "path": file, "seconds": round(seconds, 3)})
     else:
@@ -87,7 +87,7 @@ def backup(
         print(summary, file=sys.stderr if file == _PIPE else sys.stdout)
 
 
-@connected
+@with_tls_flags
 def restore(
     file: Annotated[str, typer.Argument(help="A file of `cacheservice backup`, or - for standard input.")],
     target: Target = DEFAULT_TARGET,
@@ -96,12 +96,12 @@ def restore(
         bool, typer.Option("--overwrite", help="Replace entries that the cluster has, even newer ones.")
     ] = False,
     check: Annotated[bool, typer.Option("--check", help="Only verify the file; needs no cluster.")] = False,
-    rate: Annotated[int | None, ENTRY_RATE] = None,
+    rate: Annotated[int | None, RATE_OPTION] = None,
     json: Json = False,
 ) -> None:
-    """Write the entries of a backup into a cluster of any size. Entries that the cluster has are kept.
+    """Write the entries of a backup into a cluster of any size. Existing entries are kept.
 
-    Nothing is written unless the whole file is sound. The exit code is 1 if entries may be missing.
+    The whole file is verified before the first write. The exit code is 1 if entries may be missing.
     """
     targets = split_targets(target)
 
@@ -115,7 +115,7 @@ def restore(
             after = await _evictions(client)
             return transfer, None if before is None or after is None else max(0, after - before)
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     try:
         with _source(file) as opened:
             reader = BackupReader(opened)
@@ -127,17 +127,17 @@ def restore(
         fail(f"{file} cannot be restored: {error}")
     except OSError as error:
         fail(f"cannot read {file}: {error.strerror or error}")
-    _print_restored(done, evicted, time.monotonic() - began, json)
+    _print_restored(done, evicted, time.monotonic() - started_at, json)
     if not done.is_complete:
         fail("stopped before the end: run it again")
-    if done.tally.lacking:
-        fail(f"{_entries(done.tally.lacking)} could not be restored")
+    if done.tally.left_out_count:
+        fail(f"{_entries(done.tally.left_out_count)} could not be restored")
     if evicted:
         fail(f"entries may be missing: the nodes evicted {evicted:,} meanwhile (see max_memory)")
 
 
 def _destination(file: str, *, overwrite: bool, as_json: bool) -> AbstractContextManager[IO[bytes]]:
-    """Exits with code 2 if the backup must not go there."""
+    """Returns a context manager that opens the backup's output. Exits with code 2 for an unusable path."""
     if file == _PIPE:
         if as_json or sys.stdout.isatty():
             fail("with -, standard output must be a file or a pipe, and --json cannot be used", code=2)
@@ -164,13 +164,13 @@ def _source(file: str) -> Iterator[IO[bytes]]:
 
 
 async def _evictions(client: Client) -> int | None:
-    """Returns how many entries all nodes have evicted; None if one does not tell."""
+    """Returns the total number of evictions on all nodes; None if a node does not respond."""
     topology = await client.nodes.topology()
     request = StatsRequest()
-    found, silent = await AllNodes(client, topology).ask(
+    found, failures = await AllNodes(client, topology).ask(
         topology, lambda node: node.Stats(request, timeout=TIMEOUT_SECONDS)
     )
-    return None if silent else sum(stats.evictions for stats in found.values())
+    return None if failures else sum(stats.evictions for stats in found.values())
 
 
 def _print_contents(file: str, reader: BackupReader, as_json: bool) -> None:
@@ -215,10 +215,10 @@ def _print_restored(done: Restore, evicted: int | None, seconds: float, as_json:
         print(f"{named.count:,} not restored, such as {printable(named.example)}: {reason}", file=sys.stderr)
     if evicted is None:
         print(
-            "cannot tell whether entries were evicted: not all nodes gave their statistics",
+            "cannot tell whether entries were evicted: some nodes returned no statistics",
             file=sys.stderr,
         )
 
 
 def _entries(count: int) -> str:
-    return counted(count, "entry", "entries")
+    return pluralize(count, "entry", "entries")

@@ -16,13 +16,13 @@ from rich.progress import BarColumn, TextColumn
 from rich.progress import Progress as Bar
 
 from cacheservice.cli.access_logs import FormatOption
-from cacheservice.cli.connecting import chosen_tls, connected, topology_of
+from cacheservice.cli.connecting import current_tls, fetch_topology, with_tls_flags
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
-    counted,
     fail,
+    pluralize,
     print_json,
     run,
     split_targets,
@@ -43,7 +43,7 @@ _MAX_SECONDS = 86_400
 _NUMBER_CHARACTERS = 20
 """Space for the number that follows the prefix in each key, in bytes."""
 
-_ALL_BUSY = 0.9
+_CPU_SATURATED = 0.9
 """CPU utilisation, of one core or of all, from which the CPU counts as the bottleneck."""
 _BEHIND_SECONDS = 0.05
 """Longest acceptable delay of an open loop's last operations. Beyond it, the rate was not reached."""
@@ -59,7 +59,7 @@ class RoutingOption(StrEnum):
     proxy = "proxy"
 
 
-@connected
+@with_tls_flags
 def bench(
     target: Target = DEFAULT_TARGET,
     callers: Annotated[
@@ -68,7 +68,7 @@ def bench(
             "--callers",
             min=1,
             max=100_000,
-            help=f"Operations in flight at most. [default: {_CALLERS}, or {_OPEN_CALLERS:,} with --rate]",
+            help=f"Maximum operations in flight. [default: {_CALLERS}, or {_OPEN_CALLERS:,} with --rate]",
         ),
     ] = None,
     rate: Annotated[
@@ -138,7 +138,10 @@ def bench(
     ttl: Annotated[
         float,
         typer.Option(
-            "--ttl", min=0, max=MAX_TTL_SECONDS, help="Time to live of written entries; 0 as for set."
+            "--ttl",
+            min=0,
+            max=MAX_TTL_SECONDS,
+            help="Time to live in seconds; 0 for the namespace's default.",
         ),
     ] = 3_600,
     get_or_load: Annotated[
@@ -168,16 +171,16 @@ def bench(
     It writes its own entries, whose keys begin with --prefix. The exit code is 1 if no operation succeeded.
     """
     if trace is not None:
-        _refuse("--trace", keys=keys, distribution=distribution, zipf_alpha=zipf_alpha, mix=mix)
+        _reject_combination("--trace", keys=keys, distribution=distribution, zipf_alpha=zipf_alpha, mix=mix)
         if batch > 1:
-            _bad("--batch", "a log has operations of one key: must be 1 with --trace")
+            _reject_option("--batch", "a log has operations of one key: must be 1 with --trace")
     if zipf_alpha is not None and distribution is not Distribution.zipf:
-        _bad("--zipf-alpha", "is for --distribution zipf alone")
+        _reject_option("--zipf-alpha", "requires --distribution zipf")
     for name, value in (("--rate", rate), ("--seconds", seconds), ("--warm-up", warm_up), ("--ttl", ttl)):
         if value is not None and not math.isfinite(value):
-            _bad(name, f"{value} is no finite number")
+            _reject_option(name, f"{value} is not a finite number")
     if processes > (callers := callers or (_CALLERS if rate is None else _OPEN_CALLERS)):
-        _bad("--processes", f"{processes} processes need as many callers, not {callers}")
+        _reject_option("--processes", f"{processes} processes need as many callers, not {callers}")
     _check_prefix(prefix)
     if plot is not None:
         _check_plot(plot)
@@ -190,20 +193,20 @@ def bench(
         processes=processes,
         keys=keys or _KEYS,
         alpha=(zipf_alpha or _ALPHA) if distribution is Distribution.zipf else None,
-        trace=None if trace is None else _read(trace, limit, trace_format),
-        mix=_mix_of(mix or "100:0"),
+        trace=None if trace is None else _load_trace(trace, limit, trace_format),
+        mix=_parse_mix(mix or "100:0"),
         batch=batch,
-        sizes=_sizes_of(size),
+        sizes=_parse_sizes(size),
         ttl=ttl,
         get_or_load=get_or_load,
         fill=fill,
         seed=seed,
         prefix=prefix,
         routing=_routing_of(routing),
-        tls=chosen_tls(),
+        tls=current_tls(),
         timeout=timeout,
     )
-    run(topology_of(target))
+    run(fetch_topology(target))
     try:
         with _Display(plan, is_shown=not json) as display:
             progress, report = generate(plan, display.show)
@@ -218,9 +221,9 @@ def _finish(plan: Plan, progress: LoadProgress, report: Report, plot: Path | Non
     if not report.count:
         if progress.was_stopped:
             fail("stopped before anything was measured", code=130)
-        fail("no operation was done in that time")
+        fail("no operation completed during the measurement")
     if json:
-        print_json(figures_of(plan, progress, report))
+        print_json(report_json(plan, progress, report))
     else:
         print_report(plan, report)
         for warning in warnings_of(plan, progress, report):
@@ -228,7 +231,7 @@ def _finish(plan: Plan, progress: LoadProgress, report: Report, plot: Path | Non
     if plot is not None:
         from cacheservice.tools.loadgen.plot import draw
 
-        draw(report, description_of(plan), plot)
+        draw(report, describe_plan(plan), plot)
     if report.failed.total() == report.count:
         [(reason, _)] = report.errors.most_common(1)
         fail(f"no operation succeeded: {reason}: {report.messages[reason]}")
@@ -243,14 +246,14 @@ class _Display:
         self._bar = Bar(
             TextColumn("{task.description}"),
             BarColumn(),
-            TextColumn("{task.fields[told]}"),
+            TextColumn("{task.fields[detail]}"),
             console=console,
             disable=not (is_shown and console.is_terminal),
             transient=True,
             refresh_per_second=4,
         )
         self._entries = entry_count(plan)
-        self._task = self._bar.add_task("fill", total=self._entries, told="")
+        self._task = self._bar.add_task("fill", total=self._entries, detail="")
 
     def __enter__(self) -> _Display:
         self._bar.start()
@@ -261,49 +264,49 @@ class _Display:
 
     def show(self, progress: LoadProgress, report: Report) -> None:
         if not progress.is_loading:
-            self._bar.update(self._task, completed=progress.filled, told=f"{progress.filled:,} entries")
+            self._bar.update(self._task, completed=progress.filled, detail=f"{progress.filled:,} entries")
         elif not report.series:
             self._bar.update(
-                self._task, description="warm-up", completed=0, total=self._plan.seconds, told=""
+                self._task, description="warm-up", completed=0, total=self._plan.seconds, detail=""
             )
         else:
             last = report.series[-1]
-            told = f"{last.rate:,.0f} operations/s, p50 {last.p50:.2f} ms, p99 {last.p99:.2f} ms"
+            detail = f"{last.rate:,.0f} operations/s, p50 {last.p50:.2f} ms, p99 {last.p99:.2f} ms"
             if report.failed:
-                told += f", {report.failed.total():,} failed"
-            self._bar.update(self._task, description="bench", completed=last.ended, told=told)
+                detail += f", {report.failed.total():,} failed"
+            self._bar.update(self._task, description="bench", completed=last.ended, detail=detail)
 
 
-def _bad(option: str, problem: str) -> NoReturn:
+def _reject_option(option: str, problem: str) -> NoReturn:
     raise typer.BadParameter(problem, param_hint=option)
 
 
-def _refuse(option: str, **others: object) -> None:
+def _reject_combination(option: str, **others: object) -> None:
     for name, value in others.items():
         if value is not None:
-            _bad(f"--{name.replace('_', '-')}", f"{option} tells that already")
+            _reject_option(f"--{name.replace('_', '-')}", f"cannot be combined with {option}")
 
 
 def _check_prefix(prefix: str) -> None:
-    most = MAX_KEY_BYTES - _NUMBER_CHARACTERS
+    maximum = MAX_KEY_BYTES - _NUMBER_CHARACTERS
     try:
         length = len(prefix.encode())
     except UnicodeEncodeError:
-        _bad("--prefix", "must be text that UTF-8 can express")
-    if length > most:
-        _bad("--prefix", f"must be at most {most} bytes, not {length}")
+        _reject_option("--prefix", "must be valid UTF-8")
+    if length > maximum:
+        _reject_option("--prefix", f"must be at most {maximum} bytes, not {length}")
 
 
 def _check_plot(path: Path) -> None:
     if path.suffix.lower() != ".png":
-        _bad("--plot", f"{str(path)!r} does not end with .png")
+        _reject_option("--plot", f"{str(path)!r} does not end with .png")
     if not path.absolute().parent.is_dir():
-        _bad("--plot", f"there is no folder {str(path.parent)!r}")
+        _reject_option("--plot", f"there is no folder {str(path.parent)!r}")
     if importlib.util.find_spec("matplotlib") is None:
         fail("--plot needs matplotlib: pip install 'cacheservice[benchmark]'", code=2)
 
 
-def _read(path: Path, limit: int, trace_format: str | None) -> Trace:
+def _load_trace(path: Path, limit: int, trace_format: str | None) -> Trace:
     requests = (request[:4] for request in read_trace(path, limit, trace_format))
     try:
         trace = Trace.of(requests, MAX_VALUE_BYTES)
@@ -314,28 +317,28 @@ def _read(path: Path, limit: int, trace_format: str | None) -> Trace:
     return trace
 
 
-def _mix_of(text: str) -> tuple[float, float, float]:
+def _parse_mix(text: str) -> tuple[float, float, float]:
     try:
         weights = [float(part) for part in text.split(":")]
     except ValueError:
         weights = []
     in_bounds = all(0 <= weight <= 1e9 for weight in weights) and any(weights)
     if not (2 <= len(weights) <= 3 and in_bounds):
-        _bad(
+        _reject_option(
             "--mix", f"{text!r} is not GET:SET or GET:SET:DELETE, of numbers from 0 to 1e9 that are not all 0"
         )
     gets, sets, deletes = [*weights, 0.0][:3]
     return gets, sets, deletes
 
 
-def _sizes_of(text: str) -> tuple[int, int]:
-    least, dash, most = text.partition("-")
+def _parse_sizes(text: str) -> tuple[int, int]:
+    minimum, dash, maximum = text.partition("-")
     try:
-        sizes = int(least), int(most if dash else least)
+        sizes = int(minimum), int(maximum if dash else minimum)
     except ValueError:
         sizes = 1, 0
     if not 0 <= sizes[0] <= sizes[1] <= MAX_VALUE_BYTES:
-        _bad("--size", f"{text!r} is not BYTES or LEAST-MOST, from 0 to {MAX_VALUE_BYTES}")
+        _reject_option("--size", f"{text!r} is not BYTES or MIN-MAX, from 0 to {MAX_VALUE_BYTES}")
     return sizes
 
 
@@ -343,22 +346,22 @@ def _routing_of(routing: RoutingOption) -> Literal["direct", "proxy"]:
     return "direct" if routing is RoutingOption.direct else "proxy"
 
 
-def description_of(plan: Plan) -> str:
+def describe_plan(plan: Plan) -> str:
     """Describes the load in one line."""
     loop = "closed loop" if plan.rate is None else f"open loop, {plan.rate:,g} operations/s due"
-    who = f"{counted(plan.callers, 'caller')} in {counted(plan.processes, 'process', 'processes')}"
+    who = f"{pluralize(plan.callers, 'caller')} in {pluralize(plan.processes, 'process', 'processes')}"
     return f"{loop}, {who}; {_keys_of(plan)}; {_values_of(plan)}"
 
 
 def print_report(plan: Plan, report: Report) -> None:
     """Prints the results as text."""
-    print(description_of(plan))
+    print(describe_plan(plan))
     print()
     columns = ("operation", "count", "failed", *(f"p{percent:g} ms" for percent in PERCENTILES), "max ms")
     rows = []
     for kind, histogram in sorted(report.histograms.items(), key=lambda item: -item[1].count):
-        latencies = [_shown(latency) for latency in histogram.at(PERCENTILES).values()]
-        rows.append([kind, histogram.count, report.failed[kind], *latencies, _shown(histogram.max)])
+        latencies = [_round_ms(latency) for latency in histogram.at(PERCENTILES).values()]
+        rows.append([kind, histogram.count, report.failed[kind], *latencies, _round_ms(histogram.max)])
     print_table(columns, rows)
     print()
     keys = f", {report.rate * plan.batch:,.0f} keys/s" if plan.batch > 1 else ""
@@ -371,13 +374,13 @@ def print_report(plan: Plan, report: Report) -> None:
         late = ", ".join(f"{name} {milliseconds:.3f} ms" for name, milliseconds in delays.items())
         print(f"started late by {late}")
     for reason, count in report.errors.most_common():
-        print(f"{counted(count, 'operation')} failed with {reason}: {report.messages[reason]}")
+        print(f"{pluralize(count, 'operation')} failed with {reason}: {report.messages[reason]}")
 
 
-def figures_of(plan: Plan, progress: LoadProgress, report: Report) -> dict[str, Any]:
+def report_json(plan: Plan, progress: LoadProgress, report: Report) -> dict[str, Any]:
     """Returns the results for JSON, with more detail. Latencies are in milliseconds."""
     return {
-        "load": description_of(plan),
+        "load": describe_plan(plan),
         "was_stopped": progress.was_stopped,
         "seconds": round(report.seconds, 3),
         "operations_per_second": round(report.rate, 1),
@@ -424,15 +427,15 @@ def warnings_of(plan: Plan, progress: LoadProgress, report: Report) -> Iterator[
         )
     if plan.rate is not None and report.not_started > plan.rate * _BEHIND_SECONDS:
         yield (
-            f"the rate was not reached: in the end {counted(report.not_started, 'operation')} "
+            f"the rate was not reached: in the end {pluralize(report.not_started, 'operation')} "
             f"({report.not_started / plan.rate:.2f} s of load) were due and not begun"
         )
-    if report.process_share >= _ALL_BUSY:
+    if report.process_share >= _CPU_SATURATED:
         yield (
             "the load generator was the limit, not the cluster: a client process took "
-            f"{report.process_share:.0%} of a processor; with some to spare, more --processes do more"
+            f"{report.process_share:.0%} of a processor; raise --processes if cores are idle"
         )
-    elif progress.machine_share is not None and progress.machine_share >= _ALL_BUSY:
+    elif progress.machine_share is not None and progress.machine_share >= _CPU_SATURATED:
         yield (
             f"the processors of this machine were busy {progress.machine_share:.0%} of the time: whatever "
             "else runs here, nodes too, had to share them with the load generator"
@@ -441,15 +444,19 @@ def warnings_of(plan: Plan, progress: LoadProgress, report: Report) -> Iterator[
 
 def _keys_of(plan: Plan) -> str:
     if plan.trace is not None:
-        return f"{counted(len(plan.trace), 'request')} of a log, {counted(entry_count(plan), 'key')}"
-    law = "uniform" if plan.alpha is None else f"zipf {plan.alpha:g}"
+        return f"{pluralize(len(plan.trace), 'request')} of a log, {pluralize(entry_count(plan), 'key')}"
+    distribution = "uniform" if plan.alpha is None else f"zipf {plan.alpha:g}"
     batch = f", {plan.batch} at a time" if plan.batch > 1 else ""
-    return f"{counted(plan.keys, 'key')}, {law}{batch}"
+    return f"{pluralize(plan.keys, 'key')}, {distribution}{batch}"
 
 
 def _values_of(plan: Plan) -> str:
-    least, most = plan.sizes
-    return f"values of {least:,} bytes" if least == most else f"values of {least:,} to {most:,} bytes"
+    minimum, maximum = plan.sizes
+    return (
+        f"values of {minimum:,} bytes"
+        if minimum == maximum
+        else f"values of {minimum:,} to {maximum:,} bytes"
+    )
 
 
 def _hit_ratio(plan: Plan, report: Report) -> float | None:
@@ -464,5 +471,5 @@ def _percentiles(histogram: Histogram) -> dict[str, float]:
     return {f"p{percent:g}": latency for percent, latency in found.items()} | {"max": histogram.max}
 
 
-def _shown(milliseconds: float) -> float:
+def _round_ms(milliseconds: float) -> float:
     return round(milliseconds, 3)

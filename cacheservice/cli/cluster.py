@@ -15,8 +15,8 @@ from typing import Annotated, BinaryIO
 
 import typer
 
-from cacheservice.cli.output import counted, fail
-from cacheservice.cli.supervisor import ending
+from cacheservice.cli.output import fail, pluralize
+from cacheservice.cli.supervisor import describe_exit
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.setting_names import ENV_PREFIX
@@ -26,7 +26,7 @@ HOST = "127.0.0.1"
 
 _SLOW_SECONDS = 30.0
 _READY_SECONDS = 600.0
-"""A node that cannot start exits, so one that is still running is most likely short of processor time."""
+"""Startup timeout. It is generous because a node that cannot start exits: a slow one only lacks CPU time."""
 _LONGEST_CALL_SECONDS = 10.0
 _STOP_SECONDS = 15.0
 _POLL_SECONDS = 0.05
@@ -63,7 +63,7 @@ class ChildNode:
     async def wait(self) -> int:
         return 0 if self.process is None else await self.process.wait()
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-_SHOWN_LOG_LINES:])
 
 
@@ -104,13 +104,13 @@ async def _run(nodes: list[ChildNode], max_memory: str) -> bool:
         if not await _all_ready(nodes, stopped):
             return stopped.is_set()
         _print_welcome(nodes)
-        watchers = [asyncio.create_task(_report_death(node, nodes, stopped)) for node in nodes]
+        watchers = [asyncio.create_task(_report_exit(node, nodes, stopped)) for node in nodes]
         await stopped.wait()
-        some_are_left = any(node.exit_code is None for node in nodes)
+        any_running = any(node.exit_code is None for node in nodes)
         print("\nstopping ...", flush=True)
         await _stop(nodes)
         await asyncio.gather(*watchers)
-        return some_are_left
+        return any_running
     finally:
         await _stop(nodes)
 
@@ -130,27 +130,27 @@ async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) ->
 async def _all_ready(nodes: list[ChildNode], stopped: asyncio.Event) -> bool:
     """Waits until every node sees all others. Prints a line for each node, in order."""
     clock = asyncio.get_running_loop().time
-    began, has_said_so = clock(), False
+    started_at, has_warned = clock(), False
     waiting = list(nodes)
     while waiting and not stopped.is_set():
         for node in waiting:
             if node.exit_code is not None:
                 print(
-                    f"error: {node.node_id} ended {ending(node.exit_code)}:\n{node.last_words()}",
+                    f"error: {node.node_id} ended {describe_exit(node.exit_code)}:\n{node.log_tail()}",
                     file=sys.stderr,
                 )
                 return False
-        timeout = min(1 + (clock() - began) / 10, _LONGEST_CALL_SECONDS)
-        while waiting and await _sees(waiting[0], len(nodes), timeout):
+        timeout = min(1 + (clock() - started_at) / 10, _LONGEST_CALL_SECONDS)
+        while waiting and await _sees_all_members(waiting[0], len(nodes), timeout):
             node = waiting.pop(0)
             print(f"{node.node_id} ready at {node.address}, process {node.process_id}", flush=True)
         names = ", ".join(node.node_id for node in waiting)
-        if waiting and not has_said_so and clock() - began > _SLOW_SECONDS:
-            has_said_so = True
+        if waiting and not has_warned and clock() - started_at > _SLOW_SECONDS:
+            has_warned = True
             print(f"still waiting for {names}; logs in {waiting[0].log.parent}", file=sys.stderr, flush=True)
-        if waiting and clock() - began > _READY_SECONDS:
+        if waiting and clock() - started_at > _READY_SECONDS:
             print(
-                f"error: not ready after {_READY_SECONDS:g} s: {names}\n{waiting[0].last_words()}",
+                f"error: not ready after {_READY_SECONDS:g} s: {names}\n{waiting[0].log_tail()}",
                 file=sys.stderr,
             )
             return False
@@ -159,7 +159,7 @@ async def _all_ready(nodes: list[ChildNode], stopped: asyncio.Event) -> bool:
     return not stopped.is_set()
 
 
-async def _sees(node: ChildNode, count: int, timeout: float) -> bool:
+async def _sees_all_members(node: ChildNode, count: int, timeout: float) -> bool:
     async with Client(node.address, timeout=timeout) as client:
         try:
             topology = await client.nodes.topology()
@@ -169,12 +169,12 @@ async def _sees(node: ChildNode, count: int, timeout: float) -> bool:
     return topology.cluster_id == node.cluster_id and len(alive) == count
 
 
-async def _report_death(node: ChildNode, nodes: list[ChildNode], stopped: asyncio.Event) -> None:
+async def _report_exit(node: ChildNode, nodes: list[ChildNode], stopped: asyncio.Event) -> None:
     code = await node.wait()
     if stopped.is_set():
         return
     left = [other.node_id for other in nodes if other.exit_code is None]
-    print(f"{node.node_id} ended {ending(code)}; left: {', '.join(left) or 'none'}", flush=True)
+    print(f"{node.node_id} ended {describe_exit(code)}; left: {', '.join(left) or 'none'}", flush=True)
     if not left:
         stopped.set()
 
@@ -199,7 +199,7 @@ def _print_welcome(nodes: list[ChildNode]) -> None:
     command = _command()
     print(
         f"""
-{counted(len(nodes), "node")} ready, logs in {nodes[0].log.parent}. Try (values are base64 in JSON):
+{pluralize(len(nodes), "node")} ready, logs in {nodes[0].log.parent}. Try (values are base64 in JSON):
 
   grpcurl -plaintext -d '{{"key": "user:1", "value": "{value}", "ttl_seconds": 60}}' {first} {service}/Set
   grpcurl -plaintext -d '{{"key": "user:1"}}' {last} {service}/Get

@@ -25,21 +25,21 @@ from cacheservice.v1.cluster_pb2 import MEMBER_STATE_DEAD, Member, Topology
 from cacheservice.wire import from_call
 
 _HELP = {
-    "tls_ca": "A PEM file with who may sign the nodes' certificates. With it, TLS is used.",
-    "tls_cert": "A PEM file with a certificate, for nodes that require one.",
-    "tls_key": "A PEM file with its private key.",
-    "tls_server_name": "A name that the nodes' certificates have, if not that of their addresses.",
-    "tls_token": "A file with a token, for nodes that know callers by tokens.",
+    "tls_ca": "A PEM file with the CA certificates that verify the nodes. Enables TLS.",
+    "tls_cert": "A PEM file with a client certificate, for nodes that require one.",
+    "tls_key": "A PEM file with the client certificate's private key.",
+    "tls_server_name": "The name to verify in the nodes' certificates, instead of their host names.",
+    "tls_token": "A file with a token, for nodes that authenticate callers by token.",
 }
 _tls: ContextVar[Tls | None] = ContextVar("tls", default=None)
 
 TIMEOUT_SECONDS = 2.0
-"""Time that each node has to tell of itself."""
+"""Timeout of a statistics request to one node."""
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
-def connected(command: Callable[..., None]) -> Callable[..., None]:
+def with_tls_flags(command: Callable[..., None]) -> Callable[..., None]:
     """Adds TLS flags to a command. `open_client` uses their values.
 
     The environment variables are those of a node's settings, so that commands in a node's container just
@@ -49,7 +49,7 @@ def connected(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def with_tls(**arguments: Any) -> None:
         given = {name: arguments.pop(name) or None for name in _HELP}
-        _tls.set(_checked(given))
+        _tls.set(_validate_tls(given))
         command(**arguments)
 
     with_tls.__signature__ = _with_flags(command)  # type: ignore[attr-defined]
@@ -57,20 +57,19 @@ def connected(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def open_client(targets: Sequence[str], *, timeout: float = 5.0) -> Client:
-    """Creates a client for these targets, with TLS as given by the command's flags.
+    """Creates a client for the targets, with the command's TLS flags.
 
-    By default it waits longer for an answer than services do: a person would rather have it late than an
-    error, above all when the nodes are busy.
+    The default timeout, in seconds, is longer than an application's, so that commands work on busy nodes.
     """
-    return Client(targets, timeout=timeout, tls=chosen_tls())
+    return Client(targets, timeout=timeout, tls=current_tls())
 
 
-def chosen_tls() -> Tls | None:
+def current_tls() -> Tls | None:
     """Returns the TLS options given by the command's flags; None without TLS."""
     return _tls.get()
 
 
-def _checked(given: dict[str, str | None]) -> Tls | None:
+def _validate_tls(given: dict[str, str | None]) -> Tls | None:
     """Checks the TLS options. Exits with code 2 if the files cannot be used."""
     ca = given["tls_ca"]
     if ca is None:
@@ -103,14 +102,14 @@ def _with_flags(command: Callable[..., None]) -> inspect.Signature:
     return own.replace(parameters=[*own.parameters.values(), *flags])
 
 
-async def topology_of(target: str) -> Topology:
-    """Returns the topology as the first node that answers sees it."""
+async def fetch_topology(target: str) -> Topology:
+    """Returns the cluster topology from the first of the comma-separated targets that responds."""
     async with open_client(split_targets(target)) as client:
         return await client.nodes.topology()
 
 
 class Admin:
-    """The rpcs that commands ask of each node. `node` passes them on to the member `relay_to`, if given."""
+    """AdminService methods of one node. With `relay_to`, `node` relays each call to the member of that id."""
 
     Stats: Callable[..., Awaitable[admin_pb2.StatsResponse]]
     HotKeys: Callable[..., Awaitable[admin_pb2.HotKeysResponse]]
@@ -128,91 +127,99 @@ class Admin:
         self.Snapshot = partial(relayed, "snapshot") if relay_to else node.admin.Snapshot
 
 
-async def ask_all(
-    target: str, ask: Callable[[Admin], Awaitable[Answer]]
-) -> tuple[dict[str, Answer], dict[str, str]]:
-    """Returns the answers by node, and the reasons why others did not answer. Exits if no node answers."""
+async def query_all_nodes(
+    target: str, ask: Callable[[Admin], Awaitable[Response]]
+) -> tuple[dict[str, Response], dict[str, str]]:
+    """Calls `ask` for every node, and returns the responses and the error messages, both by node id.
+
+    Exits with code 1 if no node responds.
+    """
     async with open_client(split_targets(target)) as client:
         topology = await client.nodes.topology()
-        found, silent = await AllNodes(client, topology).ask(topology, ask)
-    if not found:
-        end_without_result(silent)
-    return found, silent
+        results, failures = await AllNodes(client, topology).ask(topology, ask)
+    if not results:
+        exit_without_results(failures)
+    return results, failures
 
 
 class AllNodes:
-    """Asks members at their own addresses. Those that cannot be reached there, as behind a port-forward, are
-    asked through a target of the client."""
+    """Sends an admin request to every member of a cluster.
+
+    If a member's own address is unreachable, as behind a port-forward, one of the client's targets relays the
+    request.
+    """
 
     def __init__(self, client: Client, first: Topology) -> None:
-        """`first` must be the client's first topology: later it may ask other nodes than its targets."""
+        """`first` must be the first topology that the client fetched: only that one comes from a target."""
         self._nodes = client.nodes
         targets = self._nodes.targets
-        self._reached = {first.node_id: targets[0]} if len(targets) == 1 else {}
-        """The address of the node that has answered, if that is known, by its id."""
+        self._known_addresses = {first.node_id: targets[0]} if len(targets) == 1 else {}
+        """Target address by node id, if the client has a single target."""
         self._relays: dict[str, str] = {}
-        """The target through which a member has answered last time, by the member's id."""
+        """By node id, the target that last relayed a request to the node."""
 
     async def ask(
-        self, topology: Topology, ask: Callable[[Admin], Awaitable[Answer]]
-    ) -> tuple[dict[str, Answer], dict[str, str]]:
-        """Returns the answers of the topology's members by node, and why others did not answer."""
-        asked = list(filter(is_in_ring, topology.members))
-        answers = await asyncio.gather(*(self._ask(member, ask) for member in asked), return_exceptions=True)
-        found: dict[str, Answer] = {}
-        silent = {
+        self, topology: Topology, ask: Callable[[Admin], Awaitable[Response]]
+    ) -> tuple[dict[str, Response], dict[str, str]]:
+        """Calls `ask` for each ring member. Returns the responses and the error messages, by node id."""
+        members = list(filter(is_in_ring, topology.members))
+        responses = await asyncio.gather(
+            *(self._ask(member, ask) for member in members), return_exceptions=True
+        )
+        results: dict[str, Response] = {}
+        failures = {
             member.node_id: "the other nodes consider it dead"
             for member in topology.members
             if member.state == MEMBER_STATE_DEAD
         }
-        for member, answer in zip(asked, answers, strict=True):
-            if isinstance(answer, CallFailed):
-                silent[member.node_id] = str(from_call(*answer.status))
+        for member, response in zip(members, responses, strict=True):
+            if isinstance(response, CallFailed):
+                failures[member.node_id] = str(from_call(*response.status))
                 self._relays.pop(member.node_id, None)
-            elif isinstance(answer, BaseException):
-                raise answer
+            elif isinstance(response, BaseException):
+                raise response
             else:
-                found[member.node_id] = answer
-        return found, silent
+                results[member.node_id] = response
+        return results, failures
 
     def addresses(self, topology: Topology) -> list[str]:
-        """Returns the members' own addresses, without those that are asked through a target."""
-        others = self._reached.keys() | self._relays.keys()
+        """Returns the addresses of the members that are called directly, not through a target."""
+        others = self._known_addresses.keys() | self._relays.keys()
         return [member.address for member in topology.members if member.node_id not in others]
 
-    async def _ask(self, member: Member, ask: Callable[[Admin], Awaitable[Answer]]) -> Answer:
+    async def _ask(self, member: Member, ask: Callable[[Admin], Awaitable[Response]]) -> Response:
         node_id = member.node_id
         if node_id in self._relays:
             return await ask(Admin(self._nodes.at(self._relays[node_id]), node_id))
-        address = self._reached.get(node_id, member.address)
+        address = self._known_addresses.get(node_id, member.address)
         try:
             return await ask(Admin(self._nodes.at(address)))
         except ConnectFailed:
             for target in (other for other in self._nodes.targets if other != address):
                 try:
-                    answer = await ask(Admin(self._nodes.at(target), node_id))
+                    response = await ask(Admin(self._nodes.at(target), node_id))
                 except CallFailed as failure:
                     if _was_relayed(failure):
                         raise
                 else:
                     self._relays[node_id] = target
-                    return answer
+                    return response
             raise
 
 
 def _was_relayed(failure: CallFailed) -> bool:
-    """Not if the target is down, or of an earlier version."""
+    """Whether the relay handled the failed call, as opposed to being down or lacking the Relay rpc."""
     return not isinstance(failure, ConnectFailed) and type(from_call(*failure.status)) is not Unimplemented
 
 
-def end_without_result(silent: Mapping[str, str]) -> NoReturn:
-    """Says why no node gave a result, and exits with code 1."""
-    fail("no node gave a result: " + "; ".join(dict.fromkeys(silent.values())))
+def exit_without_results(failures: Mapping[str, str]) -> NoReturn:
+    """Prints the nodes' distinct error messages, and exits with code 1."""
+    fail("no node gave a result: " + "; ".join(dict.fromkeys(failures.values())))
 
 
-def end_if_incomplete(silent: Mapping[str, str]) -> None:
+def exit_if_incomplete(failures: Mapping[str, str]) -> None:
     """If nodes gave no result, lists them on stderr and exits with code 1."""
-    for node_id, why in silent.items():
+    for node_id, why in failures.items():
         print(f"{node_id} gave no result: {why}", file=sys.stderr)
-    if silent:
+    if failures:
         raise typer.Exit(1)

@@ -1,4 +1,4 @@
-"""Ends the process on SIGTERM and SIGINT for as long as no command handles them.
+"""Exits on SIGTERM and SIGINT during startup, until a command installs its own handlers.
 
 The kernel drops signals for process 1 of a container unless it has a handler for them. This module is loaded
 before all others, so it must import next to nothing.
@@ -12,7 +12,7 @@ _SERVERS = ("serve", "cluster")
 
 
 def exit_on_signals(command: str = "") -> None:
-    """Installs the handlers. Servers exit with code 0; other commands end as they do outside a container."""
+    """Installs signal handlers that exit at once: with code 0 for servers, else with 128 + the signal."""
     if command in _SERVERS:
         for number in (signal.SIGTERM, signal.SIGINT):
             # An exception could be swallowed by the import in progress, and there is nothing to clean up yet.

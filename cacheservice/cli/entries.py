@@ -12,17 +12,17 @@ from typing import Annotated, Any
 
 import typer
 
-from cacheservice.cli.connecting import connected, open_client
+from cacheservice.cli.connecting import open_client, with_tls_flags
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
-    as_text,
-    counted,
+    pluralize,
     print_json,
     printable,
     run,
     split_targets,
+    value_json,
 )
 from cacheservice.client import EntryInfo, Invalidated, Lookup, SetResult
 from cacheservice.errors import InvalidArgument, ResourceExhausted
@@ -37,13 +37,13 @@ Ttl = Annotated[
 ]
 
 _SCAN_TIMEOUT_SECONDS = 60.0
-"""Long enough to search all entries of a node, and for some nodes not to answer."""
+"""Timeout of scans and invalidations, which visit every entry and may wait for unreachable nodes."""
 
 _RECONNECT_SECONDS = 1.0
 _FATAL_WATCH_ERRORS = (InvalidArgument, ResourceExhausted)
 
 
-@connected
+@with_tls_flags
 def get(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     """Print the value of a key. If there is no entry, print nothing; the exit code is still 0."""
 
@@ -57,7 +57,7 @@ def get(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
             {
                 "key": key,
                 "outcome": found.outcome.value,
-                **({} if found.value is None else as_text(found.value)),
+                **({} if found.value is None else value_json(found.value)),
                 "bytes": found.size,
                 "held_bytes": found.held_size,
                 "version": str(found.version),
@@ -76,7 +76,7 @@ def get(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
         sys.stdout.flush()
 
 
-@connected
+@with_tls_flags
 def set_(
     key: Key,
     value: Annotated[str, typer.Argument(help="The value; - reads it from standard input.")],
@@ -108,14 +108,14 @@ def set_(
     if json:
         print_json({"stored": done.stored, "version": str(done.version), "replicas": done.replicas})
     elif done.stored:
-        print(f"stored on {counted(done.replicas, 'node')}, version {done.version}")
+        print(f"stored on {pluralize(done.replicas, 'node')}, version {done.version}")
     elif done.version:
         print(f"not stored: the entry has version {done.version}")
     else:
         print("not stored: there is no entry")
 
 
-@connected
+@with_tls_flags
 def delete(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     """Delete an entry."""
 
@@ -130,10 +130,13 @@ def delete(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> Non
         print("deleted" if deleted else "not found")
 
 
-@connected
+@with_tls_flags
 def touch(
     key: Key,
-    ttl: Annotated[float, typer.Argument(help="New time to live in seconds; 0 as for set --ttl.")],
+    ttl: Annotated[
+        float,
+        typer.Argument(help="New time to live in seconds; 0 for the namespace's default, or no expiry."),
+    ],
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
@@ -150,11 +153,11 @@ def touch(
         print("touched" if touched else "not found")
 
 
-@connected
+@with_tls_flags
 def incr(
     key: Key,
     delta: Annotated[
-        int, typer.Argument(help="Amount to add. One below 0 comes after --, as in: incr visits -- -5.")
+        int, typer.Argument(help="Amount to add. Put -- before a negative one, as in: incr visits -- -5.")
     ] = 1,
     initial: Annotated[
         int, typer.Option("--initial", help="Initial value of a counter that does not exist.")
@@ -176,7 +179,7 @@ def incr(
         print(value)
 
 
-@connected
+@with_tls_flags
 def invalidate(
     tag: Annotated[str | None, typer.Option("--tag", help="Remove entries with this tag.")] = None,
     prefix: Annotated[
@@ -198,7 +201,7 @@ def invalidate(
     _print_removed(run(work()), json)
 
 
-@connected
+@with_tls_flags
 def flush(
     cluster_id: Annotated[
         str, typer.Option("--cluster-id", help="The id of the cluster, as a confirmation.")
@@ -219,14 +222,12 @@ def flush(
     _print_removed(run(work()), json)
 
 
-@connected
+@with_tls_flags
 def scan(
     key_prefix: Annotated[
         str | None, typer.Argument(metavar="[PREFIX]", help="The same as --prefix.", show_default=False)
     ] = None,
-    prefix: Annotated[
-        str | None, typer.Option("--prefix", help="List only keys that begin with this.")
-    ] = None,
+    prefix: Annotated[str | None, typer.Option("--prefix", help="List only keys with this prefix.")] = None,
     values: Annotated[bool, typer.Option("--values", help="Print the values too.")] = False,
     limit: Annotated[int | None, typer.Option("--limit", min=1, help="Maximum number of entries.")] = None,
     target: Target = DEFAULT_TARGET,
@@ -262,9 +263,9 @@ def _print_removed(done: Invalidated, json: bool) -> None:
     if json:
         print_json({"removed": done.removed, "unreachable": list(done.unreachable)})
     else:
-        print(f"removed {counted(done.removed, 'entry', 'entries')}")
+        print(f"removed {pluralize(done.removed, 'entry', 'entries')}")
     for node_id in done.unreachable:
-        print(f"{node_id} could not be reached; it will be informed as soon as it answers", file=sys.stderr)
+        print(f"{node_id} could not be reached; it will be notified when it is back", file=sys.stderr)
     if done.unreachable:
         raise typer.Exit(1)
 
@@ -274,7 +275,7 @@ def _entry_line(entry: EntryInfo) -> str:
     if entry.collection:
         cells.append(f"({entry.collection})")
     elif entry.value is not None:
-        [text] = as_text(entry.value).values()
+        [text] = value_json(entry.value).values()
         cells.append(printable(text))
     return "\t".join(cells)
 
@@ -291,11 +292,11 @@ def _entry_json(entry: EntryInfo) -> dict[str, Any]:
         "load_seconds": entry.load,
         "tags": list(entry.tags),
         **({"collection": entry.collection} if entry.collection else {}),
-        **({} if entry.value is None else as_text(entry.value)),
+        **({} if entry.value is None else value_json(entry.value)),
     }
 
 
-@connected
+@with_tls_flags
 def watch(
     prefixes: Annotated[
         list[str] | None,
@@ -318,9 +319,9 @@ def watch(
 
 
 async def _watch_events(targets: Sequence[str], prefixes: Sequence[str]) -> AsyncIterator[WatchResponse]:
-    """Yields the events that one node streams. Moves on to the next if it disconnects, forever.
+    """Yields Watch events forever. When a stream ends, yields a gap and fails over to the next target.
 
-    Raises an error if no node answers at first, or if one refuses the request.
+    Raises CacheServiceError if no target is reachable at the start, or if one rejects the request.
     """
     async with open_client(targets) as client:
         has_begun = False

@@ -25,9 +25,9 @@ TEXT = "%(asctime)s %(levelname)s {} %(name)s: %(message)s"
 _log = logging.getLogger(__name__)
 
 MAX_WAITING_BYTES: Final = 1024 * 1024
-"""Maximum size of text that waits for its reader; what exceeds it is lost."""
+"""Size of the stderr buffer. Messages that do not fit are dropped."""
 EXIT_SECONDS: Final = 1.0
-"""Time that the reader gets for the rest when the process ends."""
+"""How long the process waits at exit for the stderr buffer to drain."""
 _STDERR = 2
 
 
@@ -65,8 +65,8 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(line, ensure_ascii=False)
 
 
-def settle_logging(settings: Settings) -> None:
-    """Logs to stderr, without ever waiting for whoever reads it. Each message has the node's id."""
+def configure_logging(settings: Settings) -> None:
+    """Sends the log to a non-blocking stderr, in the configured format and with the node id."""
     handler = logging.StreamHandler(detach_stderr())
     is_json = settings.log_format == "json"
     handler.setFormatter((JsonFormatter if is_json else TextFormatter)(settings.node_id))
@@ -75,7 +75,7 @@ def settle_logging(settings: Settings) -> None:
 
 
 def _trace_id() -> str:
-    """The id of the trace of the call that is being served, or of the first traced call in the batch."""
+    """Returns the trace id of the current call, or of the first traced call in a batch; "" without one."""
     if traces := TRACES.get():
         return traces[0].split("-")[1]
     context = get_current_span().get_span_context()
@@ -83,10 +83,10 @@ def _trace_id() -> str:
 
 
 class BackgroundWriter(io.TextIOBase):
-    """A text stream that never waits for its reader, because a thread writes to the file.
+    """A text stream that never blocks: a background thread writes to the file descriptor.
 
-    If nobody reads for long, later text is lost, and the log tells how much when the reader goes on. If the
-    file cannot be written to, for example because its reader has exited, nothing else happens.
+    When the buffer is full, messages are dropped, and their number is logged later. Write errors, such as a
+    closed pipe, are ignored.
     """
 
     encoding = "utf-8"
@@ -145,10 +145,10 @@ class BackgroundWriter(io.TextIOBase):
 
 
 def detach_stderr() -> BackgroundWriter:
-    """Replaces sys.stderr by a stream that never waits for its reader, and returns it.
+    """Replaces sys.stderr with a non-blocking stream, and returns it.
 
-    Also opens those of stdin, stdout and stderr that the process was started without: the next file or
-    connection would otherwise get the number, and what is meant for stderr.
+    Closed standard descriptors are opened on /dev/null first. Otherwise a socket could get descriptor 2, and
+    receive log output.
     """
     if isinstance(sys.stderr, BackgroundWriter):
         return sys.stderr

@@ -45,12 +45,12 @@ _COMMANDS = {
     "replay": "access_logs.replay",
     "bench": "bench.bench",
 }
-"""The function of each command, by module in this package."""
+"""MODULE.FUNCTION in this package, by command name."""
 _WITH_PASSWORDS = ("import", "mirror")
 """The commands whose arguments may contain a password."""
 _ARGUMENTS = "cacheservice.arguments"
 _UsageError: Any = typer.BadParameter.__base__
-"""Typer does not export it."""
+"""Click's UsageError, which Typer does not export."""
 
 
 class Commands(Mapping[str, Any]):
@@ -62,9 +62,9 @@ class Commands(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
         if name not in self._imported:
             module, function = _COMMANDS[name].split(".")
-            alone = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=_CONTEXT)
-            alone.command(name)(getattr(import_module(f"cacheservice.cli.{module}"), function))
-            self._imported[name] = typer.main.get_command(alone)
+            command_app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=_CONTEXT)
+            command_app.command(name)(getattr(import_module(f"cacheservice.cli.{module}"), function))
+            self._imported[name] = typer.main.get_command(command_app)
         return self._imported[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -75,7 +75,7 @@ class Commands(Mapping[str, Any]):
 
 
 class Group(TyperGroup):
-    """The command `cacheservice` itself."""
+    """The top-level command group, which imports its subcommands lazily."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -86,7 +86,7 @@ class Group(TyperGroup):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
-        """Keeps passwords out of usage errors, which quote the arguments that they are about."""
+        """Runs the subcommand, and removes passwords from the arguments that a usage error quotes."""
         try:
             return super().invoke(ctx)
         except _UsageError as error:

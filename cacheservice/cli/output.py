@@ -31,7 +31,7 @@ _OTHER_TARGETS = "If that node is down, name another one, or several separated b
 T = TypeVar("T")
 
 
-STOPPED: Final = "stopped before the end: run it again to go on"
+STOPPED_MESSAGE: Final = "stopped before the end: run it again to continue"
 
 
 def fail(message: str, code: int = 1) -> NoReturn:
@@ -58,7 +58,7 @@ def run(work: Awaitable[T], flag: str = "--target") -> T:
 
 
 def split_targets(target: str, flag: str = "--target") -> list[str]:
-    """Splits and checks the addresses, which the option `flag` has. Exits with code 2 if one is invalid."""
+    """Parses comma-separated HOST:PORT addresses. Exits with code 2, naming `flag`, if one is invalid."""
     targets = [part.strip() for part in target.split(",") if part.strip()]
     try:
         for part in targets:
@@ -68,7 +68,7 @@ def split_targets(target: str, flag: str = "--target") -> list[str]:
     return targets or [DEFAULT_TARGET]
 
 
-def counted(count: int, noun: str, plural: str = "") -> str:
+def pluralize(count: int, noun: str, plural: str = "") -> str:
     """Formats a number with its noun, in the singular or plural."""
     return f"{count:,} {noun if count == 1 else plural or f'{noun}s'}"
 
@@ -85,7 +85,7 @@ def printable(text: str) -> str:
     return text if text.isprintable() else json.dumps(text)
 
 
-def as_text(value: bytes) -> dict[str, str]:
+def value_json(value: bytes) -> dict[str, str]:
     """Represents a value in JSON: as text if it is valid UTF-8, otherwise in base64."""
     try:
         return {"value": value.decode()}

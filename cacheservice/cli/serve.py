@@ -21,7 +21,7 @@ from pydantic import BaseModel, ByteSize, ValidationError
 from pydantic_settings import SettingsError
 
 from cacheservice.address import join_address, split_address
-from cacheservice.cli.log import settle_logging
+from cacheservice.cli.log import configure_logging
 from cacheservice.cli.output import fail
 from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.errors import NodeIdTaken
@@ -33,22 +33,22 @@ from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
 
 _log = logging.getLogger(__name__)
 
-_OF_COMMANDS = ("TARGET", "TLS_TOKEN")
-"""What the commands that call a cluster read besides the settings for TLS that nodes have."""
+_CLIENT_VARIABLES = ("TARGET", "TLS_TOKEN")
+"""Environment variables, without their prefix, that client commands read and that are not node settings."""
 _SIMILARITY = 0.75
-_OF_SERVICES = re.compile(
+_KUBERNETES_SERVICE_VARIABLE = re.compile(
     r"(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT_\d+_(?:TCP|UDP|SCTP)(?:_(?:PROTO|PORT|ADDR))?)=.*"
     r"|(?:\w+_)?PORT=\w+://.*"
 )
 """Variables that Kubernetes adds for a Service called cacheservice, or cacheservice-NAME."""
 
 ENTRIES_FACTOR = 1.15
-"""Resident memory for entries, relative to max_memory, at most (docs/memory.md)."""
+"""Upper bound of the resident memory for entries, as a multiple of max_memory (docs/memory.md)."""
 KERNEL_FACTOR = 1.1
-"""What a container is charged, relative to the process's memory: connections have buffers in the kernel."""
+"""A container's memory use as a multiple of its process's: kernel socket buffers are charged to it, too."""
 _DEFAULT_BUFFERS = 1 / 8
 _UNLIMITED = 1 << 60
-"""Control groups of version 1 have a limit near 2^63 if nobody set one."""
+"""Limits from here on mean "unlimited": cgroup v1 reports nearly 2^63 if no limit is set."""
 
 _STOP_SLACK_SECONDS = 15.0
 """Time in addition to drain_seconds that a node may take to leave the cluster and finish its requests."""
@@ -59,9 +59,9 @@ def serve(**flags: str | None) -> None:
 
     All settings can also be given as environment variables or in a TOML file.
     """
-    settings, warnings = _chosen(flags)
+    settings, warnings = _load_settings(flags)
     configure_allocator()
-    settle_logging(settings)
+    configure_logging(settings)
     for warning in warnings:
         _log.warning("%s", warning)
     if settings.workers > 1:
@@ -72,27 +72,31 @@ def serve(**flags: str | None) -> None:
         fail(str(error))
 
 
-def _chosen(flags: Mapping[str, str | None]) -> tuple[Settings, list[str]]:
+def _load_settings(flags: Mapping[str, str | None]) -> tuple[Settings, list[str]]:
     """Returns the settings and warnings about them. Exits with code 2 if some cannot be used."""
     unknown = unknown_variables(os.environ)
     if any(name.upper() == variable_of("host") and os.environ[name] for name in unknown):
-        fail(f"{variable_of('host')} is no setting: {INSTEAD_OF_HOST}", code=2)
-    if misspelt := [f"{name} is no setting, {meant} is" for name, meant in unknown.items() if meant]:
+        fail(f"{variable_of('host')} is not a setting: {INSTEAD_OF_HOST}", code=2)
+    if misspelt := [
+        f"{name} is not a setting; did you mean {suggestion}?"
+        for name, suggestion in unknown.items()
+        if suggestion
+    ]:
         fail("; ".join(misspelt), code=2)
     try:
         settings = Settings(**{name: value for name, value in flags.items() if value is not None})  # type: ignore[arg-type]
-        settings, warning = with_memory(settings, container_limit(), machine_memory())
+        settings, warning = resolve_max_memory(settings, container_limit(), machine_memory())
     except ValidationError as error:
-        fail(problems(error), code=2)
+        fail(format_validation_error(error), code=2)
     except (SettingsError, TOMLDecodeError, OSError, MemoryTooSmall) as error:
         fail(str(error), code=2)
-    ignored = [f"{name} is no setting, and has no effect" for name in unknown]
+    ignored = [f"{name} is not a setting, and has no effect" for name in unknown]
     return settings, [*ignored, warning] if warning else ignored
 
 
-def problems(error: ValidationError, *, within: tuple[str, ...] = ()) -> str:
+def format_validation_error(error: ValidationError, *, within: tuple[str, ...] = ()) -> str:
     """Describes which settings are invalid and why. `within` is the path to them in the validated object."""
-    return "; ".join(_problem(detail, len(within)) for detail in error.errors())
+    return "; ".join(_format_error_detail(detail, len(within)) for detail in error.errors())
 
 
 def run_node(
@@ -102,15 +106,15 @@ def run_node(
     on_start: Callable[[], None] = lambda: None,
     parent_started_us: int = 0,
 ) -> None:
-    """Runs the node until it is told to stop.
+    """Runs one node until SIGTERM or SIGINT.
 
     Raises OSError if the address cannot be bound, and NodeIdTaken if another process has the same node_id.
     """
-    settle_logging(settings)
+    configure_logging(settings)
     uvloop.run(serve_node(settings, siblings, on_start, parent_started_us))
 
 
-def _problem(detail: Any, depth: int) -> str:
+def _format_error_detail(detail: Any, depth: int) -> str:
     where = ".".join(str(part) for part in detail["loc"][depth:])
     message = detail["msg"].removeprefix("Value error, ")
     got = f" (got {detail['input']!r})" if not message.startswith(repr(detail["input"])) else ""
@@ -142,15 +146,14 @@ serve.__signature__ = _flags()  # type: ignore[attr-defined]
 
 
 def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables with the settings' prefix that are no settings, each with the name that was
-    probably meant; "" if none is similar."""
+    """Maps each unknown CACHESERVICE_ variable to the most similar setting's variable, or to ""."""
     known = [name.upper() for name in Settings.model_fields]
     found: dict[str, str] = {}
     for variable, value in environment.items():
         prefix, name = variable[: len(ENV_PREFIX)].upper(), variable[len(ENV_PREFIX) :].upper()
-        if prefix != ENV_PREFIX or name in (*known, *_OF_COMMANDS):
+        if prefix != ENV_PREFIX or name in (*known, *_CLIENT_VARIABLES):
             continue
-        if _OF_SERVICES.fullmatch(f"{name}={value}"):
+        if _KUBERNETES_SERVICE_VARIABLE.fullmatch(f"{name}={value}"):
             continue
         similar = get_close_matches(name, known, 1, _SIMILARITY)
         found[variable] = f"{ENV_PREFIX}{similar[0]}" if similar else ""
@@ -158,7 +161,7 @@ def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 class MemoryTooSmall(ValueError):
-    """The settings need more memory than there is."""
+    """The settings need more memory than the container or the machine has."""
 
 
 def container_limit(root: Path = Path("/")) -> int | None:
@@ -170,7 +173,7 @@ def container_limit(root: Path = Path("/")) -> int | None:
         groups = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
         return None
-    found = [limit for group in groups for limit in _limits(root, group)]
+    found = [limit for group in groups for limit in _cgroup_limits(root, group)]
     return min((limit for limit in found if limit < _UNLIMITED), default=None)
 
 
@@ -180,13 +183,13 @@ def machine_memory() -> int:
 
 
 def process_bytes(settings: Settings) -> int:
-    """What the node, or all its workers together, may take at most."""
+    """Returns an upper bound of the memory that the node uses, summed over its workers."""
     worker = settings.model_copy(update={"max_memory": ByteSize(settings.max_memory // settings.workers)})
     each = worker.max_memory * ENTRIES_FACTOR + SLACK_BYTES + worker.buffer_bytes
     return round(each * settings.workers)
 
 
-def fitting_memory(settings: Settings, limit: int) -> int:
+def max_memory_for_limit(settings: Settings, limit: int) -> int:
     """The highest max_memory for a container with this limit, in whole MiB; 0 or less if there is none."""
     rest = limit / KERNEL_FACTOR / settings.workers - SLACK_BYTES
     if settings.max_buffer_memory is not None:
@@ -196,32 +199,33 @@ def fitting_memory(settings: Settings, limit: int) -> int:
     return int(each * settings.workers // MiB * MiB)
 
 
-def with_memory(settings: Settings, limit: int | None, machine: int) -> tuple[Settings, str]:
-    """Returns the settings with a max_memory that fits, and a warning if the chosen one may not; else "".
+def resolve_max_memory(settings: Settings, limit: int | None, machine: int) -> tuple[Settings, str]:
+    """Returns the settings with their final max_memory, and a warning if it may be too high (else "").
 
-    Without a choice it follows the container's `limit`, if there is one. Raises MemoryTooSmall if the entries
-    alone would not fit into the container or the machine.
+    An unset max_memory is derived from the container's `limit`. Raises MemoryTooSmall if the entries alone
+    would exceed `limit` or the `machine`'s memory, both in bytes.
     """
     if "max_memory" not in settings.model_fields_set and limit is not None and limit < machine:
         return _fit_to_container(settings, limit), ""
-    there = min(limit or machine, machine)
-    what = "the container's memory limit" if there == limit else "the machine's memory"
-    if settings.max_memory >= there:
+    available = min(limit or machine, machine)
+    limit_name = "the container's memory limit" if available == limit else "the machine's memory"
+    if settings.max_memory >= available:
         raise MemoryTooSmall(
-            f"max_memory ({_mib(settings.max_memory)}) must be less than {what}, which is {_mib(there)}"
+            f"max_memory ({_mib(settings.max_memory)}) must be less than {limit_name}, "
+            f"which is {_mib(available)}"
         )
     needed = process_bytes(settings)
-    if needed <= there:
+    if needed <= available:
         return settings, ""
-    enough = max(0, fitting_memory(settings, there))
+    enough = max(0, max_memory_for_limit(settings, available))
     return settings, (
         f"with max_memory {_mib(settings.max_memory)} the process may take {_mib(needed)}, and be killed for "
-        f"it: {what} is {_mib(there)}, which is enough for max_memory {_mib(enough)}"
+        f"it: {limit_name} is {_mib(available)}, which is enough for max_memory {_mib(enough)}"
     )
 
 
 def _fit_to_container(settings: Settings, limit: int) -> Settings:
-    memory = fitting_memory(settings, limit)
+    memory = max_memory_for_limit(settings, limit)
     if memory < settings.workers * LEAST_MEMORY:
         smallest = settings.model_copy(update={"max_memory": settings.workers * LEAST_MEMORY})
         least = _mib(round(process_bytes(smallest) * KERNEL_FACTOR))
@@ -233,8 +237,8 @@ def _mib(size: int) -> str:
     return f"{-(-size // MiB):,} MiB"
 
 
-def _limits(root: Path, group: str) -> list[int]:
-    """The limits of a group and all that it is in. `group` is a line of /proc/self/cgroup."""
+def _cgroup_limits(root: Path, group: str) -> list[int]:
+    """Returns the memory limits of a cgroup and its ancestors. `group` is a line of /proc/self/cgroup."""
     _, controllers, path = group.split(":", 2)
     if not controllers:
         folder, name = root / "sys/fs/cgroup", "memory.max"
@@ -246,12 +250,12 @@ def _limits(root: Path, group: str) -> list[int]:
     return [
         limit
         for one in (whole, *whole.parents)
-        if (limit := _limit_in(folder / one.relative_to("/") / name)) is not None
+        if (limit := _read_limit(folder / one.relative_to("/") / name)) is not None
     ]
 
 
-def _limit_in(file: Path) -> int | None:
-    """None if there is no such file, as for groups outside the container, or no limit in it ("max")."""
+def _read_limit(file: Path) -> int | None:
+    """Reads a cgroup's memory limit in bytes; None if the file is missing or says "max"."""
     try:
         return int(file.read_text())
     except (OSError, ValueError):
@@ -259,18 +263,18 @@ def _limit_in(file: Path) -> int | None:
 
 
 class WorkerConfig(BaseModel):
-    """What a worker gets from its parent."""
+    """Configuration that the parent process sends to a worker, as one line of JSON on stdin."""
 
     settings: Settings
     siblings: tuple[str, ...]
     """Addresses of all workers of this parent."""
     parent_started_us: int
-    """Microseconds since 1970."""
+    """Start time of the parent process, in microseconds since 1970."""
 
 
 def settings_of_workers(settings: Settings) -> list[Settings]:
     """Returns the settings of each worker."""
-    return [_settings_of(settings, number) for number in range(settings.workers)]
+    return [_worker_settings(settings, number) for number in range(settings.workers)]
 
 
 def programs(settings: Settings) -> list[Program]:
@@ -307,7 +311,7 @@ async def run_workers(settings: Settings) -> int:
     return code
 
 
-def _settings_of(settings: Settings, number: int) -> Settings:
+def _worker_settings(settings: Settings, number: int) -> Settings:
     return settings.model_copy(
         update={
             "node_id": f"{settings.node_id}-w{number}",

@@ -23,24 +23,24 @@ from cacheservice.cli.connecting import (
     TIMEOUT_SECONDS,
     Admin,
     AllNodes,
-    ask_all,
-    connected,
-    end_if_incomplete,
-    end_without_result,
+    exit_if_incomplete,
+    exit_without_results,
     open_client,
+    query_all_nodes,
+    with_tls_flags,
 )
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     KeysLimit,
     Target,
-    counted,
     fail,
+    pluralize,
     print_json,
     run,
     split_targets,
 )
-from cacheservice.cli.tables import FoldedTable, console_for_tables, print_table, table_of
+from cacheservice.cli.tables import FoldedTable, build_table, console_for_tables, print_table
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.channel import CallFailed
@@ -59,10 +59,10 @@ _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
 _NAMESPACES_SHOWN = 10
 _BIG_KEYS_SHOWN = 5
 _CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "loading saved")
-_SLOW_CALLS_EACH = 5
+_SLOW_CALLS_PER_REASON = 5
 """Maximum number of slow calls that are shown for each reason."""
-_TABLES = ("node_id", "parts", "namespaces", "callers", "slow_calls")
-"""What `stats` prints in other places than the table of all counters."""
+_NON_COUNTER_FIELDS = ("node_id", "parts", "namespaces", "callers", "slow_calls")
+"""Fields of StatsResponse that `stats` omits from its table of counters."""
 _NAMESPACE_COLUMNS = (
     "namespace",
     "entries",
@@ -85,11 +85,11 @@ _PART_COLUMNS = (
     "expired",
 )
 
-_MOST_AT_PRESENT = 1_000
-"""Maximum number of keys that a node lists by their present load."""
+_MAX_CURRENT_HOT_KEYS = 1_000
+"""Maximum number of hot keys that a node reports by current request rate."""
 
-SEARCH_SECONDS = 60.0
-"""Time that each node has to look at all its entries."""
+_BIG_KEYS_SECONDS = 60.0
+"""Timeout of a search for big keys, and the pause between the searches of `top`."""
 
 _MIB = 1024 * 1024
 _TOP_NODE_COLUMNS = (
@@ -114,31 +114,33 @@ SLOW_CALL_COLUMNS = ("slow call", "node", "namespace", "caller", "ms", "seconds 
 _PACKAGE = "cacheservice.v1."
 
 
-@connected
+@with_tls_flags
 def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
-    """Show the statistics of all nodes. The exit code is 1 if a node did not answer."""
-    answers, silent = run(ask_all(target, _stats_and_big_keys))
-    found = [answer for answer, _ in answers.values()]
-    searched = {node_id: keys for node_id, (_, keys) in answers.items() if keys is not None}
-    unsearched = sorted(answers.keys() - searched.keys())
-    largest = largest_of(searched, _BIG_KEYS_SHOWN)
-    nodes = [_as_dict(answer) for answer in found]
-    hits, misses = sum(answer.hits for answer in found), sum(answer.misses for answer in found)
+    """Show the statistics of all nodes. The exit code is 1 if a node did not respond."""
+    responses, failures = run(query_all_nodes(target, _stats_and_big_keys))
+    found = [response for response, _ in responses.values()]
+    searched = {node_id: keys for node_id, (_, keys) in responses.items() if keys is not None}
+    unsearched = sorted(responses.keys() - searched.keys())
+    largest = merge_big_keys(searched, _BIG_KEYS_SHOWN)
+    nodes = [_as_dict(response) for response in found]
+    hits, misses = sum(response.hits for response in found), sum(response.misses for response in found)
     hit_ratio = hits / (hits + misses) if hits + misses else None
     if json:
         big_keys = {"keys": [big._asdict() for big in largest], "unsearched": unsearched}
-        print_json({"nodes": nodes, "hit_ratio": hit_ratio, "big_keys": big_keys, "silent": silent})
-        end_if_incomplete(silent)
+        print_json({"nodes": nodes, "hit_ratio": hit_ratio, "big_keys": big_keys, "silent": failures})
+        exit_if_incomplete(failures)
         return
-    names = [name for name in (nodes[0] if nodes else ()) if name not in _TABLES]
+    names = [name for name in (nodes[0] if nodes else ()) if name not in _NON_COUNTER_FIELDS]
     rows = [[name, *(_rounded(node[name]) for node in nodes)] for name in names]
     print_table(("", *(node["node_id"] for node in nodes)), rows)
     print()
-    print_table(_PART_COLUMNS, [_part_row(answer.node_id, part) for answer in found for part in answer.parts])
-    if any(answer.namespaces for answer in found):
+    print_table(
+        _PART_COLUMNS, [_part_row(response.node_id, part) for response in found for part in response.parts]
+    )
+    if any(response.namespaces for response in found):
         print()
         print_table(_NAMESPACE_COLUMNS, _namespace_rows(found))
-    if any(usage.caller for answer in found for usage in answer.callers):
+    if any(usage.caller for response in found for usage in response.callers):
         print()
         print_table(_CALLER_COLUMNS, _caller_rows(found))
     if largest:
@@ -146,23 +148,23 @@ def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
         print_table(("big key", "bytes", "nodes"), [big.row() for big in largest])
     if unsearched:
         print(f"\nthe big keys of {', '.join(unsearched)} are missing; `cacheservice bigkeys` waits longer")
-    if any(answer.slow_calls for answer in found):
+    if any(response.slow_calls for response in found):
         print()
-        print_table(SLOW_CALL_COLUMNS, slow_call_rows(found, _SLOW_CALLS_EACH))
+        print_table(SLOW_CALL_COLUMNS, slow_call_rows(found, _SLOW_CALLS_PER_REASON))
     print(f"hit ratio of the stores: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
-    end_if_incomplete(silent)
+    exit_if_incomplete(failures)
 
 
 async def _stats_and_big_keys(
     node: Admin,
 ) -> tuple[admin_pb2.StatsResponse, admin_pb2.BigKeysResponse | None]:
-    """The statistics count even without big keys, which a node with millions of entries finds too late."""
-    answer = await node.Stats(admin_pb2.StatsRequest(), timeout=TIMEOUT_SECONDS)
+    """Fetches a node's statistics and big keys. The big keys are None if their search fails or times out."""
+    response = await node.Stats(admin_pb2.StatsRequest(), timeout=TIMEOUT_SECONDS)
     request = admin_pb2.BigKeysRequest(limit=_BIG_KEYS_SHOWN)
     try:
-        return answer, await node.BigKeys(request, timeout=TIMEOUT_SECONDS)
+        return response, await node.BigKeys(request, timeout=TIMEOUT_SECONDS)
     except CallFailed:
-        return answer, None
+        return response, None
 
 
 def _as_dict(message: Message) -> dict[str, Any]:
@@ -178,8 +180,8 @@ def _as_dict(message: Message) -> dict[str, Any]:
 
 def _namespace_rows(found: Sequence[admin_pb2.StatsResponse]) -> list[tuple[str, ...]]:
     namespaces = NamespaceTotals()
-    for answer in found:
-        namespaces.add(answer.namespaces)
+    for response in found:
+        namespaces.add(response.namespaces)
     return [
         (
             each.name or "(none)",
@@ -188,19 +190,19 @@ def _namespace_rows(found: Sequence[admin_pb2.StatsResponse]) -> list[tuple[str,
             f"{each.uncompressed_size:,}",
             *_traffic_cells(each),
         )
-        for each in namespaces.best(_NAMESPACES_SHOWN)
+        for each in namespaces.ranked(_NAMESPACES_SHOWN)
     ]
 
 
 def _caller_rows(found: Sequence[admin_pb2.StatsResponse]) -> list[tuple[str, ...]]:
     callers = NamespaceTotals()
-    for answer in found:
-        callers.add(callers_of(answer))
-    return [(each.name or "(unknown)", *_traffic_cells(each)) for each in callers.best(_NAMESPACES_SHOWN)]
+    for response in found:
+        callers.add(callers_of(response))
+    return [(each.name or "(unknown)", *_traffic_cells(each)) for each in callers.ranked(_NAMESPACES_SHOWN)]
 
 
 def _traffic_cells(total: NamespaceTotal) -> tuple[str, ...]:
-    """Returns hits, misses, hit ratio, and the loading that the hits have saved."""
+    """Formats the table cells for hits, misses, hit ratio and saved load time."""
     return f"{total.hits:,.0f}", f"{total.misses:,.0f}", total.hit_ratio, _duration(total.saved_seconds)
 
 
@@ -216,7 +218,7 @@ def _part_row(node_id: str, part: admin_pb2.StorePart) -> tuple[str, ...]:
         part.namespace or "(shared)",
         part.policy,
         f"{part.bytes / part.max_bytes:.0%}",
-        shown_ratio(part.hits, part.misses),
+        format_hit_ratio(part.hits, part.misses),
         estimates.get(0.5, "-"),
         estimates.get(2.0, "-"),
         f"{part.evictions}",
@@ -228,7 +230,7 @@ def _rounded(value: Any) -> Any:
     return f"{value:,.1f}" if isinstance(value, float) else value
 
 
-@connected
+@with_tls_flags
 def hotkeys(
     limit: Annotated[
         int,
@@ -236,7 +238,7 @@ def hotkeys(
             "--limit",
             min=1,
             max=10_000,
-            help=f"Maximum number of keys; above {_MOST_AT_PRESENT:,} only with --hours.",
+            help=f"Maximum number of keys; above {_MAX_CURRENT_HOT_KEYS:,} only with --hours.",
         ),
     ] = 20,
     hours: Annotated[
@@ -245,7 +247,7 @@ def hotkeys(
             "--hours",
             min=0,
             max=24,
-            help="Show what was read most in so many of the last hours and the present one.",
+            help="Show the most read keys of the current hour and this many previous hours.",
         ),
     ] = 0,
     target: Target = DEFAULT_TARGET,
@@ -253,11 +255,11 @@ def hotkeys(
 ) -> None:
     """Show the keys with the most operations per second, in total and for each node.
 
-    With --hours, show those that were read most in that time; `cacheservice warm` loads what --json prints.
-    The exit code is 1 if a node did not answer.
+    With --hours, show the most read keys of that period. The output of --json is input for `cacheservice
+    warm`. The exit code is 1 if a node did not respond.
     """
-    if limit > _MOST_AT_PRESENT and not hours:
-        fail(f"--limit is above {_MOST_AT_PRESENT:,}, which needs --hours", code=2)
+    if limit > _MAX_CURRENT_HOT_KEYS and not hours:
+        fail(f"--limit is above {_MAX_CURRENT_HOT_KEYS:,}, which needs --hours", code=2)
 
     async def rates(node: Admin) -> dict[str, float]:
         return rates_of(await node.HotKeys(HotKeysRequest(limit=limit), timeout=TIMEOUT_SECONDS))
@@ -265,43 +267,43 @@ def hotkeys(
     async def reads(node: Admin) -> dict[str, float]:
         total = Counter[str]()
         for hour in range(1, hours + 2):
-            answer = await node.HotKeys(HotKeysRequest(hour=hour), timeout=TIMEOUT_SECONDS)
-            total.update({hot.key: hot.reads for hot in answer.keys})
+            response = await node.HotKeys(HotKeysRequest(hour=hour), timeout=TIMEOUT_SECONDS)
+            total.update({hot.key: hot.reads for hot in response.keys})
         return dict(total)
 
-    found, silent = run(ask_all(target, reads if hours else rates))
-    keys = merged(found)[:limit]
+    found, failures = run(query_all_nodes(target, reads if hours else rates))
+    keys = merge_hot_keys(found)[:limit]
     if json:
         figure = "reads" if hours else "operations_per_second"
         print_json(
             {
                 "keys": [
-                    {"key": key, figure: sum(of_nodes.values()), "nodes": of_nodes} for key, of_nodes in keys
+                    {"key": key, figure: sum(by_node.values()), "nodes": by_node} for key, by_node in keys
                 ],
-                "silent": silent,
+                "silent": failures,
             }
         )
-        end_if_incomplete(silent)
+        exit_if_incomplete(failures)
         return
     rows = [
         (
             key,
-            round(sum(of_nodes.values())),
-            ", ".join(f"{node_id} {number:,.0f}" for node_id, number in of_nodes.items()),
+            round(sum(by_node.values())),
+            ", ".join(f"{node_id} {number:,.0f}" for node_id, number in by_node.items()),
         )
-        for key, of_nodes in keys
+        for key, by_node in keys
     ]
     print_table(("key", "reads" if hours else "operations a second", "nodes"), rows)
-    end_if_incomplete(silent)
+    exit_if_incomplete(failures)
 
 
-def rates_of(answer: HotKeysResponse) -> dict[str, float]:
+def rates_of(response: HotKeysResponse) -> dict[str, float]:
     """Returns the operations per second by key."""
-    return {hot.key: hot.operations_per_second for hot in answer.keys}
+    return {hot.key: hot.operations_per_second for hot in response.keys}
 
 
-def merged(found: Mapping[str, Mapping[str, float]]) -> list[tuple[str, dict[str, float]]]:
-    """Takes the figures of keys by node, and returns those of nodes by key. The highest total comes first."""
+def merge_hot_keys(found: Mapping[str, Mapping[str, float]]) -> list[tuple[str, dict[str, float]]]:
+    """Turns {node: {key: count}} into (key, {node: count}) pairs, the highest total first."""
     by_key: dict[str, dict[str, float]] = {}
     for node_id, keys in found.items():
         for key, number in keys.items():
@@ -320,7 +322,7 @@ class BigKey(NamedTuple):
         return self.key, self.bytes, ", ".join(self.nodes)
 
 
-@connected
+@with_tls_flags
 def bigkeys(
     limit: KeysLimit = 20,
     target: Target = DEFAULT_TARGET,
@@ -328,23 +330,25 @@ def bigkeys(
 ) -> None:
     """Show the keys with the largest values, and the nodes that hold them.
 
-    Each node looks at all its entries. The exit code is 1 if a node did not answer.
+    Each node scans all its entries. The exit code is 1 if a node did not respond.
     """
     request = admin_pb2.BigKeysRequest(limit=limit)
-    found, silent = run(ask_all(target, lambda node: node.BigKeys(request, timeout=SEARCH_SECONDS)))
-    largest = largest_of(found, limit)
+    found, failures = run(
+        query_all_nodes(target, lambda node: node.BigKeys(request, timeout=_BIG_KEYS_SECONDS))
+    )
+    largest = merge_big_keys(found, limit)
     if json:
-        print_json({"keys": [big._asdict() for big in largest], "silent": silent})
+        print_json({"keys": [big._asdict() for big in largest], "silent": failures})
     else:
         print_table(BigKey._fields, [big.row() for big in largest])
-    end_if_incomplete(silent)
+    exit_if_incomplete(failures)
 
 
-def largest_of(found: Mapping[str, admin_pb2.BigKeysResponse], limit: int) -> list[BigKey]:
-    """Combines the answers, given by node. The largest value comes first."""
+def merge_big_keys(found: Mapping[str, admin_pb2.BigKeysResponse], limit: int) -> list[BigKey]:
+    """Merges the nodes' responses into the `limit` keys with the largest values, the largest first."""
     sizes: dict[str, dict[str, int]] = {}
-    for node_id, answer in found.items():
-        for big in answer.keys:
+    for node_id, response in found.items():
+        for big in response.keys:
             sizes.setdefault(big.key, {})[node_id] = big.bytes
     keys = [BigKey(key, max(nodes.values()), list(nodes)) for key, nodes in sizes.items()]
     return sorted(keys, key=lambda big: -big.bytes)[:limit]
@@ -352,26 +356,26 @@ def largest_of(found: Mapping[str, admin_pb2.BigKeysResponse], limit: int) -> li
 
 @dataclass(frozen=True)
 class ClusterReport:
-    """What the nodes said at one time."""
+    """One sample of all nodes' statistics, for one refresh of `top`."""
 
     at: float
-    """By time.monotonic."""
+    """Time of the sample, by time.monotonic."""
     topology: Topology
     stats: Mapping[str, StatsResponse]
     hot: Mapping[str, HotKeysResponse]
-    silent: Mapping[str, str]
-    """Why other nodes did not answer."""
+    failures: Mapping[str, str]
+    """Error message by node id, for nodes that did not respond."""
     big: Sequence[tuple[str, int]] = ()
     """The keys with the largest values and their bytes, as of the last search that has ended."""
 
 
-@connected
+@with_tls_flags
 def top(
     interval: Annotated[
         float, typer.Option("--interval", min=0.5, max=3_600, help="Seconds between two reports.")
     ] = 2.0,
     count: Annotated[
-        int, typer.Option("--count", min=0, help="Stop after so many reports; 0 means never.")
+        int, typer.Option("--count", min=0, help="Stop after this many reports; 0 means never.")
     ] = 0,
     limit: Annotated[
         int, typer.Option("--limit", min=1, max=1_000, help="Maximum number of namespaces and of keys.")
@@ -380,8 +384,7 @@ def top(
 ) -> None:
     """Show the load, memory and savings of the cluster, until Ctrl-C.
 
-    The first report has the averages since the nodes were started, and each later one those since the report
-    before it.
+    The first report shows averages since the nodes started; later reports cover one interval.
     """
     try:
         run(_run_top(split_targets(target), interval, count, limit))
@@ -401,7 +404,7 @@ async def _run_top(targets: list[str], interval: float, count: int, limit: int) 
         async for report in reports(targets, interval, limit):
             if before is None and not report.stats:
                 stack.close()  # The message would vanish with the screen.
-                end_without_result(report.silent)
+                exit_without_results(report.failures)
             show(page(report, before, limit))
             before = report
             shown += 1
@@ -410,7 +413,7 @@ async def _run_top(targets: list[str], interval: float, count: int, limit: int) 
 
 
 async def reports(targets: list[str], interval: float, limit: int) -> AsyncGenerator[ClusterReport]:
-    """Yields a report every `interval` seconds. Raises Unavailable if no node answers at first."""
+    """Yields a report every `interval` seconds. Raises Unavailable if the first request reaches no node."""
     hot_keys = HotKeysRequest(limit=limit)
 
     async def ask(node: Admin) -> tuple[StatsResponse, HotKeysResponse]:
@@ -420,13 +423,15 @@ async def reports(targets: list[str], interval: float, limit: int) -> AsyncGener
     big: list[tuple[str, int]] = []
 
     async def search() -> None:
-        """Nodes look at all their entries for this, so it is done rarely, and no report waits for it."""
+        """Refreshes the big keys in the background, and rarely, because nodes scan all entries for them."""
         nonlocal big
         request = BigKeysRequest(limit=limit)
         while True:
-            found, _ = await nodes.ask(topology, lambda node: node.BigKeys(request, timeout=SEARCH_SECONDS))
-            big = [(each.key, each.bytes) for each in largest_of(found, limit)]
-            await asyncio.sleep(SEARCH_SECONDS)
+            found, _ = await nodes.ask(
+                topology, lambda node: node.BigKeys(request, timeout=_BIG_KEYS_SECONDS)
+            )
+            big = [(each.key, each.bytes) for each in merge_big_keys(found, limit)]
+            await asyncio.sleep(_BIG_KEYS_SECONDS)
 
     async with open_client(targets) as client, AsyncExitStack() as stack:
         topology = await client.nodes.topology()
@@ -435,48 +440,48 @@ async def reports(targets: list[str], interval: float, limit: int) -> AsyncGener
         stack.push_async_callback(asyncio.wait, [searching])
         stack.callback(searching.cancel)
         while True:
-            began = time.monotonic()
-            found, silent = await nodes.ask(topology, ask)
-            stats = {node_id: answer[0] for node_id, answer in found.items()}
-            hot = {node_id: answer[1] for node_id, answer in found.items()}
-            yield ClusterReport(began, topology, stats, hot, silent, big)
-            await asyncio.sleep(began + interval - time.monotonic())
+            started_at = time.monotonic()
+            found, failures = await nodes.ask(topology, ask)
+            stats = {node_id: response[0] for node_id, response in found.items()}
+            hot = {node_id: response[1] for node_id, response in found.items()}
+            yield ClusterReport(started_at, topology, stats, hot, failures, big)
+            await asyncio.sleep(started_at + interval - time.monotonic())
             client.nodes.learn(nodes.addresses(topology))
             try:
                 topology = await client.nodes.topology()
             except CacheServiceError:
-                """The members are asked all the same, and the report says which of them are silent."""
+                """Keep the last topology. The next report lists the members that do not respond."""
 
 
 def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
-    """Returns what is shown: rates since the report before, or since each node's start."""
+    """Renders one screen of `top`, with rates since the report `before`, or else since each node's start."""
     namespaces, callers = NamespaceTotals(), NamespaceTotals()
     nodes: list[tuple[Any, ...]] = []
     shares = ring_of(now.topology).shares()
     for member in now.topology.members:
-        answer = now.stats.get(member.node_id)
-        if answer is None:
+        response = now.stats.get(member.node_id)
+        if response is None:
             nodes.append((member.node_id, state_of(member), *["-"] * (len(_TOP_NODE_COLUMNS) - 2)))
             continue
-        earlier, seconds = _since(answer, now, before)
-        namespaces.add(answer.namespaces, earlier.namespaces, seconds)
-        callers.add(callers_of(answer), callers_of(earlier), seconds)
-        hits, misses = answer.hits - earlier.hits, answer.misses - earlier.misses
+        earlier, seconds = _baseline(response, now, before)
+        namespaces.add(response.namespaces, earlier.namespaces, seconds)
+        callers.add(callers_of(response), callers_of(earlier), seconds)
+        hits, misses = response.hits - earlier.hits, response.misses - earlier.misses
         nodes.append(
             (
                 member.node_id,
                 state_of(member),
-                answer.bytes // _MIB,
-                f"{answer.bytes / answer.max_bytes:.0%}",
-                answer.entries,
+                response.bytes // _MIB,
+                f"{response.bytes / response.max_bytes:.0%}",
+                response.entries,
                 round((hits + misses) / seconds),
-                shown_ratio(hits, misses),
-                _gain(answer, 0.5),
-                _gain(answer, 2.0),
-                round((answer.sets - earlier.sets) / seconds),
-                round((answer.evictions - earlier.evictions) / seconds),
+                format_hit_ratio(hits, misses),
+                _hit_ratio_change(response, 0.5),
+                _hit_ratio_change(response, 2.0),
+                round((response.sets - earlier.sets) / seconds),
+                round((response.evictions - earlier.evictions) / seconds),
                 f"{shares.get(member.node_id, 0):.1%}",
-                answer.left_to_hand_off,
+                response.left_to_hand_off,
             )
         )
     used = [
@@ -488,74 +493,74 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
             each.hit_ratio,
             f"{each.saved_seconds:,.1f}",
         )
-        for each in namespaces.best(limit)
+        for each in namespaces.ranked(limit)
     ]
     services = [
         (each.name, round(each.hits + each.misses), each.hit_ratio, f"{each.saved_seconds:,.1f}")
-        for each in callers.best(limit)
+        for each in callers.ranked(limit)
         if each.name
     ]
     slow = slow_call_rows(now.stats.values(), 1)
-    hottest = merged({node_id: rates_of(answer) for node_id, answer in now.hot.items()})
+    hottest = merge_hot_keys({node_id: rates_of(response) for node_id, response in now.hot.items()})
     hot = [(key, round(sum(rates.values()))) for key, rates in hottest[:limit]]
-    title = f"{now.topology.cluster_id} at {time.strftime('%H:%M:%S')}: {counted(len(now.stats), 'node')}"
+    title = f"{now.topology.cluster_id} at {time.strftime('%H:%M:%S')}: {pluralize(len(now.stats), 'node')}"
     return Group(
         Text(f"{title}; without the cache, {namespaces.saved_seconds:,.1f} more loads would run at any time"),
         FoldedTable(_TOP_NODE_COLUMNS, nodes),
-        *(Text(f"{node_id} did not answer: {why}") for node_id, why in now.silent.items()),
+        *(Text(f"{node_id} did not respond: {why}") for node_id, why in now.failures.items()),
         Text(),
-        table_of(_TOP_NAMESPACE_COLUMNS, used),
+        build_table(_TOP_NAMESPACE_COLUMNS, used),
         Text(),
-        *((table_of(_TOP_CALLER_COLUMNS, services), Text()) if services else ()),
-        table_of(("key", "operations/s"), hot),
+        *((build_table(_TOP_CALLER_COLUMNS, services), Text()) if services else ()),
+        build_table(("key", "operations/s"), hot),
         Text(),
-        *((table_of(("big key", "bytes"), now.big), Text()) if now.big else ()),
+        *((build_table(("big key", "bytes"), now.big), Text()) if now.big else ()),
         *((FoldedTable(SLOW_CALL_COLUMNS, slow), Text()) if slow else ()),
     )
 
 
-def _since(
-    answer: StatsResponse, now: ClusterReport, before: ClusterReport | None
+def _baseline(
+    response: StatsResponse, now: ClusterReport, before: ClusterReport | None
 ) -> tuple[StatsResponse, float]:
-    """Returns what the node said before, and how many seconds ago; zeros if it has been started since."""
-    earlier = None if before is None else before.stats.get(answer.node_id)
-    if before is None or earlier is None or earlier.uptime_seconds > answer.uptime_seconds:
-        return StatsResponse(), max(answer.uptime_seconds, 1e-3)
+    """Returns the node's previous statistics and their age in seconds; zeros and its uptime if it is new."""
+    earlier = None if before is None else before.stats.get(response.node_id)
+    if before is None or earlier is None or earlier.uptime_seconds > response.uptime_seconds:
+        return StatsResponse(), max(response.uptime_seconds, 1e-3)
     return earlier, now.at - before.at
 
 
-def _gain(answer: StatsResponse, factor: float) -> str:
+def _hit_ratio_change(response: StatsResponse, factor: float) -> str:
     """Returns by how much the hit ratio since the start would change with `factor` times the memory."""
     reads = gained = 0.0
-    for part in answer.parts:
+    for part in response.parts:
         expected = {estimate.factor: estimate.hit_ratio for estimate in part.estimates}
         reads += part.hits + part.misses
         gained += expected.get(factor, 0.0) * (part.hits + part.misses) - part.hits
-    # The other sign can only be an error of the sample.
+    # More memory cannot lower the hit ratio: the opposite sign is sampling error.
     gained = max(0.0, gained) if factor > 1 else min(0.0, gained)
     return f"{gained / reads:+z.1%}" if reads else "-"
 
 
 @dataclass
 class NamespaceTotal:
-    """The sums of a namespace; the last three count from a given time, or are rates per second."""
+    """A namespace's usage, summed over all nodes. Hits, misses and saved seconds are counts or rates."""
 
     name: str
     entries: int = 0
     size: int = 0
     uncompressed_size: int = 0
-    """What the entries would take if no values were compressed."""
+    """Size of the entries in bytes without compression."""
     hits: float = 0.0
     misses: float = 0.0
     saved_seconds: float = 0.0
 
     @property
     def hit_ratio(self) -> str:
-        return shown_ratio(self.hits, self.misses)
+        return format_hit_ratio(self.hits, self.misses)
 
 
 class NamespaceTotals:
-    """Adds up the reports of several nodes."""
+    """Sums the per-namespace statistics of several nodes."""
 
     def __init__(self) -> None:
         self._by_name: dict[str, NamespaceTotal] = {}
@@ -566,7 +571,7 @@ class NamespaceTotals:
         before: Iterable[admin_pb2.NamespaceUsage] = (),
         seconds: float = 1.0,
     ) -> None:
-        """Adds a node's report: how much it has counted since `before`, divided by `seconds`."""
+        """Adds one node's usage. Counters contribute their increase since `before`, divided by `seconds`."""
         earlier = {usage.namespace: usage for usage in before}
         for usage in usages:
             name = usage.namespace
@@ -583,32 +588,32 @@ class NamespaceTotals:
     def saved_seconds(self) -> float:
         return sum(each.saved_seconds for each in self._by_name.values())
 
-    def best(self, count: int) -> list[NamespaceTotal]:
-        """Returns those that save most, then those that are read most, then the largest."""
+    def ranked(self, count: int) -> list[NamespaceTotal]:
+        """Returns the top `count` namespaces by saved load time, then by hits, then by size."""
         found = self._by_name.values()
         return sorted(found, key=lambda each: (-each.saved_seconds, -each.hits, -each.size))[:count]
 
 
-def callers_of(answer: admin_pb2.StatsResponse) -> list[admin_pb2.NamespaceUsage]:
-    """Returns what the calling services have read, in the form in which namespaces are added up."""
+def callers_of(response: admin_pb2.StatsResponse) -> list[admin_pb2.NamespaceUsage]:
+    """Returns per-caller statistics as NamespaceUsage, so that NamespaceTotals can sum them."""
     return [
         admin_pb2.NamespaceUsage(
             namespace=usage.caller, hits=usage.hits, misses=usage.misses, saved_seconds=usage.saved_seconds
         )
-        for usage in answer.callers
+        for usage in response.callers
     ]
 
 
-def shown_ratio(hits: float, misses: float) -> str:
+def format_hit_ratio(hits: float, misses: float) -> str:
     return f"{hits / (hits + misses):.1%}" if hits + misses else "-"
 
 
 def slow_call_rows(found: Iterable[StatsResponse], each: int) -> list[tuple[str | int, ...]]:
-    """Returns a row for each of the slowest calls, `each` for every reason on which they spent most time."""
+    """Returns table rows for the slowest calls: at most `each` per main cause of delay."""
     by_reason: defaultdict[str, list[tuple[float, str, SlowCall]]] = defaultdict(list)
-    for answer in found:
-        for call in answer.slow_calls:
-            by_reason[call.spent[0].reason].append((call.seconds, answer.node_id, call))
+    for response in found:
+        for call in response.slow_calls:
+            by_reason[call.spent[0].reason].append((call.seconds, response.node_id, call))
     slowest = [call for calls in by_reason.values() for call in nlargest(each, calls, key=_seconds)]
     return [_slow_call_row(node_id, call) for _, node_id, call in sorted(slowest, key=_seconds, reverse=True)]
 

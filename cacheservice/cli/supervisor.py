@@ -14,35 +14,34 @@ from dataclasses import dataclass
 
 _log = logging.getLogger(__name__)
 
-HOPELESS = os.EX_CONFIG
+EXIT_NO_RESTART = os.EX_CONFIG
 """Exit code of a process that would fail in the same way again, so that restarting it is pointless."""
 
 _FIRST_PAUSE_SECONDS = 0.1
 _LONGEST_PAUSE_SECONDS = 10.0
-_SETTLED_SECONDS = 10.0
-"""Uptime after which an exit counts as a new problem, so that the restart pauses begin anew."""
+_STABLE_SECONDS = 10.0
+"""Uptime after which the restart backoff is reset."""
 
 
 @dataclass(frozen=True, slots=True)
 class Program:
     """A child process to run.
 
-    It gets `orders` on stdin, which is closed when the parent exits for whatever reason; the child must then
+    It gets `stdin_data` on stdin, which is closed when the parent exits; the child must then
     exit too. It writes a single line to stdout to report that it has started.
     """
 
     name: str
     command: tuple[str, ...]
     environment: Mapping[str, str]
-    orders: bytes = b""
+    stdin_data: bytes = b""
 
 
 class Supervisor:
-    """Runs the programs until `stop` is called, or until restarting them is pointless.
+    """Runs child processes until `stop`, and restarts them with exponential backoff of up to 10 seconds.
 
-    A program that exits is restarted after a pause, which grows to 10 seconds if that happens repeatedly. All
-    are stopped if one exits with code HOPELESS, or fails without ever having started well: the cause is then
-    the address, the settings or the installation.
+    All are stopped if one exits with EXIT_NO_RESTART, or fails before its first successful start, which
+    points to a wrong address, setting or installation.
     """
 
     def __init__(
@@ -51,43 +50,43 @@ class Supervisor:
         stop_seconds: float,
         *,
         first_pause_seconds: float = _FIRST_PAUSE_SECONDS,
-        settled_seconds: float = _SETTLED_SECONDS,
+        stable_seconds: float = _STABLE_SECONDS,
     ) -> None:
         """Programs that are still running `stop_seconds` after SIGTERM are killed."""
         self._programs = programs
         self._stop_seconds = stop_seconds
         self._first_pause_seconds = first_pause_seconds
-        self._settled_seconds = settled_seconds
+        self._stable_seconds = stable_seconds
         self._stopped = asyncio.Event()
 
     def stop(self) -> None:
         self._stopped.set()
 
     async def run(self) -> int:
-        """Runs until all programs have ended. Returns 0 if all ended in order after `stop`, else 1."""
-        endings = await asyncio.gather(*map(self._keep, self._programs))
-        return 0 if all(endings) else 1
+        """Runs until all programs have exited. Returns 0 if all exited cleanly after `stop`, else 1."""
+        clean_exits = await asyncio.gather(*map(self._supervise, self._programs))
+        return 0 if all(clean_exits) else 1
 
-    async def _keep(self, program: Program) -> bool:
-        """Keeps a program running. Returns whether it ended in order, after it was told to stop."""
+    async def _supervise(self, program: Program) -> bool:
+        """Keeps one program running. Returns whether it exited cleanly after `stop`."""
         max_pause = self._first_pause_seconds
         has_started = False
         while True:
             began_at = asyncio.get_running_loop().time()
-            code, has_said_so = await self._run(program)
-            has_started |= has_said_so
+            code, reported_start = await self._run(program)
+            has_started |= reported_start
             if self._stopped.is_set():
                 return code in (0, -signal.SIGTERM)
-            if asyncio.get_running_loop().time() - began_at >= self._settled_seconds:
+            if asyncio.get_running_loop().time() - began_at >= self._stable_seconds:
                 max_pause = self._first_pause_seconds
-            if code == HOPELESS or (code > 0 and not has_started):
-                _log.error("%s ended %s; stopping", program.name, ending(code))
+            if code == EXIT_NO_RESTART or (code > 0 and not has_started):
+                _log.error("%s ended %s; stopping", program.name, describe_exit(code))
                 self.stop()
                 return False
             pause = random.uniform(max_pause / 2, max_pause)
             max_pause = min(2 * max_pause, _LONGEST_PAUSE_SECONDS)
-            _log.warning("%s ended %s; restarting it in %.1f s", program.name, ending(code), pause)
-            if await self._is_told_to_stop_within(pause):
+            _log.warning("%s ended %s; restarting it in %.1f s", program.name, describe_exit(code), pause)
+            if await self._wait_for_stop(pause):
                 return True
 
     async def _run(self, program: Program) -> tuple[int, bool]:
@@ -107,18 +106,18 @@ class Supervisor:
         _log.info("started %s, pid %d", program.name, process.pid)
         assert process.stdin is not None
         assert process.stdout is not None
-        process.stdin.write(program.orders)
+        process.stdin.write(program.stdin_data)
         ended = asyncio.create_task(process.wait())
-        told = asyncio.create_task(self._stopped.wait())
+        stop_requested = asyncio.create_task(self._stopped.wait())
         try:
-            await asyncio.wait((ended, told), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((ended, stop_requested), return_when=asyncio.FIRST_COMPLETED)
             if not ended.done():
-                await self._end(process, program.name, ended)
+                await self._terminate(process, program.name, ended)
             return await ended, bool(await process.stdout.read())
         finally:
-            told.cancel()
+            stop_requested.cancel()
 
-    async def _end(self, process: Process, name: str, ended: Awaitable[int]) -> None:
+    async def _terminate(self, process: Process, name: str, ended: Awaitable[int]) -> None:
         with suppress(ProcessLookupError):
             process.terminate()
         try:
@@ -129,15 +128,15 @@ class Supervisor:
             with suppress(ProcessLookupError):
                 process.kill()
 
-    async def _is_told_to_stop_within(self, seconds: float) -> bool:
+    async def _wait_for_stop(self, seconds: float) -> bool:
         try:
             async with asyncio.timeout(seconds):
                 return await self._stopped.wait()
         except TimeoutError:
-            # The timeout may have expired at the very moment when it was told to stop.
+            # `stop` may have been called just as the timeout expired.
             return self._stopped.is_set()
 
 
-def ending(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describes an exit code, which is negative for a signal."""
     return f"with code {code}" if code >= 0 else f"by signal {-code} ({signal.strsignal(-code)})"

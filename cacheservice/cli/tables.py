@@ -16,8 +16,8 @@ _ANY_WIDTH = 10_000
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Prints a table; see `table_of`."""
-    console_for_tables().print(table_of(columns, rows))
+    """Prints the rows to stdout as an aligned table with a header."""
+    console_for_tables().print(build_table(columns, rows))
 
 
 def console_for_tables() -> Console:
@@ -26,7 +26,7 @@ def console_for_tables() -> Console:
     return console if console.is_terminal else Console(width=_ANY_WIDTH)
 
 
-def table_of(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
+def build_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
     """Returns a table, with numbers aligned right and `printable` text aligned left."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     kept = list(rows)
@@ -40,7 +40,7 @@ def table_of(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
 
 
 class FoldedTable:
-    """A table whose columns go on below, again after the first one, where the terminal ends."""
+    """A table that wraps at the terminal's width: further columns follow below, with the first repeated."""
 
     def __init__(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         self._columns = columns
@@ -58,4 +58,4 @@ class FoldedTable:
 
     def _part(self, columns: Sequence[int]) -> Table:
         of_row = itemgetter(*columns)
-        return table_of(of_row(self._columns), map(of_row, self._rows))
+        return build_table(of_row(self._columns), map(of_row, self._rows))

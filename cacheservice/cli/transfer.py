@@ -22,15 +22,15 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 from rich.status import Status
 
-from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, connected, open_client, topology_of
+from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, fetch_topology, open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
-    STOPPED,
+    STOPPED_MESSAGE,
     Json,
     Target,
-    counted,
     fail,
+    pluralize,
     print_json,
     printable,
     run,
@@ -43,7 +43,7 @@ from cacheservice.tools.importers.addresses import memcached_servers, redis_addr
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import Importer, ResumeFile, batch_keys
 from cacheservice.tools.importers.key_rules import KeyRules
-from cacheservice.tools.importers.source import Position, ReportingSource, Selects, SourceFailed
+from cacheservice.tools.importers.source import KeyFilter, Position, ReportingSource, SourceFailed
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.writer import EntryWriter
 from cacheservice.v1.admin_pb2 import StatsRequest
@@ -55,35 +55,35 @@ _CLIENT_TIMEOUT_SECONDS: Final = 10.0
 _SOURCE: Final = "SOURCE"
 _SERVERS: Final = "A server is given as redis://HOST:PORT, rediss://HOST:PORT or memcached://HOST:PORT."
 
-_SHOWN_SECONDS = 0.25
-"""How often the line on a terminal changes."""
+_REFRESH_SECONDS = 0.25
+"""Refresh interval of the mirror's status line on a terminal."""
 
 _NODES = "HOST:PORT of one node, or of several separated by commas."
 
-ENTRY_RATE: Final = typer.Option("--rate", min=1, help="Maximum number of entries a second.")
+RATE_OPTION: Final = typer.Option("--rate", min=1, help="Maximum number of entries per second.")
 MatchOption = Annotated[
     list[str] | None,
     typer.Option(
-        "--match", help="Import only keys like this, as 'session:*'. If given several times, any counts."
+        "--match", help="Import only keys that match a pattern such as 'session:*'. Can be repeated."
     ),
 ]
 MapOption = Annotated[
     list[str] | None,
     typer.Option(
         "--map",
-        help="Rename keys, as 'session:*=sess:*'. If given several times, the first that matches counts.",
+        help="Rename keys, as 'session:*=sess:*'. Can be repeated; the first match applies.",
     ),
 ]
 ResumeOption = Annotated[
     Path | None,
-    typer.Option("--resume", help="Go on from the position in this file, and keep it up to date."),
+    typer.Option("--resume", help="Save progress to this file, and resume from it if it exists."),
 ]
 
 _SAVE_SECONDS: Final = 1.0
 """How often the position is written to the file of --resume."""
 
 
-@connected
+@with_tls_flags
 def import_(
     source: Annotated[
         str,
@@ -98,15 +98,17 @@ def import_(
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace entries that the cluster already has.")
     ] = False,
-    rate: Annotated[int | None, ENTRY_RATE] = None,
+    rate: Annotated[int | None, RATE_OPTION] = None,
     resume: ResumeOption = None,
     database: Annotated[
-        int | None, typer.Option("--database", min=0, help="The Redis database to take from a file (0).")
+        int | None,
+        typer.Option("--database", min=0, help="The Redis database to read from a file. [default: 0]"),
     ] = None,
     partial: Annotated[
         bool,
         typer.Option(
-            "--partial", help="Only warn if the source is or may be a part of the data, as a shard's file is."
+            "--partial",
+            help="Warn instead of failing if the source may be incomplete, such as one shard's file.",
         ),
     ] = False,
     target: Target = DEFAULT_TARGET,
@@ -118,11 +120,11 @@ def import_(
     read, or if it was stopped.
     """
     rules = key_rules(match, rename)
-    name, opened, database = _opened(source, rules.selects, batch_keys(rate), database)
+    name, opened, database = _open_source(source, rules.selects, batch_keys(rate), database)
     try:
-        run(topology_of(target))
+        run(fetch_topology(target))
         file = None if resume is None else ResumeFile(resume, [name, database or 0, match, rename, overwrite])
-        position, tally = begun(file)
+        position, tally = load_checkpoint(file)
     except typer.Exit:
         opened.close()
         raise
@@ -136,7 +138,7 @@ def import_(
         if file is not None and not importer.is_stopped:
             file.remove()
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     problems: list[str] = []
     try:
         run(work())
@@ -147,22 +149,22 @@ def import_(
     except typer.Exit:
         if tally.total:
             print_tally(
-                tally, opened.other_databases, time.monotonic() - began, json, ["the cluster has failed"]
+                tally, opened.other_databases, time.monotonic() - started_at, json, ["the cluster has failed"]
             )
         raise
     has_begun = not problems or tally.total
     if importer.is_stopped:
-        problems.append(STOPPED)
-    elif tally.lacking and not problems:
-        problems.append(f"{counted(tally.lacking, 'key')} of {tally.total:,} could not be imported")
+        problems.append(STOPPED_MESSAGE)
+    elif tally.left_out_count and not problems:
+        problems.append(f"{pluralize(tally.left_out_count, 'key')} of {tally.total:,} could not be imported")
     gaps, warnings = list(opened.gaps), list(opened.warnings)
-    # Whoever names a database wants no other one, unless the named one is empty.
+    # Unread databases are no problem if the user chose a database, unless that one is empty.
     if opened.other_databases and (database is None or not tally.total):
         how = "in the address, as in redis://HOST:PORT/0" if "://" in name else "with --database"
         gaps.append(f"{unread_databases(opened.other_databases)}: name the one to import {how}")
     (warnings if partial else problems).extend(gaps)
     if has_begun:
-        print_tally(tally, opened.other_databases, time.monotonic() - began, json, problems, warnings)
+        print_tally(tally, opened.other_databases, time.monotonic() - started_at, json, problems, warnings)
     for warning in warnings:
         print(f"warning: {warning}", file=sys.stderr)
     if problems:
@@ -177,7 +179,7 @@ def print_tally(
     problems: Sequence[str] = (),
     warnings: Sequence[str] = (),
 ) -> None:
-    """Prints what became of the keys. Only JSON includes `problems` and `warnings`."""
+    """Prints the number of keys by import outcome. Only JSON includes `problems` and `warnings`."""
     if as_json:
         figures = {"other_databases": dict(other_databases), "seconds": round(seconds, 3)}
         verdict = {"complete": not problems, "problems": list(problems), "warnings": list(warnings)}
@@ -201,16 +203,16 @@ def print_tally(
     print_table(("keys", "number", "for example"), [row for row in rows if row[1]] or rows[:1])
 
 
-class _Opened(NamedTuple):
+class _OpenedSource(NamedTuple):
     name: str
-    """For messages and files: it has no password."""
+    """The source's address without its password, for messages and files."""
     source: ReportingSource
     database: int | None
-    """None unless the operator has named one."""
+    """Number of the Redis database; None unless the user chose one."""
 
 
-def _opened(source: str, selects: Selects, page: int, database: int | None) -> _Opened:
-    """Returns the source. Exits with code 2 if it is none, or if the packages for it are missing."""
+def _open_source(source: str, selects: KeyFilter, page: int, database: int | None) -> _OpenedSource:
+    """Opens an import source by URL or path. Exits with code 2 if it is invalid, or a package is missing."""
     scheme, separator, rest = source.partition("://")
     scheme = scheme.lower()
     clock = SystemClock()
@@ -218,7 +220,9 @@ def _opened(source: str, selects: Selects, page: int, database: int | None) -> _
         if not separator:
             from cacheservice.tools.importers.redis_files import FileSource
 
-            return _Opened(source, FileSource(Path(source), selects, clock, page, database or 0), database)
+            return _OpenedSource(
+                source, FileSource(Path(source), selects, clock, page, database or 0), database
+            )
         if database:
             raise typer.BadParameter(
                 "it is for files; for a server it is part of the address, as in redis://HOST:PORT/3",
@@ -229,15 +233,15 @@ def _opened(source: str, selects: Selects, page: int, database: int | None) -> _
 
             name, named = redis_address(source)
             server = RedisSource(source, selects, clock, page, os.environ.get("REDISCLI_AUTH"))
-            return _Opened(name, server, database if named is None else named)
+            return _OpenedSource(name, server, database if named is None else named)
         if scheme == "memcached":
             from cacheservice.tools.importers.memcached import MemcachedSource
 
-            return _Opened(source, MemcachedSource(memcached_servers(rest), selects, clock, page), None)
+            return _OpenedSource(source, MemcachedSource(memcached_servers(rest), selects, clock, page), None)
     except SourceFailed as error:
         if os.path.exists(source):
             fail(f"{source}: {error}")
-        # What is no file may be a misspelt address.
+        # A path that does not exist may be a misspelt URL with a password.
         shown = source if re.fullmatch(r"[\w./~-]*", source) else _SOURCE
         fail(f"{shown}: {error}\n{_SERVERS}", code=2)
     except ModuleNotFoundError as error:
@@ -248,14 +252,14 @@ def _opened(source: str, selects: Selects, page: int, database: int | None) -> _
     raise typer.BadParameter(f"{shown} is not known. {_SERVERS}", param_hint=_SOURCE)
 
 
-@connected
+@with_tls_flags
 def mirror(
     source: Annotated[
         str, typer.Argument(help="redis://HOST:PORT/DATABASE (also for Valkey; rediss:// with TLS).")
     ],
     match: MatchOption = None,
     rename: MapOption = None,
-    rate: Annotated[int | None, ENTRY_RATE] = None,
+    rate: Annotated[int | None, RATE_OPTION] = None,
     interval: Annotated[
         float, typer.Option("--interval", min=0.1, max=3_600, help="Seconds between two reports.")
     ] = 10.0,
@@ -264,37 +268,39 @@ def mirror(
 ) -> None:
     """Import the entries of Redis or Valkey, and follow their changes until Ctrl-C.
 
-    What changes there replaces what the cluster has. The exit code is 1 if the cluster lacks something at the
-    end, or if that is not known.
+    Changes in the source overwrite the cluster's entries. The exit code is 1 unless the cluster is known to
+    be up to date at the end.
     """
     rules = key_rules(match, rename)
     try:
         name, database = redis_address(source)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="SOURCE") from None
-    run(topology_of(target))  # Nothing is opened if no node answers.
-    began = time.monotonic()
+    run(fetch_topology(target))  # Fail before opening the source if the cluster is down.
+    started_at = time.monotonic()
 
     async def work() -> Mirror:
         from cacheservice.tools.importers.mirror import Mirror
 
         async with open_client(split_targets(target), timeout=_CLIENT_TIMEOUT_SECONDS) as client:
             password = os.environ.get("REDISCLI_AUTH")
-            made = Mirror(source, client, rules, password=password, rate=rate, tell=lambda what: tell(what))
-            tell = partial(_print_mirror_status, made, json)
-            stop_on_signals(made.stop)
-            running = asyncio.create_task(made.run())
+            follower = Mirror(
+                source, client, rules, password=password, rate=rate, notify=lambda what: notify(what)
+            )
+            notify = partial(_print_mirror_status, follower, json)
+            stop_on_signals(follower.stop)
+            running = asyncio.create_task(follower.run())
             with _status(json) as status:
-                pause = interval if status is None else _SHOWN_SECONDS
+                pause = interval if status is None else _REFRESH_SECONDS
                 while not (await asyncio.wait([running], timeout=pause))[0]:
                     if status is None:
-                        tell("")
+                        notify("")
                     else:
-                        status.update(_mirror_status_line(made))
+                        status.update(_mirror_status_line(follower))
             await running
             if json:
-                tell("")
-            return made
+                notify("")
+            return follower
 
     try:
         done = run(work())
@@ -306,13 +312,13 @@ def mirror(
         raise typer.BadParameter(str(error), param_hint="SOURCE") from None
     tally = done.tally
     if not json:
-        print_tally(tally, done.other_databases, time.monotonic() - began, as_json=False)
+        print_tally(tally, done.other_databases, time.monotonic() - started_at, as_json=False)
     problems: list[str] = []
     if not done.is_complete:
         reason = f": {done.problem}" if done.problem else ""
         problems.append(f"stopped before the cluster had everything{reason}")
-    elif tally.lacking:
-        problems.append(f"{counted(tally.lacking, 'key')} could not be copied")
+    elif tally.left_out_count:
+        problems.append(f"{pluralize(tally.left_out_count, 'key')} could not be copied")
     if done.other_databases and database is None:
         problems.append(f"{unread_databases(done.other_databases)}: name the one to follow, as in {name}/0")
     if problems:
@@ -320,13 +326,13 @@ def mirror(
 
 
 def _status(as_json: bool) -> AbstractContextManager[Status | None]:
-    """Shows a line that changes, if the output is a terminal."""
+    """Returns a context with a live status line on a terminal, and with None otherwise."""
     console = Console()
     return console.status("") if console.is_terminal and not as_json else nullcontext()
 
 
 def _print_mirror_status(mirror: Mirror, as_json: bool, event: str) -> None:
-    """Prints what has happened, or how far the mirror is if `event` is empty."""
+    """Prints a timestamped line with the event, or with the mirror's progress if `event` is empty."""
     time = datetime.now().astimezone()
     if not as_json:
         print(time.strftime("%H:%M:%S.%f")[:-3], event or _mirror_status_line(mirror), flush=True)
@@ -357,12 +363,12 @@ def _mirror_status_line(mirror: Mirror) -> str:
     return ", ".join(parts) + (f": {mirror.problem}" if mirror.problem else "")
 
 
-@connected
+@with_tls_flags
 def copy(
-    source: Annotated[str, typer.Option("--from", help=f"The cluster that has the entries: {_NODES}")],
-    target: Annotated[str, typer.Option("--to", help=f"The cluster that gets them: {_NODES}")],
-    prefix: Annotated[str, typer.Option("--prefix", help="Copy only keys that begin with this.")] = "",
-    rate: Annotated[int | None, ENTRY_RATE] = None,
+    source: Annotated[str, typer.Option("--from", help=f"The source cluster: {_NODES}")],
+    target: Annotated[str, typer.Option("--to", help=f"The target cluster: {_NODES}")],
+    prefix: Annotated[str, typer.Option("--prefix", help="Copy only keys with this prefix.")] = "",
+    rate: Annotated[int | None, RATE_OPTION] = None,
     resume: ResumeOption = None,
     json: Json = False,
 ) -> None:
@@ -372,16 +378,16 @@ def copy(
     """
     sources, targets = split_targets(source, "--from"), split_targets(target, "--to")
     file = None if resume is None else ResumeFile(resume, [source, target, prefix])
-    position, tally = begun(file)
+    position, tally = load_checkpoint(file)
 
     async def work() -> Copier:
         async with (
             open_client(sources, timeout=_CLIENT_TIMEOUT_SECONDS) as old,
             open_client(targets, timeout=_CLIENT_TIMEOUT_SECONDS) as new,
         ):
-            await _check_differ(old, new)
+            await _check_distinct_clusters(old, new)
             copier = Copier(old, new, prefix, start=position, tally=tally, rate=rate)
-            total = None if prefix else await _entries_of(old)
+            total = None if prefix else await _estimate_entries(old)
 
             def done() -> float:
                 return min(1.0, copier.tally.total / total) if total else 0.0
@@ -389,19 +395,19 @@ def copy(
             await run_transfer("copy", copier, file, done, show=not json)
             return copier
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     copier = run(work(), "--from or --to")
-    _print_copied(copier, time.monotonic() - began, json)
+    _print_copied(copier, time.monotonic() - started_at, json)
     if not copier.is_complete:
-        fail(STOPPED)
+        fail(STOPPED_MESSAGE)
     if file is not None:
         file.remove()
-    if copier.unreachable or copier.tally.lacking:
+    if copier.unreachable or copier.tally.left_out_count:
         fail("entries may be missing: run it again")
 
 
-async def _check_differ(old: Client, new: Client) -> None:
-    """Exits with code 2 if both are clients of the same cluster. Raises an error if one does not answer."""
+async def _check_distinct_clusters(old: Client, new: Client) -> None:
+    """Exits with code 2 if both clients are connected to the same cluster."""
     members = [
         {(member.node_id, member.address) for member in (await client.nodes.topology()).members}
         for client in (old, new)
@@ -410,16 +416,18 @@ async def _check_differ(old: Client, new: Client) -> None:
         fail("--from and --to are the same cluster", code=2)
 
 
-async def _entries_of(client: Client) -> int | None:
-    """Returns about how many entries the cluster has; None if a node does not tell."""
+async def _estimate_entries(client: Client) -> int | None:
+    """Estimates the cluster's number of entries, without replicas; None if a node does not respond."""
     topology = await client.nodes.topology()
     request = StatsRequest()
-    found, silent = await AllNodes(client, topology).ask(
+    found, failures = await AllNodes(client, topology).ask(
         topology, lambda node: node.Stats(request, timeout=TIMEOUT_SECONDS)
     )
-    if silent:
+    if failures:
         return None
-    return sum(answer.entries for answer in found.values()) // min(topology.replication_factor, len(found))
+    return sum(response.entries for response in found.values()) // min(
+        topology.replication_factor, len(found)
+    )
 
 
 def _print_copied(copier: Copier, seconds: float, as_json: bool) -> None:
@@ -430,7 +438,7 @@ def _print_copied(copier: Copier, seconds: float, as_json: bool) -> None:
         print_json({**counts, "unreachable": copier.unreachable, "seconds": round(seconds, 3)})
     else:
         print(
-            f"copied {counted(tally.imported, 'entry', 'entries')} in {seconds:.1f} s,"
+            f"copied {pluralize(tally.imported, 'entry', 'entries')} in {seconds:.1f} s,"
             f" {tally.kept:,} were up to date"
         )
     for reason, named in tally.left_out.items():
@@ -440,7 +448,7 @@ def _print_copied(copier: Copier, seconds: float, as_json: bool) -> None:
 
 
 class EntryTransfer(Protocol):
-    """An Importer, or a Copier."""
+    """An import, copy, backup or restore that reports its progress and can be stopped."""
 
     @property
     def position(self) -> Position | None: ...
@@ -464,13 +472,13 @@ def key_rules(match: Sequence[str] | None, rename: Sequence[str] | None) -> KeyR
 def unread_databases(counts: Mapping[int, int]) -> str:
     """Returns the sentence about databases that were not read, given their numbers of keys."""
     listed = ", ".join(
-        f"{counted(count, 'key')} in database {number}" for number, count in sorted(counts.items())
+        f"{pluralize(count, 'key')} in database {number}" for number, count in sorted(counts.items())
     )
     return f"other databases were not read ({listed})"
 
 
-def begun(file: ResumeFile | None) -> tuple[Position | None, KeyTally]:
-    """Returns where to begin, and what was done before. Exits with code 2 if the file cannot be used."""
+def load_checkpoint(file: ResumeFile | None) -> tuple[Position | None, KeyTally]:
+    """Returns the position and counts saved in the --resume file. Exits with code 2 if it is unusable."""
     if file is None:
         return None, KeyTally()
     try:
@@ -484,7 +492,7 @@ def begun(file: ResumeFile | None) -> tuple[Position | None, KeyTally]:
 
 
 def stop_on_signals(stop: Callable[[], None]) -> None:
-    """Calls `stop` on Ctrl-C and SIGTERM. The second one ends the process."""
+    """Calls `stop` on SIGINT or SIGTERM. Repeating the signal ends the process."""
     loop = asyncio.get_running_loop()
 
     def handle(number: int) -> None:
@@ -500,9 +508,10 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
 async def run_transfer(
     name: str, transfer: EntryTransfer, file: ResumeFile | None, done: Callable[[], float], *, show: bool
 ) -> None:
-    """Runs it with a progress bar on terminals, and keeps the file up to date. `done` is from 0 to 1.
+    """Runs a transfer with a progress bar, and saves its position to `file` every second.
 
-    Ctrl-C and SIGTERM end it after what is in flight; the second one ends it at once.
+    `done` returns the completed fraction. SIGINT or SIGTERM stops the transfer after the batches in flight;
+    repeating the signal ends the process.
     """
     stop_on_signals(transfer.stop)
     console = Console(stderr=True)
@@ -519,7 +528,7 @@ async def run_transfer(
     ) as progress:
         task = progress.add_task(name, total=1.0, entries=0)
 
-        def tell() -> None:
+        def notify() -> None:
             nonlocal saved
             progress.update(task, completed=done(), entries=transfer.tally.imported)
             if file is not None and time.monotonic() - saved >= _SAVE_SECONDS:
@@ -527,7 +536,7 @@ async def run_transfer(
                 saved = time.monotonic()
 
         try:
-            await transfer.run(tell)
+            await transfer.run(notify)
         finally:
             if file is not None:
                 file.write(transfer.position, transfer.tally)

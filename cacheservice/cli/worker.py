@@ -1,6 +1,6 @@
 """Worker process of `serve --workers N`: a node that gets its settings from its parent.
 
-If the parent exits for whatever reason, the worker stops in order, as after SIGTERM.
+If the parent exits, the worker shuts down gracefully, as after SIGTERM.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import NoReturn
 
 from pydantic import ValidationError
 
-from cacheservice.cli.serve import WorkerConfig, problems, run_node
-from cacheservice.cli.supervisor import HOPELESS
+from cacheservice.cli.serve import WorkerConfig, format_validation_error, run_node
+from cacheservice.cli.supervisor import EXIT_NO_RESTART
 from cacheservice.errors import NodeIdTaken
 from cacheservice.persistence.files import UnusableFiles
 from cacheservice.server.process.memory import configure_allocator
@@ -29,21 +29,21 @@ def main() -> None:
         return
     name = sys.argv[1]
     try:
-        orders = WorkerConfig.model_validate_json(line)
+        config = WorkerConfig.model_validate_json(line)
     except ValidationError as error:
         # The parent has checked the certificates, but their files may have changed since.
-        _fail(name, problems(error, within=("settings",)))
+        _fail(name, format_validation_error(error, within=("settings",)))
     configure_allocator()
-    Thread(target=_end_with_parent, daemon=True).start()
+    Thread(target=_stop_when_parent_exits, daemon=True).start()
     try:
         run_node(
-            orders.settings,
-            orders.siblings,
-            on_start=_tell_parent,
-            parent_started_us=orders.parent_started_us,
+            config.settings,
+            config.siblings,
+            on_start=_notify_parent,
+            parent_started_us=config.parent_started_us,
         )
     except (OSError, NodeIdTaken) as error:
-        _fail(name, str(error), HOPELESS if isinstance(error, NodeIdTaken | UnusableFiles) else 1)
+        _fail(name, str(error), EXIT_NO_RESTART if isinstance(error, NodeIdTaken | UnusableFiles) else 1)
 
 
 def _fail(name: str, problem: str, code: int = 1) -> NoReturn:
@@ -51,14 +51,14 @@ def _fail(name: str, problem: str, code: int = 1) -> NoReturn:
     sys.exit(code)
 
 
-def _tell_parent() -> None:
+def _notify_parent() -> None:
     """Reports a successful start, then redirects stdout to stderr, because the parent reads nothing more."""
     with suppress(BrokenPipeError):
         os.write(_STDOUT, b"\n")
     os.dup2(_STDERR, _STDOUT)
 
 
-def _end_with_parent() -> None:
+def _stop_when_parent_exits() -> None:
     # The parent never writes more, so this returns when its end of the pipe is closed.
     os.read(_STDIN, 1)
     os.kill(os.getpid(), signal.SIGTERM)

@@ -34,7 +34,7 @@ from cacheservice.errors import (
 )
 from cacheservice.files import create_private, sync_folder
 from cacheservice.node.collections.hashes import PackedHash
-from cacheservice.tools.importers.copier import answered
+from cacheservice.tools.importers.copier import call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.v1 import cache_pb2 as pb
@@ -44,23 +44,23 @@ from cacheservice.wire import from_status
 SETTLE_SECONDS = 30.0
 """How long a backup waits for nodes that are joining, warming, leaving or suspected."""
 
-_LOOK_SECONDS = 0.2
+_POLL_SECONDS = 0.2
 _SETTLED = (cluster_pb2.MEMBER_STATE_ALIVE, cluster_pb2.MEMBER_STATE_LEFT, cluster_pb2.MEMBER_STATE_DEAD)
 
 RETRY_SECONDS = (0.1, 0.5, 2.0, 5.0)
-"""Pauses before entries are written again that a node has refused for the moment."""
+"""Delays between the retries of writes that failed with a transient error."""
 
 _TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
-_SHORTEST_TTL = 0.001
+_MIN_TTL_SECONDS = 0.001
 
 TITLE: Final = b"cacheservice backup "
 FORMAT: Final = 1
 FIRST_LINE: Final = TITLE + b"%d\n" % FORMAT
 MAX_RECORD_BYTES: Final = 1 << 30
-"""More than any page of a scan has, compressed or not."""
+"""Size limit of a record in a backup file, compressed or not. It exceeds any page of a scan."""
 
 _RECORD: Final = Struct("<IBQQ")
-"""Size of the data, kind, time in milliseconds since 1970, and checksum."""
+"""Record header: data size, kind, time in milliseconds since 1970, and checksum."""
 _HEADER, _PAGE, _FOOTER = range(3)
 
 
@@ -68,28 +68,28 @@ class IncompleteBackup(Exception):
     """Entries may be missing, so the backup was not finished."""
 
 
-class Pace:
-    """Spreads entries over time."""
+class RateLimiter:
+    """Limits the number of entries that a backup or restore transfers per second."""
 
     def __init__(self, rate: int | None) -> None:
-        """`rate` is the maximum number of entries a second; None for no limit."""
+        """`rate` is the maximum number of entries per second; None for no limit."""
         self.batch_size = PAGE_SIZE if rate is None else max(1, min(PAGE_SIZE, rate // 10))
-        self._seconds_each = 0.0 if rate is None else 1 / rate
+        self._seconds_per_entry = 0.0 if rate is None else 1 / rate
         self._next_at = 0.0
 
     async def wait(self, entries: int) -> None:
-        """Waits until that many entries are due."""
+        """Sleeps until the rate allows the next batch, and accounts for its `entries`."""
         now = time.monotonic()
         due = max(now, self._next_at)
-        self._next_at = due + entries * self._seconds_each
+        self._next_at = due + entries * self._seconds_per_entry
         await asyncio.sleep(due - now)
 
 
 class Backup:
-    """One backup. Entries that are written or removed meanwhile may or may not be in it; all others are."""
+    """Scans a live cluster into a backup file. Concurrent writes and deletes may or may not be included."""
 
     position: Position | None = None
-    """A backup cannot be resumed."""
+    """Always None: a backup cannot be resumed."""
 
     def __init__(
         self, client: Client, file: IO[bytes], clock: Clock, prefix: str = "", rate: int | None = None
@@ -101,25 +101,29 @@ class Backup:
         self._file = file
         self._clock = clock
         self._prefix = prefix
-        self._pace = Pace(rate)
+        self._limiter = RateLimiter(rate)
         self._is_stopped = False
 
     def stop(self) -> None:
-        """Lets `run` raise IncompleteBackup."""
+        """Aborts the backup: `run` raises IncompleteBackup before the next page."""
         self._is_stopped = True
 
     async def run(self, on_page: Callable[[], None] = lambda: None) -> None:
-        """Writes the file. Raises IncompleteBackup, CacheServiceError or OSError before its footer."""
+        """Writes the backup, and calls `on_page` after each page.
+
+        Raises IncompleteBackup, CacheServiceError or OSError. The file then has no footer, and cannot be
+        restored.
+        """
         before = await self._settled_topology()
         header = Header(cluster_id=before.cluster_id, prefix=self._prefix, began_ms=self._clock.wall_ms())
         writer = BackupWriter(self._file, header)
-        request = pb.ScanRequest(prefix=self._prefix, page_size=self._pace.batch_size, include_values=True)
+        request = pb.ScanRequest(prefix=self._prefix, page_size=self._limiter.batch_size, include_values=True)
         while True:
-            await self._pace.wait(request.page_size)
+            await self._limiter.wait(request.page_size)
             self._check_stopped()
             # Taken before the call, so that no entry lives longer than it would have.
             wall_ms = self._clock.wall_ms()
-            page = await answered(partial(self._client.scan_page, request))
+            page = await call_with_retries(partial(self._client.scan_page, request))
             if page.unreachable:
                 raise IncompleteBackup(f"the entries of {', '.join(page.unreachable)} could not all be read")
             await asyncio.to_thread(writer.add, BackupPage(wall_ms, page.entries))
@@ -129,14 +133,19 @@ class Backup:
             if not request.page_token:
                 break
         # A node that was restarted before its turn would have listed only a part of its entries.
-        if changed := _serving(before) - _serving(await answered(self._client.nodes.topology)):
+        if changed := _live_processes(before) - _live_processes(
+            await call_with_retries(self._client.nodes.topology)
+        ):
             names = ", ".join(sorted(node_id for node_id, _, _ in changed))
-            raise IncompleteBackup(f"{names} stopped, restarted or did not answer during the backup")
+            raise IncompleteBackup(f"{names} stopped, restarted or did not respond during the backup")
         writer.finish()
         self.size = writer.size
 
     async def _settled_topology(self) -> cluster_pb2.Topology:
-        """Waits until each node has all its entries. A node that is warming lists only those it has."""
+        """Returns the topology once no node is joining, warming, leaving or suspected.
+
+        Raises IncompleteBackup after SETTLE_SECONDS: a scan could miss entries of such a node.
+        """
         give_up_at = time.monotonic() + SETTLE_SECONDS
         while True:
             topology = await self._client.nodes.topology()
@@ -146,7 +155,7 @@ class Backup:
             if time.monotonic() >= give_up_at:
                 raise IncompleteBackup(", ".join(map(_state_of, unsettled)))
             self._check_stopped()
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
 
     def _check_stopped(self) -> None:
         if self._is_stopped:
@@ -158,8 +167,8 @@ def _state_of(member: cluster_pb2.Member) -> str:
     return f"{member.node_id} is {state}"
 
 
-def _serving(topology: cluster_pb2.Topology) -> set[tuple[str, int, int]]:
-    """Returns what identifies the processes that serve, and changes if one may have missed writes."""
+def _live_processes(topology: cluster_pb2.Topology) -> set[tuple[str, int, int]]:
+    """Returns (node id, epoch, absences) of each live member. A restart or an outage changes the tuple."""
     return {
         (member.node_id, member.epoch, member.absences)
         for member in topology.members
@@ -168,10 +177,13 @@ def _serving(topology: cluster_pb2.Topology) -> set[tuple[str, int, int]]:
 
 
 class Restore:
-    """One restore. In `tally`, `kept` are keys that the cluster already had, and `gone` have expired."""
+    """Writes the entries of a backup into a cluster.
+
+    `tally.kept` counts keys that the cluster already had, and `tally.gone` entries that have expired.
+    """
 
     position: Position | None = None
-    """A restore that was stopped is simply run again."""
+    """Always None: an interrupted restore starts from the beginning."""
 
     def __init__(
         self,
@@ -191,7 +203,7 @@ class Restore:
         self._clock = clock
         self._prefix = prefix
         self._overwrite = overwrite
-        self._pace = Pace(rate)
+        self._limiter = RateLimiter(rate)
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -199,13 +211,16 @@ class Restore:
         self._is_stopped = True
 
     async def run(self, on_batch: Callable[[], None] = lambda: None) -> None:
-        """Raises CacheServiceError if the cluster refuses whole calls, UnusableBackup, and OSError."""
+        """Restores the entries, and calls `on_batch` after each batch.
+
+        Raises CacheServiceError if the cluster rejects a whole call, UnusableBackup, or OSError.
+        """
         pages = self._backup.pages()
         while (page := await asyncio.to_thread(next, pages, None)) is not None:
             selected = [entry for entry in page.entries if entry.key.startswith(self._prefix)]
             self.tally.not_selected += len(page.entries) - len(selected)
-            for entries in parts(selected, self._pace.batch_size):
-                await self._pace.wait(len(entries))
+            for entries in parts(selected, self._limiter.batch_size):
+                await self._limiter.wait(len(entries))
                 if self._is_stopped:
                     return
                 await self._restore(entries, page.wall_ms)
@@ -224,7 +239,7 @@ class Restore:
         await self._write(requests, may_retry=False)
 
     def _request(self, entry: pb.EntryInfo, elapsed: float) -> pb.SetRequest | None:
-        """Returns the write of an entry that was read `elapsed` seconds ago; None if it is dead by now."""
+        """Builds the SetRequest for an entry backed up `elapsed` seconds ago; None if it has expired."""
         if entry.collection and _is_expired_hash(entry.value, self._clock.wall_ms()):
             return None
         request = pb.SetRequest(
@@ -240,21 +255,21 @@ class Restore:
         )
         if entry.ttl_seconds or entry.expired_seconds:
             left = entry.ttl_seconds - entry.expired_seconds - elapsed
-            request.ttl_seconds = max(_SHORTEST_TTL, left)
+            request.ttl_seconds = max(_MIN_TTL_SECONDS, left)
             if left <= 0:
                 request.stale_seconds = max(0, entry.stale_seconds + left)
                 request.stale_if_error_seconds = max(0, entry.stale_if_error_seconds + left)
-                if max(request.stale_seconds, request.stale_if_error_seconds) < _SHORTEST_TTL:
+                if max(request.stale_seconds, request.stale_if_error_seconds) < _MIN_TTL_SECONDS:
                     return None
         return request
 
     async def _write(self, requests: list[pb.SetRequest], *, may_retry: bool) -> list[pb.SetRequest]:
-        """Writes the entries and counts them. Returns those to try again."""
+        """Writes a batch and counts the outcomes. Returns the requests to retry."""
         if not requests:
             return []
         batch = pb.BatchSetRequest(requests=requests)
         try:
-            response = await answered(
+            response = await call_with_retries(
                 lambda: self._nodes.call(
                     lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), repeatable=True
                 )
@@ -262,46 +277,45 @@ class Restore:
         except (ResourceExhausted, InvalidArgument) as error:
             if isinstance(error, _TRANSIENT):
                 raise
-            # The message is larger than the nodes of this cluster take.
+            # The request exceeds the cluster's max_message_bytes.
             if len(requests) == 1:
                 self.tally.leave_out(reason_of(error), requests[0].key)
                 return []
             halves = requests[: len(requests) // 2], requests[len(requests) // 2 :]
             return [request for half in halves for request in await self._write(half, may_retry=may_retry)]
-        again: list[pb.SetRequest] = []
+        retries: list[pb.SetRequest] = []
         for request, result in zip(requests, response.results, strict=True):
             if result.HasField("error"):
                 refusal = from_status(result.error)
                 if may_retry and isinstance(refusal, _TRANSIENT):
-                    again.append(request)
+                    retries.append(request)
                 else:
                     self.tally.leave_out(reason_of(refusal), request.key)
             elif result.response.outcome == pb.SET_OUTCOME_STORED:
                 self.tally.imported += 1
             else:
                 self.tally.kept += 1
-        return again
+        return retries
 
 
 def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:
-    """Whether it is a hash whose fields have all expired, which its own time to live does not show."""
+    """Whether an encoded collection is a hash whose fields have all expired at `wall_ms`."""
     try:
         return not PackedHash(packed, now=wall_ms).has_fields()
     except WrongKind:
         return False
 
 
-# The file of a backup: a line with the version of the format, a header, pages of entries, and a footer.
-#
-# docs/backup.md has the details. Everything here blocks.
+# File format: a version line, a header, pages of entries, and a footer (see docs/backup.md). The classes
+# below use blocking I/O.
 
 
 class UnusableBackup(Exception):
-    """The file is incomplete, damaged, of another version, or no backup."""
+    """The file is truncated, corrupt, of another format version, or not a backup."""
 
 
 class Header(BaseModel):
-    """Where the entries are from."""
+    """First record of a backup file: the source cluster, the key prefix and the start time."""
 
     cluster_id: str
     prefix: str
@@ -314,7 +328,7 @@ class _Footer(BaseModel):
 
 
 class BackupPage(NamedTuple):
-    """Entries that were read together."""
+    """One page of scanned entries, stored as one record of a backup file."""
 
     wall_ms: int
     """The moment from which their times to live count, in milliseconds since 1970."""
@@ -348,17 +362,17 @@ class BackupWriter:
 
 
 class BackupReader:
-    """Reads a backup that has been verified completely. Methods raise UnusableBackup, and OSError."""
+    """Verifies a backup file and reads its pages. Methods raise UnusableBackup or OSError."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        """Reads the whole file, which must be seekable."""
+        """Verifies the checksums of the whole file, which must be seekable."""
         self._file = file
         header, footer = b"", b""
         for kind, _, data in self._records():
             if kind == _HEADER:
-                header = _expanded(data)
+                header = _decompress(data)
             elif kind == _FOOTER:
-                footer = _expanded(data)
+                footer = _decompress(data)
         try:
             self.header = Header.model_validate_json(header)
             self.entries = _Footer.model_validate_json(footer).entries
@@ -369,7 +383,7 @@ class BackupReader:
         for kind, wall_ms, data in self._records():
             if kind == _PAGE:
                 try:
-                    yield BackupPage(wall_ms, pb.ScanResponse.FromString(_expanded(data)).entries)
+                    yield BackupPage(wall_ms, pb.ScanResponse.FromString(_decompress(data)).entries)
                 except DecodeError:
                     raise UnusableBackup("it is damaged: a page cannot be decoded") from None
 
@@ -403,9 +417,9 @@ class BackupReader:
 
 @contextmanager
 def created(path: Path, *, overwrite: bool) -> Iterator[IO[bytes]]:
-    """Yields a private file that gets the name `path` once the block has ended well and it is on the disk.
+    """Yields a private temporary file, which is synced and renamed to `path` if the block succeeds.
 
-    Raises FileExistsError if that name is taken by then, unless it may `overwrite`; and OSError.
+    Raises FileExistsError if `path` exists and `overwrite` is false, and OSError for I/O errors.
     """
     unfinished = path.with_name(f"{path.name}.{secrets.token_hex(4)}.unfinished")
     raw = create_private(unfinished)
@@ -417,13 +431,13 @@ def created(path: Path, *, overwrite: bool) -> Iterator[IO[bytes]]:
         if overwrite:
             unfinished.replace(path)
         else:
-            _name_if_free(unfinished, path)
+            _rename_no_replace(unfinished, path)
         sync_folder(path.parent)
     finally:
         unfinished.unlink(missing_ok=True)
 
 
-def _name_if_free(unfinished: Path, path: Path) -> None:
+def _rename_no_replace(unfinished: Path, path: Path) -> None:
     try:
         os.link(unfinished, path)
     except OSError:
@@ -434,11 +448,11 @@ def _name_if_free(unfinished: Path, path: Path) -> None:
 
 
 def _checksum(previous: int, kind: int, wall_ms: int, data: bytes) -> int:
-    """Depends on all earlier records, so that none can be missing or out of order."""
+    """Returns a record's checksum, chained to the previous one to detect missing or reordered records."""
     return xxh3_64_intdigest(data, xxh3_64_intdigest(_RECORD.pack(len(data), kind, wall_ms, previous)))
 
 
-def _expanded(data: bytes) -> bytes:
+def _decompress(data: bytes) -> bytes:
     try:
         if 0 <= frame_content_size(data) <= MAX_RECORD_BYTES:
             return ZstdDecompressor().decompress(data)

@@ -1,1 +1,1 @@
-"""Bring entries into a cluster: from Redis, Valkey and memcached, and from other clusters."""
+"""Imports entries from Redis, Valkey, memcached and other cacheservice clusters."""

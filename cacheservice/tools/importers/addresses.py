@@ -1,7 +1,7 @@
-"""Addresses of sources, which may contain a password.
+"""Parses the URLs of import sources without exposing their passwords.
 
-In a misspelt address, the password can be anywhere. So messages name only a host and a port that were parsed
-without doubt, and errors never quote the address.
+A misspelt URL can have its password anywhere, so errors never quote it. Messages contain only a host and port
+that were parsed unambiguously.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class RedisAddress(NamedTuple):
     name: str
     """The address for messages and files: without user, password and options."""
     database: int | None
-    """None if the address names none."""
+    """Number of the database; None if the URL has none."""
 
 
 def redis_address(url: str) -> RedisAddress:

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS
-from cacheservice.tools.importers.packing import TOO_MANY, Unfit
-from cacheservice.tools.importers.rdb import Hash, SortedSet, dumped_elements
+from cacheservice.tools.importers.packing import TOO_MANY, UnsupportedValue
+from cacheservice.tools.importers.rdb import Hash, SortedSet, parse_dump_elements
 from cacheservice.tools.importers.source import MAX_SOURCE_VALUE_BYTES, TOO_LARGE, SourceFailed
 
 _LINE_BYTES: Final = 1_024
@@ -25,12 +25,12 @@ _MAX_MANIFEST_BYTES: Final = 1024 * 1024
 
 _CACHED_KEYS: Final = 10_000
 _CACHED_BYTES: Final = 32 * 1024 * 1024
-"""Size of the values and commands after which the values in memory are written to the file."""
+"""Size of the cached values and applied commands at which Keyspace spills to disk."""
 
 Arguments = Sequence[bytes]
 
-_RELATIVE_TIME: Final = "time to live that the AOF gives without its beginning"
-_WRITTEN_AT: Final = {
+_RELATIVE_TIME: Final = "relative time to live without a start time in the AOF"
+_WRITTEN_KEY_POSITION: Final = {
     **dict.fromkeys(
         b"bitfield geoadd geosearchstore pfadd pfcount pfmerge zdiffstore zinterstore zrangestore"
         b" zremrangebylex zunionstore".split(),
@@ -39,11 +39,11 @@ _WRITTEN_AT: Final = {
     b"bitop": 2,
 }
 """Commands that are not implemented, with the position of the only key that they write."""
-_OF_STREAMS: Final = frozenset(
+_STREAM_COMMANDS: Final = frozenset(
     b"xack xackdel xadd xautoclaim xcfgset xclaim xdel xdelex xidmprecord xnack xsetid xtrim".split()
 )
-_OF_ARRAYS: Final = frozenset(b"ardel ardelrange arinsert armset arring arseek arset".split())
-_STORING: Final = frozenset({b"sort", b"georadius", b"georadiusbymember"})
+_ARRAY_COMMANDS: Final = frozenset(b"ardel ardelrange arinsert armset arring arseek arset".split())
+_STORE_OPTION_COMMANDS: Final = frozenset({b"sort", b"georadius", b"georadiusbymember"})
 
 
 WITHOUT_EFFECT: Final = frozenset(
@@ -66,7 +66,7 @@ KNOWN_MODULES: Final = (
 
 
 class AofReader:
-    """The commands of a file, from its current position on."""
+    """Parses the RESP commands of an append-only file, starting at the file's current position."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.incomplete_bytes = 0
@@ -92,7 +92,7 @@ class AofReader:
         self.incomplete_bytes = 0 if is_whole else self._size - complete
 
     def _command(self) -> list[bytes] | None:
-        """Returns an empty list at the end of the file, and None if the file ends within the command."""
+        """Reads one command. Returns [] at the end of the file, and None if the command is truncated."""
         line = self._file.readline(_LINE_BYTES)
         while line.startswith(b"#") and line.endswith(b"\n"):  # An annotation, such as a timestamp.
             line = self._file.readline(_LINE_BYTES)
@@ -124,9 +124,9 @@ class AofReader:
 
 
 def manifest_of(path: Path) -> Path | None:
-    """Returns the manifest if the path is one, an appendonlydir, or the folder above that.
+    """Finds the AOF manifest, given its path, an appendonlydir or its parent; None for other files.
 
-    Raises SourceFailed for another folder.
+    Raises SourceFailed for a folder without exactly one manifest.
     """
     if not path.is_dir():
         return path if path.suffix == ".manifest" else None
@@ -136,11 +136,11 @@ def manifest_of(path: Path) -> Path | None:
             return found[0]
         if found:
             raise SourceFailed(f"the folder has {len(found)} manifests: name one of them")
-    raise SourceFailed("the folder has no manifest, so it is no appendonlydir: name a file in it")
+    raise SourceFailed("the folder has no manifest, so it is not an appendonlydir: name a file in it")
 
 
 def listed_files(manifest: Path) -> list[Path]:
-    """Returns the base and the increments, in the order in which they are loaded. Raises SourceFailed."""
+    """Returns the base and incremental files of an AOF manifest, in load order. Raises SourceFailed."""
     with manifest.open("rb") as file:
         text = file.read(_MAX_MANIFEST_BYTES).decode(errors="surrogateescape")
     names: dict[str, list[str]] = {"b": [], "i": [], "h": []}
@@ -158,15 +158,15 @@ def listed_files(manifest: Path) -> list[Path]:
     return [manifest.parent / name for name in (*names["b"], *names["i"])]
 
 
-class InBase(NamedTuple):
-    """A value that is still as the RDB file has it."""
+class RdbReference(NamedTuple):
+    """Type and file offset of an unchanged value in the base RDB file, which is read on demand."""
 
     value_type: int
     position: int
 
 
 class LeftOut(NamedTuple):
-    """A value that cannot be imported, or that is not known."""
+    """Placeholder for a value that cannot be imported or reconstructed, with the reason."""
 
     reason: str
 
@@ -174,27 +174,33 @@ class LeftOut(NamedTuple):
 @dataclass(slots=True)
 class StoredKey:
     value: Any
-    """A bytearray, one of the Elements of rdb_collections.py, InBase or LeftOut."""
+    """A bytearray, a collection (`rdb.Elements`), an RdbReference or LeftOut."""
     expires_ms: int = 0
-    """In milliseconds since 1970; 0 for never."""
+    """Expiry time in milliseconds since 1970; 0 for never."""
 
 
 class Keyspace:
-    """All databases. Methods raise sqlite3.Error."""
+    """The keys of all Redis databases during an AOF replay, in a temporary SQLite file with a write cache.
 
-    def __init__(self, load: Callable[[InBase], Any]) -> None:
+    Methods raise sqlite3.Error.
+    """
+
+    def __init__(self, load: Callable[[RdbReference], Any]) -> None:
         """`load` reads a value from the RDB file."""
         self._load = load
         self._file = sqlite3.connect("", check_same_thread=False)
         self._file.execute("PRAGMA journal_mode = OFF")
         self._file.execute("CREATE TABLE keys (space INTEGER, name BLOB, stored BLOB, UNIQUE (space, name))")
         self._spaces: dict[int, int] = {}
-        """The number under which the keys of a database are stored, where SWAPDB has changed it."""
+        """Storage number by database number, for databases that SWAPDB has exchanged."""
         self._cached: dict[tuple[int, bytes], StoredKey | None] = {}
         self._bytes = 0
 
     def peek(self, database: int, name: bytes) -> StoredKey | None:
-        """Returns the key, whose value may be InBase. It can be changed in place until `settle`."""
+        """Returns a key's record without loading its value from the RDB file; None if it does not exist.
+
+        The record can be changed in place until the next `spill_if_full`.
+        """
         place = self._space(database), name
         if place not in self._cached:
             row = self._file.execute("SELECT stored FROM keys WHERE space = ? AND name = ?", place).fetchone()
@@ -203,25 +209,25 @@ class Keyspace:
         return self._cached[place]
 
     def get(self, database: int, name: bytes) -> StoredKey | None:
-        """As `peek`, but reads the value if it is InBase."""
+        """Returns a key's record, with its value loaded from the RDB file if necessary."""
         stored = self.peek(database, name)
-        if stored and isinstance(stored.value, InBase):
+        if stored and isinstance(stored.value, RdbReference):
             stored.value = self._load(stored.value)
             self._bytes += len(pickle.dumps(stored.value))
         return stored
 
     def put(self, database: int, name: bytes, stored: StoredKey | None) -> None:
-        """None removes the key."""
+        """Stores a key's record, or deletes the key if `stored` is None."""
         self._cached[self._space(database), name] = stored
 
-    def settle(self, added_bytes: int) -> None:
-        """Is called between commands, to keep memory within its bound."""
+    def spill_if_full(self, added_bytes: int) -> None:
+        """Writes the cached records to disk if they exceed their memory bound. Call it between commands."""
         self._bytes += added_bytes
         if len(self._cached) >= _CACHED_KEYS or self._bytes >= _CACHED_BYTES:
             self._write()
 
     def flush(self, database: int | None) -> None:
-        """Removes the keys of a database; of all with None."""
+        """Deletes the keys of one database, or of all databases if `database` is None."""
         self._write()
         if database is None:
             self._file.execute("DELETE FROM keys")
@@ -236,7 +242,7 @@ class Keyspace:
         return int(self._file.execute("SELECT count(*) FROM keys").fetchone()[0])
 
     def items(self) -> Iterator[tuple[int, bytes, StoredKey]]:
-        """Yields database, name and key. The same commands give the same order."""
+        """Yields (database, key, record) for every key, in a deterministic order."""
         self._write()
         databases = {space: database for database, space in self._spaces.items()}
         for space, name, stored in self._file.execute("SELECT * FROM keys ORDER BY rowid"):
@@ -260,22 +266,20 @@ class Keyspace:
         self._cached, self._bytes = {}, 0
 
 
-# Executes the commands of an AOF, as Redis does when it loads the file.
-#
-# An AOF has only commands that changed something, so the conditions of a single write (SET NX, EXPIRE GT)
-# have held. Nothing expires meanwhile: Redis logs a DEL for that.
-#
-# A command that is not implemented here makes the key that it writes LeftOut, until the key is replaced or
-# removed. If that key is not known either, nothing in the file can be trusted, and the replay fails.
-
-
 class AofReplay:
-    """Applies commands to a keyspace."""
+    """Applies the commands of an AOF to a keyspace, as Redis does when it loads the file.
+
+    An AOF contains only commands that took effect, so conditions (SET NX, EXPIRE GT) need no check. Keys do
+    not expire during the replay, because Redis logs a DEL for each expiry.
+
+    An unsupported command marks its target key LeftOut until the key is replaced or deleted. If the target
+    key is unknown, the replay fails.
+    """
 
     def __init__(self, keys: Keyspace) -> None:
         self.database = 0
         self._keys = keys
-        self._of_keys: dict[bytes, Callable[..., None]] = {
+        self._handlers: dict[bytes, Callable[..., None]] = {
             b"select": self._select,
             b"flushall": lambda *_: keys.flush(None),
             b"flushdb": lambda *_: keys.flush(self.database),
@@ -305,15 +309,15 @@ class AofReplay:
         }
 
     def apply(self, command: Arguments) -> None:
-        """Raises SourceFailed if the command is malformed, or if it may have changed any key."""
+        """Applies one command. Raises SourceFailed if it is malformed, or its target keys are unknown."""
         name, arguments = command[0].lower(), command[1:]
         shown = name[:64].decode(errors="replace").upper()
         try:
-            if name in self._of_keys:
-                self._of_keys[name](*arguments)
+            if name in self._handlers:
+                self._handlers[name](*arguments)
             elif name in _CHANGES:
                 self._change(arguments[0], *_CHANGES[name], *arguments[1:])
-            elif written := _written_by(
+            elif written := _unsupported_writes(
                 name, arguments, f"changed by {shown}, which the import cannot replay"
             ):
                 for key in written[0]:
@@ -325,7 +329,7 @@ class AofReplay:
                 )
         except (ArithmeticError, LookupError, TypeError, ValueError):
             raise SourceFailed(f"a command {shown} does not fit its arguments or its key") from None
-        self._keys.settle(sum(map(len, command)))
+        self._keys.spill_if_full(sum(map(len, command)))
 
     def _change(self, key: bytes, kind: type[Any], change: Callable[..., Any], *arguments: Any) -> Any:
         """Calls `change` with the key's value, and returns its result; or the value, if it is LeftOut."""
@@ -339,8 +343,8 @@ class AofReplay:
         try:
             result = change(value, *arguments)
             if kind is not bytearray and len(value) > MAX_COLLECTION_ELEMENTS:
-                raise Unfit(TOO_MANY)
-        except Unfit as reason:
+                raise UnsupportedValue(TOO_MANY)
+        except UnsupportedValue as reason:
             stored.value = LeftOut(str(reason))
         self._keys.put(self.database, key, stored if stored.value or kind is bytearray else None)
         return result
@@ -392,9 +396,9 @@ class AofReplay:
     def _restore(self, key: bytes, time: bytes, dump: bytes, *options: bytes) -> None:
         try:
             if int(time) and b"absttl" not in map(bytes.lower, options):
-                raise Unfit(_RELATIVE_TIME)
-            self._keys.put(self.database, key, StoredKey(dumped_elements(dump), int(time)))
-        except Unfit as reason:
+                raise UnsupportedValue(_RELATIVE_TIME)
+            self._keys.put(self.database, key, StoredKey(parse_dump_elements(dump), int(time)))
+        except UnsupportedValue as reason:
             self._leave_out(key, str(reason))
 
     def _move_member(self, key: bytes, other: bytes, member: bytes) -> None:
@@ -420,15 +424,15 @@ class AofReplay:
             self._change(target, set, set.update, operation(*sets))
 
 
-def _written_by(name: bytes, arguments: Arguments, reason: str) -> tuple[Arguments, str] | None:
-    """Returns the keys that a command which is not implemented writes, and why they are left out."""
-    if name in _WRITTEN_AT:
-        return [arguments[_WRITTEN_AT[name] - 1]], reason
-    if name in _STORING:
+def _unsupported_writes(name: bytes, arguments: Arguments, reason: str) -> tuple[Arguments, str] | None:
+    """Returns the keys that an unsupported command writes and the reason to skip them; None if unknown."""
+    if name in _WRITTEN_KEY_POSITION:
+        return [arguments[_WRITTEN_KEY_POSITION[name] - 1]], reason
+    if name in _STORE_OPTION_COMMANDS:
         return [key for word, key in pairwise(arguments) if word.lower().startswith(b"store")], reason
-    if name in _OF_STREAMS or name == b"xgroup":
+    if name in _STREAM_COMMANDS or name == b"xgroup":
         return [arguments[name == b"xgroup"]], "stream"
-    if name in _OF_ARRAYS:
+    if name in _ARRAY_COMMANDS:
         return arguments[:1], "array"
     if name.startswith(KNOWN_MODULES):
         return arguments[::3] if name.endswith((b".mset", b".madd")) and name[:3] != b"bf." else arguments[
@@ -454,7 +458,7 @@ def _increment(value: bytearray, by: bytes | int) -> None:
 def _overwrite(value: bytearray, offset: bytes | int, part: bytes) -> None:
     start = int(offset)
     if start + len(part) > MAX_SOURCE_VALUE_BYTES:
-        raise Unfit(TOO_LARGE)
+        raise UnsupportedValue(TOO_LARGE)
     value.extend(bytes(max(0, start - len(value))))
     value[start : start + len(part)] = part
 
@@ -521,7 +525,7 @@ def _expire_fields(fields: Hash, time: bytes, *arguments: bytes) -> None:
 def _set_expiring_fields(fields: Hash, *arguments: bytes) -> None:
     options, pairs = _options_and_fields(arguments, 2)
     if {b"ex", b"px", b"exat"} & set(options):
-        raise Unfit(_RELATIVE_TIME)
+        raise UnsupportedValue(_RELATIVE_TIME)
     time = int(options[options.index(b"pxat") + 1]) if b"pxat" in options else 0
     for name, value in _pairs(pairs):
         fields[name] = value, fields[name][1] if b"keepttl" in options and name in fields else time
@@ -554,9 +558,9 @@ def _remove_ranks(scores: SortedSet, start: bytes, stop: bytes) -> None:
     _remove(scores, *ranked[slice(*_span(len(ranked), start, stop))])
 
 
-def _remove_scores(scores: SortedSet, least: bytes, most: bytes) -> None:
-    low, high = _float(least.removeprefix(b"(")), _float(most.removeprefix(b"("))
-    excluded = [bound for bound, text in ((low, least), (high, most)) if text.startswith(b"(")]
+def _remove_scores(scores: SortedSet, least: bytes, limit: bytes) -> None:
+    low, high = _float(least.removeprefix(b"(")), _float(limit.removeprefix(b"("))
+    excluded = [bound for bound, text in ((low, least), (high, limit)) if text.startswith(b"(")]
     _remove(
         scores,
         *[member for member, score in scores.items() if low <= score <= high and score not in excluded],

@@ -1,14 +1,12 @@
-"""Copies entries from one cluster to another, while programs write to both.
+"""Copies entries from one cluster to another, while applications write to both.
 
-The copy is one more caller that loads missing values (node/shard/leases.py): it takes a key's lease in the
-target, reads the entry from the source after that, and writes it with the lease's token. So whatever is
-written, removed or invalidated in the target meanwhile wins, and programs that ask for the key wait for the
-copy instead of asking their database.
+The copier acts as a loader (node/shard/leases.py): it takes a key's lease in the target, then reads the
+source, and writes with the lease token. So concurrent writes, deletes and invalidations in the target win,
+and readers wait for the copy instead of querying their database.
 
-Where the target has an entry, the younger one wins. Versions of two clusters say nothing about that, but ages
-do. An entry that changes in the source while it is copied could be taken for older than its copy, because the
-ages are not read at the same moment. So the source is asked again a little later, and such an entry is copied
-once more.
+If both clusters have a key, the younger entry wins; versions of different clusters are not comparable. The
+two ages are not read at the same instant, so the source is checked again shortly afterwards, and changed
+entries are copied again.
 """
 
 from __future__ import annotations
@@ -45,15 +43,15 @@ MAX_PAGE_BYTES = 1024 * 1024
 """Maximum size of the values that are copied together; the last one may exceed it."""
 MAX_PAGES_AT_A_TIME = 4
 GIVE_UP_SECONDS = 60.0
-"""How long a cluster may not answer."""
-CHECKED_AFTER_SECONDS = 0.5
-"""Time after which the source is asked whether entries have changed. It doubles each time."""
+"""How long calls to an unavailable cluster are retried."""
+RECHECK_SECONDS = 0.5
+"""Initial delay before copied entries are checked for changes in the source. It doubles with each check."""
 MAX_CHECKS = 5
-"""How often entries are copied again that have changed, or that a node has refused for the moment."""
+"""Maximum number of retries for an entry that changed, or whose write failed with a transient error."""
 
 _PAGES_A_SECOND = 10
-"""How many pages there are at least, if the rate is limited."""
-_SHORTEST_TTL = 0.001
+"""Number of pages per second into which a rate limit is divided."""
+_MIN_TTL_SECONDS = 0.001
 _TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded, AnswerTooLarge)
 _TOKEN = "page_token"
 _COPIED, _KEPT = "copied", "kept"
@@ -63,42 +61,42 @@ Response = TypeVar("Response")
 
 
 class _PositionLost(Exception):
-    """The nodes of the source do not know this position any more."""
+    """The source cluster no longer accepts the scan's page token."""
 
 
 @dataclass(slots=True)
 class _CopiedEntry:
-    """What was done about an entry so far."""
+    """Progress of copying one entry."""
 
     outcome: str = ""
     """_COPIED, _KEPT, or the reason why it could not be copied."""
     source_version: int = 0
-    """The version for which that holds; 0 if it has to be tried again."""
+    """Source version to which the outcome applies; 0 if the entry needs a retry."""
     target_version: int = 0
 
 
 @dataclass(slots=True)
 class _Page:
-    """Entries that are copied together."""
+    """One page of the source scan, whose entries are copied as a batch."""
 
     position: str
-    following: str
+    next_token: str
     """Position of the next page; empty at the end."""
     keys: dict[str, None]
-    """In the order of the source."""
+    """The page's keys, as an ordered set in scan order."""
     copies: dict[str, _CopiedEntry] = field(default_factory=dict)
 
-    def lacks(self, entry: pb.EntryInfo) -> bool:
+    def needs_copy(self, entry: pb.EntryInfo) -> bool:
         """Whether this version of an entry of the page is still to be copied."""
         copy = self.copies.get(entry.key)
         return copy is None or entry.version != copy.source_version
 
 
-class _Place(NamedTuple):
-    """What the target has for a key."""
+class _TargetState(NamedTuple):
+    """A key's entry and lease in the target cluster."""
 
     token: bytes
-    """The lease's token; empty if this copy has not got it."""
+    """The lease token; empty if the copier does not hold the lease."""
     is_free: bool
     """Whether there is no entry, and nobody loads one."""
     version: int
@@ -108,7 +106,10 @@ class _Place(NamedTuple):
 
 
 class Copier:
-    """One copy. `position` and `tally` always belong together: what they cover is done."""
+    """Copies the entries with a key prefix between two clusters.
+
+    `position` and `tally` cover only completed pages, so they can be saved together as a checkpoint.
+    """
 
     def __init__(
         self,
@@ -120,20 +121,17 @@ class Copier:
         tally: KeyTally | None = None,
         rate: float | None = None,
     ) -> None:
-        """`start` and `tally` are those of an earlier copy that did not finish.
-
-        `rate` limits the number of entries a second.
-        """
+        """`start` and `tally` resume an interrupted copy. `rate` limits the entries per second."""
         self.position = start or {_TOKEN: ""}
         self.tally = tally or KeyTally()
         self.unreachable: tuple[str, ...] = ()
-        """Nodes of the source that did not answer. Some of their entries may be missing."""
+        """Unreachable nodes of the source, whose entries may be missing from the copy."""
         self.is_stopped = False
         self.is_complete = False
         self._source = source
         self._target = target
         self._prefix = prefix
-        self._seconds_each = 1 / rate if rate else 0.0
+        self._seconds_per_entry = 1 / rate if rate else 0.0
         self._page_entries = max(1, min(MAX_PAGE_ENTRIES, round((rate or 1e9) / _PAGES_A_SECOND)))
         self._slots = asyncio.Semaphore(MAX_PAGES_AT_A_TIME)
         self._in_flight: deque[tuple[_Page, asyncio.Task[None]]] = deque()
@@ -143,10 +141,10 @@ class Copier:
         self.is_stopped = True
 
     async def run(self, on_page: Callable[[], None] = lambda: None) -> None:
-        """Returns when everything is copied, or after `stop`. Calls `on_page` after each page.
+        """Copies until the scan ends or `stop` is called. Calls `on_page` after each page.
 
-        If the source does not know `position` any more, begins anew; what was copied before then counts once
-        more, as kept. Raises the error of a cluster that does not answer for GIVE_UP_SECONDS.
+        If the source rejects `position`, the scan restarts, and entries already copied are counted again as
+        kept. Raises CacheServiceError if a cluster is unavailable for GIVE_UP_SECONDS.
         """
         while True:
             try:
@@ -162,17 +160,17 @@ class Copier:
                 await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _run(self, on_page: Callable[[], None]) -> None:
-        following: str | None = self.position[_TOKEN]
+        next_token: str | None = self.position[_TOKEN]
         next_at = time.monotonic()
-        while self._in_flight or (following is not None and not self.is_stopped):
-            if following is not None and not self.is_stopped:
+        while self._in_flight or (next_token is not None and not self.is_stopped):
+            if next_token is not None and not self.is_stopped:
                 next_at = max(next_at, time.monotonic())
                 await asyncio.sleep(next_at - time.monotonic())
                 async with self._slots:
-                    page = await self._page(following)
+                    page = await self._page(next_token)
                 self._in_flight.append((page, asyncio.create_task(self._copy_page(page))))
-                next_at += len(page.keys) * self._seconds_each
-                following = page.following or None
+                next_at += len(page.keys) * self._seconds_per_entry
+                next_token = page.next_token or None
             else:
                 await asyncio.wait((self._in_flight[0][1],))
             while self._in_flight and self._in_flight[0][1].done():
@@ -196,33 +194,33 @@ class Copier:
                 return
             async with self._slots:
                 await self._copy(left, page)
-            await asyncio.sleep(CHECKED_AFTER_SECONDS * 2**check)
+            await asyncio.sleep(RECHECK_SECONDS * 2**check)
             async with self._slots:
                 listed = await self._find(page.keys, page)
-            left = [entry.key for entry in listed if page.lacks(entry)]
+            left = [entry.key for entry in listed if page.needs_copy(entry)]
 
     async def _copy(self, keys: Sequence[str], page: _Page) -> None:
-        """Copies those entries of the page that have these keys."""
-        places = await self._places(keys)
+        """Makes one attempt to copy the keys, and records the outcomes in `page`."""
+        states = await self._read_target(keys)
         read_at = time.monotonic()
         found = await self._find(keys, page, with_values=True)
         writes: list[tuple[_CopiedEntry, int, pb.SetRequest]] = []
         for entry in found:
-            place = places[entry.key]
+            state = states[entry.key]
             copy = page.copies.setdefault(entry.key, _CopiedEntry())
-            if isinstance(place, CacheServiceError):
-                _refused(copy, entry.version, place)
-            elif not (place.version or place.is_free):
+            if isinstance(state, CacheServiceError):
+                _record_error(copy, entry.version, state)
+            elif not (state.version or state.is_free):
                 copy.outcome, copy.source_version = _LOADED_ELSEWHERE, 0
-            elif request := _request(entry, place, copy, read_at):
+            elif request := _request(entry, state, copy, read_at):
                 writes.append((copy, entry.version, request))
             else:
                 copy.outcome, copy.source_version = _KEPT, entry.version
         used = {request.lease_token for _, _, request in writes}
         unused = {
-            key: place.token
-            for key, place in places.items()
-            if isinstance(place, _Place) and place.token not in used
+            key: state.token
+            for key, state in states.items()
+            if isinstance(state, _TargetState) and state.token not in used
         }
         await release_leases(self._target.nodes, unused)
         await self._write(writes)
@@ -230,9 +228,9 @@ class Copier:
     async def _find(
         self, keys: Collection[str], page: _Page, *, with_values: bool = False
     ) -> list[pb.EntryInfo]:
-        """Returns the source's entries with these keys of the page, as far as it still has them.
+        """Rescans the source from the page's position, and returns the entries of `keys` that still exist.
 
-        New entries may have come between them, and have pushed some to later pages.
+        New entries may have pushed some of them to later pages.
         """
         found: list[pb.EntryInfo] = []
         missing, position = set(keys), page.position
@@ -243,56 +241,56 @@ class Copier:
             position = listed.next_page_token
             if not (missing and position) or listed.unreachable:
                 break
-            # Otherwise a key that was deleted would be looked for to the end.
+            # Drop deleted keys, or the search for them would scan the whole cluster.
             results = await _read(self._source, pb.BatchGetRequest(keys=list(missing)))
             missing = {
                 key for key, result in results.items() if result.HasField("error") or result.response.version
             }
         return found
 
-    async def _places(self, keys: Sequence[str]) -> dict[str, _Place | CacheServiceError]:
-        """Returns what the target has for the keys. Takes the leases of missing and stale values."""
+    async def _read_target(self, keys: Sequence[str]) -> dict[str, _TargetState | CacheServiceError]:
+        """Returns each key's state in the target, and takes the leases of missing and stale entries."""
         request = pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions(spares_origin=True))
         results = await _read(self._target, request)
         now = time.monotonic()
-        places: dict[str, _Place | CacheServiceError] = {}
+        states: dict[str, _TargetState | CacheServiceError] = {}
         for key, result in results.items():
             found = result.response
             error = from_status(result.error) if result.HasField("error") else None
             if isinstance(error, WrongKind):
                 version = int(error.metadata.get("version", 0))
                 age = int(error.metadata.get("age_ms", 0)) / 1_000
-                places[key] = _Place(b"", False, version, now - age)
+                states[key] = _TargetState(b"", False, version, now - age)
             elif error is not None:
-                places[key] = error
+                states[key] = error
             else:
                 is_free = not found.version and (bool(found.lease_token) or found.HasField("load_failure"))
-                places[key] = _Place(found.lease_token, is_free, found.version, now - found.age_seconds)
-        return places
+                states[key] = _TargetState(found.lease_token, is_free, found.version, now - found.age_seconds)
+        return states
 
     async def _write(self, writes: Sequence[tuple[_CopiedEntry, int, pb.SetRequest]]) -> None:
         if not writes:
             return
         batch = pb.BatchSetRequest(requests=[request for _, _, request in writes])
         try:
-            answer = await answered(
+            response = await call_with_retries(
                 lambda: self._target.nodes.call(
                     lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), repeatable=True
                 )
             )
         except ResourceExhausted as error:
-            # The message is larger than the nodes take.
+            # The request exceeds the target's max_message_bytes.
             if len(writes) == 1:
-                _refused(writes[0][0], writes[0][1], error)
+                _record_error(writes[0][0], writes[0][1], error)
             else:
                 middle = len(writes) // 2
                 await self._write(writes[:middle])
                 await self._write(writes[middle:])
             return
-        for (copy, version, _), result in zip(writes, answer.results, strict=True):
+        for (copy, version, _), result in zip(writes, response.results, strict=True):
             written = result.response
             if result.HasField("error"):
-                _refused(copy, version, from_status(result.error))
+                _record_error(copy, version, from_status(result.error))
             elif written.outcome == pb.SET_OUTCOME_STORED:
                 copy.outcome, copy.source_version, copy.target_version = _COPIED, version, written.version
             elif written.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
@@ -305,7 +303,7 @@ class Copier:
             prefix=self._prefix, page_size=size, page_token=position, include_values=with_values
         )
         try:
-            page = await answered(lambda: self._source.scan_page(request))
+            page = await call_with_retries(lambda: self._source.scan_page(request))
         except (InvalidArgument, NotReady) as error:
             if position:
                 raise _PositionLost from error
@@ -321,12 +319,12 @@ class Copier:
                 self.tally.kept += 1
             else:
                 self.tally.leave_out(copy.outcome, key)
-        self.position = {_TOKEN: page.following}
-        self.is_complete = not page.following
+        self.position = {_TOKEN: page.next_token}
+        self.is_complete = not page.next_token
 
 
-async def answered(call: Callable[[], Awaitable[Response]]) -> Response:
-    """Repeats a call until a node answers, for at most GIVE_UP_SECONDS."""
+async def call_with_retries(call: Callable[[], Awaitable[Response]]) -> Response:
+    """Retries an idempotent call after transient errors, with backoff, for up to GIVE_UP_SECONDS."""
     pauses = Backoff(0.1, 2.0)
     give_up_at = time.monotonic() + GIVE_UP_SECONDS
     while True:
@@ -339,21 +337,26 @@ async def answered(call: Callable[[], Awaitable[Response]]) -> Response:
 
 
 async def _read(cluster: Client, request: pb.BatchGetRequest) -> dict[str, pb.GetResult]:
-    answer = await answered(
+    response = await call_with_retries(
         lambda: cluster.nodes.call(
             lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), repeatable=True
         )
     )
-    return dict(zip(request.keys, answer.results, strict=True))
+    return dict(zip(request.keys, response.results, strict=True))
 
 
-def _refused(copy: _CopiedEntry, version: int, error: CacheServiceError) -> None:
+def _record_error(copy: _CopiedEntry, version: int, error: CacheServiceError) -> None:
     copy.outcome = reason_of(error)
     copy.source_version = 0 if isinstance(error, _TRANSIENT) else version
 
 
-def _request(entry: pb.EntryInfo, place: _Place, copy: _CopiedEntry, read_at: float) -> pb.SetRequest | None:
-    """Returns the write of an entry that was read at `read_at` or later; None if the target keeps its own."""
+def _request(
+    entry: pb.EntryInfo, state: _TargetState, copy: _CopiedEntry, read_at: float
+) -> pb.SetRequest | None:
+    """Builds the conditional write that copies an entry; None if the target's entry is newer.
+
+    `read_at` is the monotonic time just before the entry was read from the source.
+    """
     request = pb.SetRequest(
         key=entry.key,
         value=entry.value,
@@ -366,15 +369,15 @@ def _request(entry: pb.EntryInfo, place: _Place, copy: _CopiedEntry, read_at: fl
         collection=bool(entry.collection),
     )
     if entry.expired_seconds:
-        request.ttl_seconds = _SHORTEST_TTL
+        request.ttl_seconds = _MIN_TTL_SECONDS
         request.stale_seconds = max(0, entry.stale_seconds - entry.expired_seconds)
         request.stale_if_error_seconds = max(0, entry.stale_if_error_seconds - entry.expired_seconds)
-    if place.version:
-        if place.version != copy.target_version and read_at - entry.age_seconds <= place.written_by:
+    if state.version:
+        if state.version != copy.target_version and read_at - entry.age_seconds <= state.written_by:
             return None
-        request.if_version = place.version
-    elif place.token:
-        request.lease_token = place.token
+        request.if_version = state.version
+    elif state.token:
+        request.lease_token = state.token
     else:
         request.if_absent = True
     return request

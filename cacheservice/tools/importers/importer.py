@@ -1,4 +1,4 @@
-"""Brings the entries of a source into a cluster, a few batches at a time."""
+"""Runs an import: reads batches from a source in a thread, writes them, and saves checkpoints."""
 
 from __future__ import annotations
 
@@ -32,28 +32,31 @@ from cacheservice.tools.importers.writer import EntryWriter, Postponed
 MAX_IN_FLIGHT: Final = 3
 """Maximum number of batches that are read and written at the same time."""
 GIVE_UP_SECONDS: Final = 60.0
-"""How long the nodes may give no answer, or another caller may take to load a value."""
+"""How long a batch is retried while nodes are unavailable or another caller holds a key's lease."""
 NOT_UTF8: Final = "key is not UTF-8"
 BEING_LOADED: Final = "a service was loading the value"
 
 _BATCHES_A_SECOND: Final = 10
-"""How often there is a batch at least, with a rate."""
+"""Number of batches per second into which a rate limit is divided."""
 
-LAST_SECONDS: Final = 3.0
-"""How long a source may take for an answer once nobody wants to go on."""
+STOP_GRACE_SECONDS: Final = 3.0
+"""How long a stopped import still waits for a blocked call to the source."""
 CLOSE_SECONDS: Final = 0.2
-_LOOK_SECONDS: Final = 0.05
+_POLL_SECONDS: Final = 0.05
 
 T = TypeVar("T")
 
 
 def batch_keys(rate: float | None) -> int:
-    """Returns the maximum number of keys in a batch, for this number of entries a second."""
+    """Returns the maximum number of keys in a batch, for this number of entries per second."""
     return MAX_BATCH_KEYS if rate is None else min(MAX_BATCH_KEYS, max(1, int(rate) // _BATCHES_A_SECOND))
 
 
 class Importer:
-    """One import. `position` and `tally` always belong together: what they cover is done."""
+    """Imports the entries of a source into a cluster, with a few batches in flight.
+
+    `position` and `tally` cover only completed batches, so they can be saved together as a checkpoint.
+    """
 
     def __init__(
         self,
@@ -65,41 +68,38 @@ class Importer:
         tally: KeyTally | None = None,
         rate: float | None = None,
     ) -> None:
-        """`start` and `tally` are those of an earlier import that did not finish.
-
-        `rate` limits the number of entries a second.
-        """
+        """`start` and `tally` resume an interrupted import. `rate` limits the entries per second."""
         self.position = start
         self.tally = tally or KeyTally()
         self.is_stopped = False
         self.thread = SourceThread("source")
-        """The only one that uses the source."""
+        """The thread that makes all calls to the source."""
         self._source = source
         self._writer = writer
         self._rules = rules
-        self._seconds_each = 1 / rate if rate else 0.0
+        self._seconds_per_entry = 1 / rate if rate else 0.0
         self._next_at = 0.0
         self._on_progress: Callable[[], None] = lambda: None
         self._in_flight: deque[tuple[KeyBatch, asyncio.Task[None]]] = deque()
 
     def stop(self) -> None:
-        """Lets `run` return when the batches in flight are done, or soon if the source does not answer."""
+        """Makes `run` return after the batches in flight, or after a grace period if the source hangs."""
         self.is_stopped = True
         self.thread.stop()
 
     async def run(self, on_progress: Callable[[], None] = lambda: None) -> None:
-        """Returns when everything has been imported, or after `stop`. Calls `on_progress` after each batch.
+        """Imports until the source ends or `stop` is called. Calls `on_progress` after each batch.
 
-        Raises SourceFailed, or the error of the cluster if that does not answer for GIVE_UP_SECONDS.
+        Raises SourceFailed, or CacheServiceError if the cluster is unavailable for GIVE_UP_SECONDS.
         """
         self._on_progress = on_progress
         try:
             try:
-                await self._begin_all()
+                await self._start_batches()
             except SourceFailed:
-                await self._finish(0)
+                await self._drain(0)
                 raise
-            await self._finish(0)
+            await self._drain(0)
         except ImportStopped:
             """`position` is before the batch that was given up."""
         finally:
@@ -109,17 +109,17 @@ class Importer:
             await self.close()
 
     async def close(self) -> None:
-        """Closes the source. `run` does that by itself."""
+        """Closes the source and ends its thread. Needed only if `run` is not called."""
         await self.thread.close(self._source.close)
 
-    async def _begin_all(self) -> None:
+    async def _start_batches(self) -> None:
         batches = self._source.batches(self.position)
         while not self.is_stopped and (batch := await self.thread.run(lambda: next(batches, None))):
-            await self._wait_for_turn(len(batch.keys))
-            self._in_flight.append((batch, asyncio.create_task(self.bring(batch))))
-            await self._finish(MAX_IN_FLIGHT - 1)
+            await self._throttle(len(batch.keys))
+            self._in_flight.append((batch, asyncio.create_task(self.import_batch(batch))))
+            await self._drain(MAX_IN_FLIGHT - 1)
 
-    async def _finish(self, left: int) -> None:
+    async def _drain(self, left: int) -> None:
         """Waits until at most `left` batches are in flight."""
         while len(self._in_flight) > left:
             batch, task = self._in_flight[0]
@@ -129,18 +129,18 @@ class Importer:
             self.position = batch.position
             self._on_progress()
 
-    async def _wait_for_turn(self, entries: int) -> None:
+    async def _throttle(self, entries: int) -> None:
         now = asyncio.get_running_loop().time()
         self._next_at = max(self._next_at, now)
         await asyncio.sleep(self._next_at - now)
-        self._next_at += entries * self._seconds_each
+        self._next_at += entries * self._seconds_per_entry
 
-    async def bring(self, batch: KeyBatch) -> None:
-        """Imports the entries of a single batch, and counts them in its tally.
+    async def import_batch(self, batch: KeyBatch) -> None:
+        """Imports one batch with retries, and counts the outcomes in its tally.
 
-        Raises what `run` does, and ImportStopped.
+        Raises SourceFailed, CacheServiceError, or ImportStopped after `stop`.
         """
-        sources = self._named(batch)
+        sources = self._map_keys(batch)
 
         async def read(keys: list[str]) -> Mapping[str, SourceValue]:
             values = await self.thread.run(lambda: batch.read([sources[key] for key in keys]))
@@ -162,8 +162,8 @@ class Importer:
                 return
             await asyncio.sleep(backoff.next())
 
-    def _named(self, batch: KeyBatch) -> dict[str, bytes]:
-        """Returns the source's keys by their names in the cluster. Counts those that cannot have one."""
+    def _map_keys(self, batch: KeyBatch) -> dict[str, bytes]:
+        """Maps each renamed key to its source key. Invalid keys are counted as left out."""
         names: dict[str, bytes] = {}
         for key in batch.keys:
             try:
@@ -180,7 +180,7 @@ class Importer:
 
 
 def _give_up(postponed: Postponed, tally: KeyTally) -> None:
-    """Raises the cluster's error, if there is one. Otherwise the keys are left to those who load them."""
+    """Raises the first error among the postponed keys. Keys leased by others are counted as left out."""
     for key, error in postponed.items():
         if isinstance(error, CacheServiceError):
             raise error
@@ -188,33 +188,36 @@ def _give_up(postponed: Postponed, tally: KeyTally) -> None:
 
 
 class ImportStopped(Exception):
-    """The import was stopped before the nodes had taken everything, or the source had answered."""
+    """The import was stopped while a batch was unfinished, or a call to the source was blocked."""
 
 
 class SourceThread:
-    """Does one thing after the other.
+    """Runs blocking calls to an import source in one daemon thread, in order.
 
-    Unlike the thread of an executor, it does not keep the process from ending while a server does not answer.
+    Unlike an executor's thread, it does not delay the exit of the process when a server hangs.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._is_started = False
-        self._works: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._begun = 0.0
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._job_started_at = 0.0
         """When the latest work began, by time.monotonic."""
         self._stopped_at: float | None = None
 
     def stop(self) -> None:
-        """From now on, `run` does not wait for a source that does not answer."""
+        """Limits how long `run` waits for a blocked call to STOP_GRACE_SECONDS."""
         if self._stopped_at is None:
             self._stopped_at = time.monotonic()
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Returns its result. After `stop`, raises ImportStopped if that takes more than LAST_SECONDS."""
-        working = self._begin(work)
+        """Runs `work` in the thread and returns its result.
+
+        After `stop`, raises ImportStopped if a call blocks for more than STOP_GRACE_SECONDS.
+        """
+        working = self._submit(work)
         try:
-            while not (await asyncio.wait((working,), timeout=_LOOK_SECONDS))[0]:
+            while not (await asyncio.wait((working,), timeout=_POLL_SECONDS))[0]:
                 if self._is_stuck:
                     raise ImportStopped
             return working.result()
@@ -222,51 +225,51 @@ class SourceThread:
             working.cancel()
 
     async def close(self, last: Callable[[], object]) -> None:
-        """Does the last thing, and ends the thread, as soon as the source lets it."""
-        closing = self._begin(last)
-        self._works.put(None)
+        """Queues `last` as the thread's final job, and waits for it for at most CLOSE_SECONDS."""
+        closing = self._submit(last)
+        self._jobs.put(None)
         await asyncio.wait((closing,), timeout=CLOSE_SECONDS)
         closing.cancel()
 
     @property
     def _is_stuck(self) -> bool:
         since = self._stopped_at
-        return since is not None and time.monotonic() - max(since, self._begun) > LAST_SECONDS
+        return since is not None and time.monotonic() - max(since, self._job_started_at) > STOP_GRACE_SECONDS
 
-    def _begin(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def _submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
         done: Future[T] = Future()
 
         def do() -> None:
             if done.set_running_or_notify_cancel():
-                self._begun = time.monotonic()
+                self._job_started_at = time.monotonic()
                 try:
                     done.set_result(work())
                 except Exception as error:
                     done.set_exception(error)
 
-        self._works.put(do)
+        self._jobs.put(do)
         if not self._is_started:
             self._is_started = True
             Thread(target=self._run, name=self._name, daemon=True).start()
         return asyncio.wrap_future(done)
 
     def _run(self) -> None:
-        while work := self._works.get():
+        while work := self._jobs.get():
             work()
 
 
 class ResumeFile:
-    """The file at `path`, which exists from the first `write` until that is finished."""
+    """The JSON checkpoint file of --resume, with the position and counts of an import or copy."""
 
     def __init__(self, path: Path, options: Sequence[object]) -> None:
-        """`options` tell one run from another: with others, the file must not be used."""
+        """`options` identify the run: a checkpoint that was saved with other options is rejected."""
         self._path = path
         self._options = list(options)
 
     def read(self) -> tuple[Position, KeyTally] | None:
-        """Returns None if there is no file, or if its run did not get far enough to have a position.
+        """Returns the saved position and counts; None if the file or its position is missing.
 
-        Raises ValueError if it is the file of something else.
+        Raises ValueError if the file is not a checkpoint, or belongs to a run with other options.
         """
         try:
             found = json.loads(self._path.read_bytes())
@@ -278,12 +281,12 @@ class ResumeFile:
         if position is None:
             return None
         if options != self._options:
-            # They are not quoted: earlier versions have left passwords in them.
+            # Do not quote the options: earlier versions stored passwords in them.
             raise ValueError(f"{self._path} belongs to a run with other options: name another file")
         return position, tally
 
     def write(self, position: Position | None, tally: KeyTally) -> None:
-        """Replaces the file, so that whoever is killed meanwhile leaves the previous one."""
+        """Replaces the checkpoint atomically, so that a killed process leaves the previous one."""
         found = {"options": self._options, "position": position, "tally": tally.as_json()}
         new = self._path.with_name(f"{self._path.name}.new")
         new.write_text(json.dumps(found))

@@ -1,4 +1,4 @@
-"""Which keys are imported, and what they are called in the cluster."""
+"""Selects and renames keys during an import (--match and --map)."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from typing import NamedTuple, Self
 
 
 class KeyPattern(NamedTuple):
-    """Text in which a single `*`, if there is one, stands for any bytes. Everything else means itself."""
+    """A key pattern with at most one wildcard `*`. All other characters are literal."""
 
     before: bytes
     after: bytes | None
-    """None if there is no `*`."""
+    """The bytes after the wildcard; None if the pattern has none."""
 
     @classmethod
     def of(cls, text: str) -> Self:
-        """Raises ValueError if there is more than one `*`."""
+        """Parses a pattern. Raises ValueError if it has more than one `*`."""
         if text.count("*") > 1:
             raise ValueError(f"{text!r} has more than one *")
         before, star, after = text.encode(errors="surrogateescape").partition(b"*")
         return cls(before, after if star else None)
 
-    def found_in(self, key: bytes) -> bytes | None:
-        """Returns what the `*` stands for in the key; None if the key does not match."""
+    def match(self, key: bytes) -> bytes | None:
+        """Returns the part of the key that the wildcard matches; None if the key does not match."""
         if self.after is None:
             return b"" if key == self.before else None
         is_long_enough = len(key) >= len(self.before) + len(self.after)
@@ -30,30 +30,30 @@ class KeyPattern(NamedTuple):
             return key[len(self.before) : len(key) - len(self.after)]
         return None
 
-    def filled(self, found: bytes) -> bytes:
+    def substitute(self, found: bytes) -> bytes:
         return self.before if self.after is None else self.before + found + self.after
 
 
 class KeyRules:
-    """The rules of one import."""
+    """Decides which source keys are imported, and under which names."""
 
     def __init__(self, match: Sequence[str] = (), rename: Sequence[str] = ()) -> None:
-        """`match` are patterns, of which a key has to match one; without any, all keys are imported.
+        """Parses the rules. Raises ValueError if one is malformed.
 
-        `rename` are rules OLD=NEW, of which the first that matches a key counts. Raises ValueError for
-        anything else.
+        A key must match one of the `match` patterns, if there are any. `rename` has rules of the form
+        OLD=NEW; the first match applies.
         """
         self._match = [KeyPattern.of(text) for text in match]
         self._rename = [_rule(text) for text in rename]
 
     def selects(self, key: bytes) -> bool:
-        return not self._match or any(pattern.found_in(key) is not None for pattern in self._match)
+        return not self._match or any(pattern.match(key) is not None for pattern in self._match)
 
     def renamed(self, key: bytes) -> bytes:
         for old, new in self._rename:
-            found = old.found_in(key)
+            found = old.match(key)
             if found is not None:
-                return new.filled(found)
+                return new.substitute(found)
         return key
 
 

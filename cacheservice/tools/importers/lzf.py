@@ -1,4 +1,4 @@
-"""Decompression of LZF, Marc Lehmann's format for data that has to be compressed in no time.
+"""Decompression of LZF, Marc Lehmann's fast compression format, which RDB files use.
 
 Compressed data is a sequence of pieces, each with a control byte:
 
@@ -30,7 +30,7 @@ def decompress(data: bytes, size: int) -> bytes:
             at += 1
             start = len(result) - back
             if start < 0:
-                raise ValueError("a compressed string refers to what is before its start")
+                raise ValueError("a compressed string refers to data before its start")
             if back >= length:
                 result += result[start : start + length]
             else:
@@ -39,5 +39,5 @@ def decompress(data: bytes, size: int) -> bytes:
     except IndexError:
         raise ValueError("a compressed string ends too early") from None
     if len(result) != size or at != len(data):
-        raise ValueError("a compressed string has not the size that it should have")
+        raise ValueError("a compressed string has the wrong size")
     return bytes(result)

@@ -19,47 +19,47 @@ from cacheservice.tools.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
     TOO_LARGE,
     KeyBatch,
+    KeyFilter,
     Position,
-    Selects,
     SourceFailed,
     SourceValue,
-    batches_of,
+    split_batches,
 )
 from cacheservice.tools.importers.tally import KeyTally
 
 CLIENT_FLAGS: Final = "client flags"
-"""A number beside each value, in which many clients remember how they have encoded it."""
+"""Report label for memcached's per-item flags, which often name a value's encoding and are not imported."""
 SERVERS_DISAGREE: Final = "servers have different values"
 
-ANSWER_SECONDS: Final = 30.0
-"""Time that the server has for each answer, and to finish another listing."""
+RESPONSE_TIMEOUT_SECONDS: Final = 30.0
+"""Timeout of each response, and of the wait for another client's key listing."""
 _BUSY_PAUSE: Final = 0.2
-_ASKED_AT_A_TIME: Final = 50
-"""Number of keys that are asked for before their answers are read.
+_PIPELINE_DEPTH: Final = 50
+"""Number of requests that are sent before their responses are read.
 
-The server reads no further while nobody takes its answers, so the questions have to fit into the buffers of
-the connection.
+The requests must fit into the socket buffers, because the server stops reading while its output is blocked.
 """
 _REFUSALS: Final = {
     "unauthenticated": "it asks for a password, which the import cannot give to memcached",
     "not allowed": "it does not list its keys, as it was started with -X",
     "crawler disabled": "it does not list its keys, as it was started with -o no_lru_crawler",
 }
-"""What errors mean, by words in them."""
+"""Explanations of memcached's errors, by a phrase in the error."""
 
 
 class MemcachedSource:
-    """The entries of several servers, one after the other.
+    """Import source that reads several memcached servers in sequence.
 
-    All servers first list their keys, because a key may be on several: clients do not always choose the same
-    server for it. Such a key comes once, and only if these servers agree. Nothing tells which value is the
-    later one: each server counts its CAS values by itself, and the time of the last access includes reads.
+    All keys are listed first, because a key may be on several servers. Such a key is imported only if its
+    values are equal: neither CAS values nor access times show which one is newer.
 
-    A position names the servers that are done. The next one is read from the beginning.
+    A position lists the finished servers. A partly read server is read again from the start.
     """
 
-    def __init__(self, servers: Sequence[tuple[str, int]], selects: Selects, clock: Clock, page: int) -> None:
-        """`servers` are hosts and ports. `page` is the number of keys that are looked at in one go."""
+    def __init__(
+        self, servers: Sequence[tuple[str, int]], selects: KeyFilter, clock: Clock, page: int
+    ) -> None:
+        """`servers` are (host, port) pairs. `page` is the maximum number of keys per batch."""
         self.other_databases: dict[int, int] = {}
         self.gaps: list[str] = []
         self.warnings: list[str] = []
@@ -68,7 +68,7 @@ class MemcachedSource:
         self._clock = clock
         self._page = page
         self._connections: list[MemcachedConnection] = []
-        """In the order of the servers."""
+        """One connection per server, in the same order."""
         self._done = 0.0
         """Number of servers that are done, with the share of the current one."""
 
@@ -82,7 +82,7 @@ class MemcachedSource:
                         number, self._connections[number].list_keys(), is_done=list(server) in finished
                     )
                 listed.merge()
-                yield from self._in_turns(listed, finished)
+                yield from self._batches_by_server(listed, finished)
         except sqlite3.Error as error:
             raise SourceFailed(f"the keys cannot be kept in a temporary file: {error}") from error
 
@@ -93,7 +93,7 @@ class MemcachedSource:
         for connection in self._connections:
             connection.close()
 
-    def _in_turns(self, listed: ListedKeys, finished: list[list[object]]) -> Iterator[KeyBatch]:
+    def _batches_by_server(self, listed: ListedKeys, finished: list[list[object]]) -> Iterator[KeyBatch]:
         for number, server in enumerate(self._servers):
             before = {"servers": finished}
             if list(server) not in finished:
@@ -102,11 +102,13 @@ class MemcachedSource:
             while page := list(islice(keys, self._page)):
                 seen += len(page)
                 self._done = number + seen / total
-                yield from self._page_of(page, before, {"servers": finished} if seen == total else before)
+                yield from self._page_batches(
+                    page, before, {"servers": finished} if seen == total else before
+                )
             self._done = number + 1
 
-    def _page_of(self, page: list[ListedKey], before: Position, after: Position) -> Iterator[KeyBatch]:
-        """Yields the keys, which were found between these positions."""
+    def _page_batches(self, page: list[ListedKey], before: Position, after: Position) -> Iterator[KeyBatch]:
+        """Filters one page of keys and splits it into batches. `before` and `after` are its checkpoints."""
         tally = KeyTally()
         wanted: list[tuple[bytes, int]] = []
         for key, size, servers in page:
@@ -117,10 +119,10 @@ class MemcachedSource:
             else:
                 wanted.append((key, size * len(servers)))
         read = partial(self._read, {each.key: each.servers for each in page})
-        return batches_of(wanted, read, tally, before, after)
+        return split_batches(wanted, read, tally, before, after)
 
     def _read(self, servers: Mapping[bytes, Sequence[int]], keys: list[bytes]) -> dict[bytes, SourceValue]:
-        # From before the question on, so that no entry lives longer than in memcached.
+        # Read the clock before the request, so that no entry lives longer than in memcached.
         now = self._clock.now_ms()
         items: dict[bytes, list[MemcachedItem]] = {key: [] for key in keys}
         for number in {number for key in keys for number in servers[key]}:
@@ -128,22 +130,19 @@ class MemcachedSource:
             for key, item in zip(asked, self._connections[number].get_many(asked), strict=True):
                 if item is not None:
                     items[key].append(item)
-        # What was removed or invalidated on one server is out of date on the others, too.
-        return {key: _agreed(found, now) for key, found in items.items() if len(found) == len(servers[key])}
+        # A key that was deleted or invalidated on one server is stale on the others.
+        return {
+            key: _merge_items(found, now) for key, found in items.items() if len(found) == len(servers[key])
+        }
 
 
-def _agreed(items: Sequence[MemcachedItem], now: int) -> SourceValue:
-    """Returns the value of a key for which servers have these items. It expires with the first of them."""
+def _merge_items(items: Sequence[MemcachedItem], now: int) -> SourceValue:
+    """Merges one key's items from several servers. The earliest expiry wins; unequal values are skipped."""
     value, _, flags = items[0]
     if any((item.value, item.client_flags) != (value, flags) for item in items[1:]):
-        return SourceValue(b"", 0, unfit=SERVERS_DISAGREE)
+        return SourceValue(b"", 0, skip_reason=SERVERS_DISAGREE)
     expires_ms = min((now + item.ttl_seconds * 1_000 for item in items if item.ttl_seconds >= 0), default=0)
     return SourceValue(value, expires_ms, CLIENT_FLAGS if flags else "")
-
-
-# A connection to memcached, with the few commands that an import needs.
-#
-# See memcached's doc/protocol.txt: the listing of keys by the LRU crawler, and meta commands.
 
 
 class MemcachedItem(NamedTuple):
@@ -155,7 +154,10 @@ class MemcachedItem(NamedTuple):
 
 
 class MemcachedConnection:
-    """All methods, and opening it, raise SourceFailed."""
+    """A blocking connection that lists and reads memcached's items. All methods raise SourceFailed.
+
+    It uses `lru_crawler metadump` and the meta commands of memcached's doc/protocol.txt.
+    """
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._name = f"{address[0]}:{address[1]}"
@@ -175,39 +177,39 @@ class MemcachedConnection:
                 break
         with self._errors():
             while line.startswith(b"key="):
-                yield self._listed(line)
+                yield self._parse_metadump_line(line)
                 line = self._line()
         if not line.startswith((b"END", b"NOTSTARTED")):
             raise self._unexpected(line)
 
     def get_many(self, keys: list[bytes]) -> list[MemcachedItem | None]:
-        """Reads the items; None where there is none, or where it is invalidated or still being loaded.
+        """Reads the keys' items; None for an item that is missing, invalidated or still being loaded.
 
-        The first to read an invalidated item has the duty to load it anew, and others wait for that. This
-        gives the duty back, so that the next reader gets it.
+        memcached gives the first reader of an invalidated item the right to recache it (flag W). This method
+        invalidates such an item again, so that the next reader gets that right.
         """
         with self._errors():
             try:
                 return self._get_all(keys)
             except ConnectionError:
-                # The server, or something on the way, may end a connection while other servers are read.
+                # The server or a proxy may close an idle connection while other servers are read.
                 self.close()
                 self._connect()
                 return self._get_all(keys)
 
     def close(self) -> None:
-        self._answers.close()
+        self._responses.close()
         self._socket.close()
 
     def _connect(self) -> None:
-        self._socket = socket.create_connection(self._address, ANSWER_SECONDS)
-        self._answers = self._socket.makefile("rb", 1024 * 1024)
+        self._socket = socket.create_connection(self._address, RESPONSE_TIMEOUT_SECONDS)
+        self._responses = self._socket.makefile("rb", 1024 * 1024)
 
     def _get_all(self, keys: list[bytes]) -> list[MemcachedItem | None]:
-        return [item for some in parts(keys, _ASKED_AT_A_TIME) for item in self._get_some(some)]
+        return [item for some in parts(keys, _PIPELINE_DEPTH) for item in self._get_pipelined(some)]
 
-    def _get_some(self, keys: Sequence[bytes]) -> list[MemcachedItem | None]:
-        self._send(b"mg %s v t f c u\r\n" % _named(key) for key in keys)
+    def _get_pipelined(self, keys: Sequence[bytes]) -> list[MemcachedItem | None]:
+        self._send(b"mg %s v t f c u\r\n" % _encode_key(key) for key in keys)
         items: list[MemcachedItem | None] = []
         won: list[bytes] = []
         for key in keys:
@@ -217,11 +219,11 @@ class MemcachedConnection:
                 continue
             if code != b"VA":
                 raise self._unexpected(b" ".join([code, *fields]))
-            value = self._exactly(int(fields[0]))
+            value = self._read_value(int(fields[0]))
             ttl, flags, cas = (int(field[1:]) for field in fields[1:4])
             states = fields[4:]
             if b"W" in states:
-                won.append(b"md %s I C%d\r\n" % (_named(key), cas))
+                won.append(b"md %s I C%d\r\n" % (_encode_key(key), cas))
             is_invalid = b"X" in states
             is_placeholder = b"Z" in states and not value
             items.append(None if is_invalid or is_placeholder else MemcachedItem(value, ttl, flags))
@@ -231,11 +233,11 @@ class MemcachedConnection:
         return items
 
     def _begin_listing(self, kind: bytes) -> bytes:
-        """Returns the first line of the listing, or of the refusal.
+        """Starts a metadump, and returns the first line of its output or error.
 
         Waits while the server is busy with another listing, or enlarges its hash table.
         """
-        until = time.monotonic() + ANSWER_SECONDS
+        until = time.monotonic() + RESPONSE_TIMEOUT_SECONDS
         while True:
             with self._errors():
                 self._send([b"lru_crawler metadump %s\r\n" % kind])
@@ -246,8 +248,8 @@ class MemcachedConnection:
                 return line
             time.sleep(_BUSY_PAUSE)
 
-    def _listed(self, line: bytes) -> tuple[bytes, int]:
-        """Reads a line such as `key=a exp=-1 size=73 flags=0`. Its fields differ between versions."""
+    def _parse_metadump_line(self, line: bytes) -> tuple[bytes, int]:
+        """Returns key and size from a line such as `key=a exp=-1 size=73 flags=0`."""
         try:
             fields = dict(field.split(b"=", 1) for field in line.split())
             return unquote_to_bytes(fields[b"key"]), int(fields[b"size"])
@@ -258,22 +260,22 @@ class MemcachedConnection:
         self._socket.sendall(b"".join(commands))
 
     def _line(self) -> bytes:
-        line: bytes = self._answers.readline()
+        line: bytes = self._responses.readline()
         if not line.endswith(b"\n"):
             raise ConnectionError("the server has closed the connection")
         return line
 
-    def _exactly(self, size: int) -> bytes:
+    def _read_value(self, size: int) -> bytes:
         """Reads a value and the line break after it."""
-        data: bytes = self._answers.read(size + 2)
+        data: bytes = self._responses.read(size + 2)
         if len(data) != size + 2:
             raise ConnectionError("the server has closed the connection")
         return data[:size]
 
     def _unexpected(self, line: bytes) -> SourceFailed:
-        answer = line[:100].decode(errors="replace").strip()
-        meaning = next((f": {text}" for words, text in _REFUSALS.items() if words in answer), "")
-        return SourceFailed(f"{self._name} answers {answer!r}{meaning}")
+        response = line[:100].decode(errors="replace").strip()
+        meaning = next((f": {text}" for words, text in _REFUSALS.items() if words in response), "")
+        return SourceFailed(f"{self._name} responded with {response!r}{meaning}")
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -283,8 +285,8 @@ class MemcachedConnection:
             raise SourceFailed(f"{self._name}: {error}") from error
 
 
-def _named(key: bytes) -> bytes:
-    """Returns the key as commands name it: in base64, with a flag, if it would end the command."""
+def _encode_key(key: bytes) -> bytes:
+    """Encodes a key for a meta command: in base64 with flag `b` if it has spaces or control characters."""
     if any(byte <= 0x20 or byte == 0x7F for byte in key):
         return b64encode(key) + b" b"
     return key
@@ -293,30 +295,30 @@ def _named(key: bytes) -> bytes:
 class ListedKey(NamedTuple):
     key: bytes
     size: int
-    """Size of its largest entry in bytes."""
+    """Size in bytes of the key's largest item on any server."""
     servers: tuple[int, ...]
-    """The numbers of those that have it."""
+    """Indexes of the servers that have the key."""
 
 
 class ListedKeys:
-    """Keeps them in temporary files, so that memory does not depend on their number.
+    """Index of the keys on all memcached servers, kept in a temporary SQLite file to bound memory.
 
-    First `add` all servers, then `merge`, then ask. Methods raise sqlite3.Error, as when the disk is full.
+    Call `add` for each server, then `merge`, then `count` and `of`. Methods raise sqlite3.Error.
     """
 
     def __init__(self) -> None:
-        # Without a name, it is a file that is removed with the connection. Any thread may close it.
+        # An empty name creates a temporary file. Any thread may close the connection.
         self._database = sqlite3.connect("", check_same_thread=False)
         self._database.execute("CREATE TABLE listed (key BLOB, size INT, server INT, turn INT)")
 
     def add(self, server: int, keys: Iterable[tuple[bytes, int]], *, is_done: bool) -> None:
-        """Takes keys with their sizes. A server that `is_done` gets no turn."""
+        """Records a server's keys and sizes. `is_done` marks a server that an earlier run imported."""
         turn = None if is_done else server
         rows = ((key, size, server, turn) for key, size in keys)
         self._database.executemany("INSERT INTO listed VALUES (?, ?, ?, ?)", rows)
 
     def merge(self) -> None:
-        """Gives each key to the turn of the first server that has it."""
+        """Assigns each key to the first unfinished server that has it."""
         self._database.executescript("""
             CREATE TABLE merged AS
                 SELECT key, max(size) AS size, group_concat(DISTINCT server) AS servers, min(turn) AS turn

@@ -1,7 +1,7 @@
-"""Makes collections in the form that a Set with `collection` takes, so that each is stored by one write.
+"""Encodes imported collections in the nodes' storage format, so that one Set stores each of them.
 
-The nodes' own classes write that form. Each function returns b"" for a collection that is empty, and raises
-Unfit for one that no cluster takes: a part of it would pass for the whole.
+Each function returns b"" for an empty collection. It raises UnsupportedValue, and never truncates, if a
+collection exceeds the limits.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from cacheservice.node.collections.sorted_sets import PackedSortedSet
 
 TOO_MANY: Final = f"collection of more than {MAX_COLLECTION_ELEMENTS:,} elements"
 TOO_MANY_BYTES: Final = f"collection above {MAX_COLLECTION_BYTES // 2**20} MiB"
-"""That is the highest `max_collection_bytes`."""
+"""Reason for skipping a collection above the highest possible `max_collection_bytes`."""
 NAME_SIZE: Final = f"member or field must be 1 to {MAX_MEMBER_BYTES:,} bytes"
 NAME_NOT_UTF8: Final = "member or field is not UTF-8"
 
 Field = tuple[bytes, bytes, int]
-"""Name, value, and when it expires, in milliseconds since 1970; 0 for never."""
+"""A hash field: name, value, and expiry time in milliseconds since 1970 (0 for never)."""
 
 
-class Unfit(Exception):
-    """The value has no place in a cluster. The text is the reason by which it is counted."""
+class UnsupportedValue(Exception):
+    """The cluster cannot store this source value. The message is the reason shown in the import report."""
 
 
 def packed_list(elements: Sequence[bytes]) -> bytes:
@@ -45,13 +45,13 @@ def packed_set(members: Collection[bytes]) -> bytes:
 
 
 def packed_sorted_set(scores: Mapping[bytes, float]) -> bytes:
-    """No score is NaN."""
+    """Encodes a sorted set for storage. Scores must not be NaN."""
     _check_names(scores)
     return _value(PackedSortedSet().add(scores)[0])
 
 
 def packed_hash(fields: Iterable[Field], wall_ms: int) -> bytes:
-    """Leaves out the fields that have expired at `wall_ms`."""
+    """Encodes a hash for storage, without the fields that have expired at `wall_ms`."""
     latest = wall_ms + int(MAX_TTL_SECONDS * 1_000)
     alive = {
         name: (value, min(expires, latest) if expires else NEVER)
@@ -65,15 +65,15 @@ def packed_hash(fields: Iterable[Field], wall_ms: int) -> bytes:
 def _check_names(names: Iterable[bytes]) -> None:
     for name in names:
         if not 0 < len(name) <= MAX_MEMBER_BYTES:
-            raise Unfit(NAME_SIZE)
+            raise UnsupportedValue(NAME_SIZE)
         try:
             name.decode()
         except UnicodeDecodeError:
-            raise Unfit(NAME_NOT_UTF8) from None
+            raise UnsupportedValue(NAME_NOT_UTF8) from None
 
 
 def _value(edit: Edit | None) -> bytes:
     value = b"" if edit is None else edit.value()
     if len(value) > MAX_COLLECTION_BYTES:
-        raise Unfit(TOO_MANY_BYTES)
+        raise UnsupportedValue(TOO_MANY_BYTES)
     return value

@@ -20,7 +20,7 @@ from cacheservice.tools.importers.packing import (
     TOO_MANY,
     TOO_MANY_BYTES,
     Field,
-    Unfit,
+    UnsupportedValue,
     packed_hash,
     packed_list,
     packed_set,
@@ -28,75 +28,72 @@ from cacheservice.tools.importers.packing import (
 )
 from cacheservice.tools.importers.source import MAX_SOURCE_VALUE_BYTES, TOO_LARGE, SourceFailed, SourceValue
 
-# The building blocks of an RDB file, the snapshot format of Redis and Valkey: lengths and strings.
-#
-# Reads piece by piece, so that memory does not depend on the size of the file. Every size in it is checked
-# before anything is allocated.
+# Primitives: lengths and strings. Files are read in chunks, and every size is checked before allocation.
 
 
 _PIECE_BYTES: Final = 256 * 1024
 _INTEGER_BYTES: Final = (1, 2, 4)
-"""Sizes of integers that stand for a string, by the number that announces them."""
+"""Size of an integer-encoded string, by its encoding number."""
 _LZF: Final = 3
 _LARGEST: Final = 2**64
 
 
 class UnreadableRdb(SourceFailed):
-    """The file is damaged, incomplete, or has something that this version does not know."""
+    """The RDB data is corrupt or truncated, or uses an unknown encoding."""
 
 
 class RdbReader:
-    """Reads a file from its current position on. All methods raise UnreadableRdb."""
+    """Buffered reader of RDB lengths and strings. All methods raise UnreadableRdb for invalid data."""
 
     def __init__(self, file: BinaryIO, piece_bytes: int = _PIECE_BYTES) -> None:
-        """`piece_bytes` is how much is read ahead."""
+        """Starts at the file's current position. `piece_bytes` is the read-ahead size."""
         self._file = file
         self._piece_bytes = piece_bytes
-        self._piece = b""
+        self._chunk = b""
         self._at = 0
-        self._next_piece = file.tell()
-        """Position in the file after the piece."""
+        self._next_chunk = file.tell()
+        """File offset of the end of the buffered chunk."""
         self._end = file.seek(0, os.SEEK_END)
-        file.seek(self._next_piece)
+        file.seek(self._next_chunk)
 
     @property
     def position(self) -> int:
-        """Number of bytes before the next one."""
-        return self._next_piece - len(self._piece) + self._at
+        """File offset of the next byte to read."""
+        return self._next_chunk - len(self._chunk) + self._at
 
     def take(self, size: int) -> bytes:
         end = self._at + size
-        if end <= len(self._piece):
-            data = self._piece[self._at : end]
+        if end <= len(self._chunk):
+            data = self._chunk[self._at : end]
             self._at = end
             return data
         self._check_left(size)
-        start = self._piece[self._at :]
-        self._piece = self._read(max(self._piece_bytes, size - len(start)))
+        start = self._chunk[self._at :]
+        self._chunk = self._read(max(self._piece_bytes, size - len(start)))
         self._at = size - len(start)
-        if self._at > len(self._piece):
+        if self._at > len(self._chunk):
             raise self.error("the file has become shorter")
-        return start + self._piece[: self._at]
+        return start + self._chunk[: self._at]
 
     def skip(self, size: int) -> None:
-        if self._at + size <= len(self._piece):
+        if self._at + size <= len(self._chunk):
             self._at += size
             return
         self._check_left(size)
         self.go_to(self.position + size)
 
     def go_to(self, position: int) -> None:
-        self._next_piece = self._file.seek(position)
-        self._piece, self._at = b"", 0
+        self._next_chunk = self._file.seek(position)
+        self._chunk, self._at = b"", 0
 
     def byte(self) -> int:
-        if self._at == len(self._piece):
+        if self._at == len(self._chunk):
             return self.take(1)[0]
         self._at += 1
-        return self._piece[self._at - 1]
+        return self._chunk[self._at - 1]
 
     def length(self) -> int:
-        """Reads a length, which is also how most other numbers are written."""
+        """Reads an integer in RDB's variable-size length encoding."""
         first = self.byte()
         if first < 0x40:
             return first
@@ -106,16 +103,16 @@ class RdbReader:
             return int.from_bytes(self.take(4))
         if first == 0x81:
             return int.from_bytes(self.take(8))
-        raise self.error(f"there is no length that begins with {first:#x}")
+        raise self.error(f"invalid length encoding {first:#x}")
 
     def string(self) -> bytes:
-        """Reads a string of any size, as a key is."""
+        """Reads a string without a size limit, such as a key."""
         return self.string_up_to(_LARGEST) or b""
 
-    def string_up_to(self, most: int) -> bytes | None:
-        """Reads a string of at most `most` bytes. Skips a larger one, and returns None."""
+    def string_up_to(self, limit: int) -> bytes | None:
+        """Reads a string of at most `limit` bytes. Skips a larger one, and returns None."""
         encoding, size, whole = self._start_of_string()
-        if whole > most:
+        if whole > limit:
             self.skip(size)
             return None
         data = self.take(size)
@@ -136,7 +133,7 @@ class RdbReader:
         return UnreadableRdb(f"{problem}, at byte {self.position}")
 
     def _start_of_string(self) -> tuple[int | None, int, int]:
-        """Returns how the string is encoded (None: as it is), and its size in the file and in memory."""
+        """Reads a string's header. Returns its encoding (None for raw), stored size and decoded size."""
         first = self.byte()
         if first < 0xC0:
             self._at -= 1
@@ -147,11 +144,11 @@ class RdbReader:
             return encoding, _INTEGER_BYTES[encoding], _INTEGER_BYTES[encoding]
         if encoding == _LZF:
             return encoding, self.length(), self.length()
-        raise self.error(f"there is no string that begins with {first:#x}")
+        raise self.error(f"invalid string encoding {first:#x}")
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(size)
-        self._next_piece += len(data)
+        self._next_chunk += len(data)
         return data
 
     def _check_left(self, size: int) -> None:
@@ -159,9 +156,7 @@ class RdbReader:
             raise self.error("the file ends too early")
 
 
-# What the parts of an RDB file consist of, so that those without a counterpart here can be skipped.
-#
-# The types of Redis up to 8.8 and of Valkey up to 9.1 are known.
+# Layouts ("shapes") of values and records, for skipping them. They cover Redis 8.8 and Valkey 9.1.
 
 
 STRING: Final = "string"
@@ -169,15 +164,17 @@ LENGTH: Final = "length"
 DECIMAL: Final = "decimal"
 """A number as text, with its size in a byte before it. Sizes from 253 to 255 stand for NaN and infinities."""
 MODULE: Final = "module"
-"""Parts that say of themselves what they are, up to one that ends them."""
+"""Module data: a sequence of type-tagged fields that ends with the tag 0."""
 
 Shape = tuple[Any, ...]
-"""Parts in their order: one of the above, a number of bytes, `Many`, or a dict of Shapes, of which a length
-chooses one."""
+"""Layout of an RDB value, as a sequence of parts.
+
+A part is STRING, LENGTH, DECIMAL, MODULE, a number of bytes, `Many`, or a dict of Shapes by a leading tag.
+"""
 
 
 class Many:
-    """Parts that are repeated as often as a length says, and what is between that length and them."""
+    """A repeated part of an RDB layout: a count, then the parts `after`, then `each` that many times."""
 
     def __init__(self, *each: Any, after: Shape = ()) -> None:
         self.each: Shape = each
@@ -189,7 +186,7 @@ _LONGEST_DECIMAL: Final = 252
 
 
 def _stream(version: int) -> Shape:
-    """Redis has extended streams four times."""
+    """Returns the layout of a Redis stream in encoding version 1 to 5."""
     entry_id = (LENGTH, LENGTH)
     ids_and_count = (*entry_id, *entry_id, LENGTH) if version >= 2 else ()
     consumer = Many(STRING, 8, *((8,) if version >= 3 else ()), Many(16))
@@ -235,7 +232,7 @@ VALUES: Final[dict[int, tuple[str, Shape]]] = {
     27: ("stream", _stream(5)),
     28: ("array", (Many(LENGTH, _ARRAY_VALUE, after=({0: (), 1: (LENGTH,)},)),)),
 }
-"""Names and shapes of values, by the byte before the key."""
+"""Type name and layout of a value, by its RDB type byte."""
 VALKEY_VALUES: Final = {
     **{kind: value for kind, value in VALUES.items() if kind <= 21},
     22: ("hash", (Many(STRING, STRING, 8),)),
@@ -244,24 +241,24 @@ VALKEY_VALUES: Final = {
 RECORDS: Final[dict[int, Shape]] = {
     244: (LENGTH, LENGTH, LENGTH),  # a slot of a cluster
     245: (STRING,),  # a library of functions
-    247: (LENGTH, MODULE),  # what a module keeps beside the keys
-    248: (LENGTH,),  # when the next key was used last
-    249: (1,),  # how often
-    250: (STRING, STRING),  # about the server
+    247: (LENGTH, MODULE),  # auxiliary data of a module
+    248: (LENGTH,),  # LRU idle time of the next key
+    249: (1,),  # LFU frequency of the next key
+    250: (STRING, STRING),  # AUX metadata
     251: (LENGTH, LENGTH),  # the number of keys
 }
-"""Shapes of what is neither a key nor needed, by the first byte."""
+"""Layouts of metadata records, by opcode."""
 REDIS_RECORDS: Final = {**RECORDS, 243: (Many(4, MODULE),)}
 VALKEY_RECORDS: Final = {**RECORDS, 243: (STRING, Many(LENGTH, LENGTH))}
 
 
 def dialect(*, is_valkey: bool) -> tuple[dict[int, tuple[str, Shape]], dict[int, Shape]]:
-    """Returns the values and the records of Redis, or those of Valkey from version 9 on."""
+    """Returns the layout tables for values and for metadata records, of Redis or of Valkey 9 and later."""
     return (VALKEY_VALUES, VALKEY_RECORDS) if is_valkey else (VALUES, REDIS_RECORDS)
 
 
 def skip(reader: RdbReader, shape: Shape) -> None:
-    """Skips what has this shape. Raises UnreadableRdb."""
+    """Advances the reader past one value with the given layout. Raises UnreadableRdb."""
     for part in shape:
         if part is STRING:
             reader.skip_string()
@@ -275,7 +272,7 @@ def skip(reader: RdbReader, shape: Shape) -> None:
             for _ in range(count):
                 skip(reader, part.each)
         elif isinstance(part, dict):
-            skip(reader, _chosen(reader, part))
+            skip(reader, _read_variant(reader, part))
         elif part is DECIMAL:
             size = reader.byte()
             reader.skip(size if size <= _LONGEST_DECIMAL else 0)
@@ -286,38 +283,37 @@ def skip(reader: RdbReader, shape: Shape) -> None:
                 skip(reader, _MODULE_PARTS[kind])
 
 
-def _chosen(reader: RdbReader, shapes: dict[int, Shape]) -> Shape:
+def _read_variant(reader: RdbReader, shapes: dict[int, Shape]) -> Shape:
     choice = reader.length()
     if choice not in shapes:
         raise reader.error(f"{choice} should be one of {', '.join(map(str, shapes))}")
     return shapes[choice]
 
 
-# The forms in which Redis and Valkey keep small collections in one string: listpack, ziplist and intset.
-#
-# Each function yields the entries, numbers as their digits, and raises ValueError if the string is damaged.
+# Compact encodings of small collections. Each parser yields the entries, with integers in decimal, and raises
+# ValueError for corrupt data.
 
 
 _COMPACT_END: Final = 0xFF
 _UNKNOWN_COUNT: Final = 0xFFFF
 _LISTPACK_INTEGERS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 _ZIPLIST_INTEGERS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
-"""Sizes of integers, by the byte that announces them."""
+"""Size of an integer entry, by its encoding byte."""
 _INTSET_FORMATS: Final = {2: "<h", 4: "<i", 8: "<q"}
 
 
 def listpack(data: bytes) -> Iterator[bytes]:
-    """From Redis 7 on: the size in 4 bytes, the number of entries in 2, the entries, and _COMPACT_END."""
+    """Yields the entries of a listpack (Redis 7+): 4-byte size, 2-byte count, entries, end marker."""
     return _entries(data, 6, _listpack_entry)
 
 
 def ziplist(data: bytes) -> Iterator[bytes]:
-    """Up to Redis 6: as a listpack, with the place of the last entry in 4 bytes after the size."""
+    """Yields the entries of a ziplist (up to Redis 6): size, tail offset, count, entries, end marker."""
     return _entries(data, 10, _ziplist_entry)
 
 
 def zipmap(data: bytes) -> Iterator[bytes]:
-    """Hashes up to Redis 2.4: a count in 1 byte, fields and values, and _COMPACT_END.
+    """Yields the alternating fields and values of a zipmap, the hash encoding up to Redis 2.4.
 
     Each has its size in 1 byte, or in 4 after 254. A value's size is followed by the number of unused bytes
     after the value.
@@ -329,21 +325,21 @@ def zipmap(data: bytes) -> Iterator[bytes]:
         yield data[at : at + size]
         at, is_value = at + size + unused, not is_value
     if data[at:] != bytes([_COMPACT_END]):
-        raise ValueError("a zipmap has not the size that it should have")
+        raise ValueError("a zipmap has the wrong size")
 
 
 def intset(data: bytes) -> Iterator[bytes]:
-    """The size of each integer and their number, in 4 bytes each, and the integers."""
+    """Yields the members of an intset in decimal. Layout: 4-byte width, 4-byte count, integers."""
     width, count = _number(data, 0, 4), _number(data, 4, 4)
     if width not in _INTSET_FORMATS or len(data) != 8 + width * count:
-        raise ValueError("an intset has not the size that it should have")
+        raise ValueError("an intset has the wrong size")
     return (b"%d" % each for (each,) in iter_unpack(_INTSET_FORMATS[width], memoryview(data)[8:]))
 
 
 def _entries(data: bytes, start: int, entry_at: Callable[[bytes, int], tuple[bytes, int]]) -> Iterator[bytes]:
     end = len(data) - 1
     if end < start or _number(data, 0, 4) != len(data) or data[end] != _COMPACT_END:
-        raise ValueError("a listpack or ziplist has not the size that it should have")
+        raise ValueError("a listpack or ziplist has the wrong size")
     at, count = start, 0
     try:
         while at < end:
@@ -353,11 +349,11 @@ def _entries(data: bytes, start: int, entry_at: Callable[[bytes, int], tuple[byt
     except IndexError:
         at = len(data)
     if at != end or _number(data, start - 2, 2) not in (count, _UNKNOWN_COUNT):
-        raise ValueError("a listpack or ziplist has not the entries that it should have")
+        raise ValueError("a listpack or ziplist has the wrong number of entries")
 
 
 def _listpack_entry(data: bytes, at: int) -> tuple[bytes, int]:
-    """Returns the entry, and where the next one begins. Each ends with its size, for reading backwards."""
+    """Decodes the listpack entry at offset `at`. Returns it and the offset of the next entry."""
     first = data[at]
     if first < 0x80:
         return b"%d" % first, at + 2
@@ -376,12 +372,12 @@ def _listpack_entry(data: bytes, at: int) -> tuple[bytes, int]:
     else:
         raise ValueError(f"no entry of a listpack begins with {first:#x}")
     end = start + size
-    # Each byte has seven bits of the size. Some writers use one byte more than that needs, which is zero.
+    # Skip the trailing back-length, of seven bits per byte. Some writers pad it with a zero byte.
     return data[start:end], end + ((end - at).bit_length() + 6) // 7 + (data[end] == 0)
 
 
 def _ziplist_entry(data: bytes, at: int) -> tuple[bytes, int]:
-    """Returns the entry, and where the next one begins. Each begins with the size of the one before."""
+    """Decodes the ziplist entry at offset `at`. Returns it and the offset of the next entry."""
     at += 5 if data[at] == 0xFE else 1
     first = data[at]
     if first < 0x40:
@@ -407,11 +403,11 @@ def _digits(data: bytes, at: int, size: int) -> bytes:
     return b"%d" % int.from_bytes(data[at : at + size], "little", signed=True)
 
 
-# Reads hashes, lists, sets and sorted sets, as RDB files and the answers to DUMP have them.
+# Hashes, lists, sets and sorted sets.
 
 
 _MAX_READ_BYTES: Final = MAX_COLLECTION_BYTES + 40 * MAX_COLLECTION_ELEMENTS
-"""Size of its strings above which a collection cannot fit. They include what is between compact entries."""
+"""Most bytes to read for one collection: the cluster's size limit plus the overhead of compact encodings."""
 _SPECIAL_SCORES: Final = {253: nan, 254: inf, 255: -inf}
 _PLAIN_NODE, _PACKED_NODE = 1, 2
 
@@ -419,18 +415,18 @@ Compact = Callable[[bytes], Iterator[bytes]]
 
 
 class Hash(dict[bytes, tuple[bytes, int]]):
-    """The value of each field, and when it expires, in milliseconds since 1970; 0 for never."""
+    """A Redis hash: maps each field to its value and expiry time (milliseconds since 1970; 0 for never)."""
 
 
 class SortedSet(dict[bytes, float]):
-    """The score of each member."""
+    """A Redis sorted set: maps each member to its score."""
 
 
 Elements = Hash | SortedSet | set[bytes] | deque[bytes]
 
 
-class _Parts:
-    """Reads the parts of one collection. Raises Unfit before it reads more than a cluster would take."""
+class _CollectionReader:
+    """Reads the parts of one collection. Raises UnsupportedValue once it exceeds the cluster's limits."""
 
     def __init__(self, reader: RdbReader) -> None:
         self.reader = reader
@@ -440,13 +436,13 @@ class _Parts:
         """Reads the number of elements that follow."""
         count = self.reader.length()
         if count > MAX_COLLECTION_ELEMENTS:
-            raise Unfit(TOO_MANY)
+            raise UnsupportedValue(TOO_MANY)
         return range(count)
 
     def string(self) -> bytes:
         string = self.reader.string_up_to(self._bytes_left)
         if string is None:
-            raise Unfit(TOO_MANY_BYTES)
+            raise UnsupportedValue(TOO_MANY_BYTES)
         self._bytes_left -= len(string)
         return string
 
@@ -461,15 +457,15 @@ class _Parts:
         return zip(*[iter(entries)] * width, strict=True)
 
 
-def _at_most(entries: Iterable[bytes], most: int = MAX_COLLECTION_ELEMENTS) -> list[bytes]:
-    found = list(islice(entries, most + 1))
-    if len(found) > most:
-        raise Unfit(TOO_MANY)
+def _at_most(entries: Iterable[bytes], limit: int = MAX_COLLECTION_ELEMENTS) -> list[bytes]:
+    found = list(islice(entries, limit + 1))
+    if len(found) > limit:
+        raise UnsupportedValue(TOO_MANY)
     return found
 
 
-def _quicklist(parts: _Parts) -> Iterator[bytes]:
-    """Nodes that are listpacks, or a single large element."""
+def _quicklist(parts: _CollectionReader) -> Iterator[bytes]:
+    """Yields the elements of a quicklist, whose nodes are listpacks or single large elements."""
     for _ in parts.each():
         container = parts.reader.length()
         if container == _PLAIN_NODE:
@@ -492,61 +488,61 @@ def _score(written: bytes | float) -> float:
     return score
 
 
-def _expiring_fields(parts: _Parts) -> Iterator[Field]:
-    """Redis writes the earliest time, and for each field 0, or 1 more than how much later it expires."""
+def _expiring_fields(parts: _CollectionReader) -> Iterator[Field]:
+    """Yields the fields of a hash with per-field expiry, stored as 1 + the offset from the earliest one."""
     earliest = parts.time()
     for _ in parts.each():
         later = parts.reader.length()
         yield parts.string(), parts.string(), earliest + later - 1 if later else 0
 
 
-def _expiring_listpack(parts: _Parts) -> Iterator[Field]:
+def _expiring_listpack(parts: _CollectionReader) -> Iterator[Field]:
     parts.time()
     return ((name, value, int(expires)) for name, value, expires in parts.rows(listpack, 3))
 
 
-_LISTS: Final[dict[int, Callable[[_Parts], Iterable[bytes]]]] = {
+_LISTS: Final[dict[int, Callable[[_CollectionReader], Iterable[bytes]]]] = {
     1: lambda parts: (parts.string() for _ in parts.each()),
     10: lambda parts: ziplist(parts.string()),
     14: lambda parts: (entry for _ in parts.each() for entry in ziplist(parts.string())),
     18: _quicklist,
 }
-_SETS: Final[dict[int, Callable[[_Parts], Iterable[bytes]]]] = {
+_SETS: Final[dict[int, Callable[[_CollectionReader], Iterable[bytes]]]] = {
     2: lambda parts: (parts.string() for _ in parts.each()),
     11: lambda parts: intset(parts.string()),
     20: lambda parts: listpack(parts.string()),
 }
-_SORTED_SETS: Final[dict[int, Callable[[_Parts], Iterable[tuple[bytes, bytes | float]]]]] = {
+_SORTED_SETS: Final[dict[int, Callable[[_CollectionReader], Iterable[tuple[bytes, bytes | float]]]]] = {
     3: lambda parts: ((parts.string(), _decimal(parts.reader)) for _ in parts.each()),
     5: lambda parts: ((parts.string(), unpack("<d", parts.reader.take(8))[0]) for _ in parts.each()),
     12: lambda parts: ((member, score) for member, score in parts.rows(ziplist, 2)),
     17: lambda parts: ((member, score) for member, score in parts.rows(listpack, 2)),
 }
-_HASHES: Final[dict[int, Callable[[_Parts], Iterable[Field]]]] = {
+_HASHES: Final[dict[int, Callable[[_CollectionReader], Iterable[Field]]]] = {
     4: lambda parts: ((parts.string(), parts.string(), 0) for _ in parts.each()),
     9: lambda parts: ((name, value, 0) for name, value in parts.rows(zipmap, 2)),
     13: lambda parts: ((name, value, 0) for name, value in parts.rows(ziplist, 2)),
     16: lambda parts: ((name, value, 0) for name, value in parts.rows(listpack, 2)),
-    # Valkey's, in which -1 stands for never.
+    # Valkey's hash with per-field expiry, where -1 means never.
     22: lambda parts: ((parts.string(), parts.string(), max(0, parts.time())) for _ in parts.each()),
     24: _expiring_fields,
     25: _expiring_listpack,
 }
 
 COLLECTION_TYPES: Final = frozenset({*_LISTS, *_SETS, *_SORTED_SETS, *_HASHES})
-"""The types of rdb_shapes.py that can be read: all that Redis has written since version 2.0."""
+"""RDB type bytes of the supported collections: all that Redis has written since version 2.0."""
 
 
 def read_elements(reader: RdbReader, value_type: int, kind: str) -> Elements | bytearray:
-    """Reads a string, or a value of one of COLLECTION_TYPES. `kind` is the name of the type.
+    """Reads a string or a collection. `value_type` is its RDB type byte, and `kind` that type's name.
 
-    Raises UnreadableRdb; or Unfit, and then is somewhere within the value.
+    Raises UnreadableRdb, or UnsupportedValue, which leaves the reader inside the value.
     """
     if kind == "string":
         if (string := reader.string_up_to(MAX_SOURCE_VALUE_BYTES)) is None:
-            raise Unfit(TOO_LARGE)
+            raise UnsupportedValue(TOO_LARGE)
         return bytearray(string)
-    parts = _Parts(reader)
+    parts = _CollectionReader(reader)
     try:
         if value_type in _HASHES:
             return Hash((name, (value, expires)) for name, value, expires in _HASHES[value_type](parts))
@@ -558,11 +554,11 @@ def read_elements(reader: RdbReader, value_type: int, kind: str) -> Elements | b
             return SortedSet((member, _score(score)) for member, score in _SORTED_SETS[value_type](parts))
     except ValueError as error:
         raise reader.error(str(error)[:100]) from None
-    raise Unfit(kind)
+    raise UnsupportedValue(kind)
 
 
 def packed_elements(elements: Elements, wall_ms: int) -> bytes:
-    """Returns the collection as the functions of packing.py do. Raises Unfit."""
+    """Encodes a parsed collection in the nodes' storage format; b"" if empty. Raises UnsupportedValue."""
     if isinstance(elements, Hash):
         return packed_hash(((name, *field) for name, field in elements.items()), wall_ms)
     if isinstance(elements, SortedSet):
@@ -570,28 +566,31 @@ def packed_elements(elements: Elements, wall_ms: int) -> bytes:
     return packed_set(elements) if isinstance(elements, set) else packed_list(list(elements))
 
 
-# Reads what DUMP answers: a value as an RDB file has it, the version of that format, and a checksum.
+# DUMP payloads: an RDB value, the RDB version, and a checksum.
 
 
 _FIRST_OF_VALKEY: Final = 80
-"""The version from which on Valkey has types of its own."""
+"""First RDB version with Valkey's own type bytes."""
 
 
-class UnknownType(Unfit):
+class UnknownType(UnsupportedValue):
     """The value is encoded in a way that this version does not know."""
 
 
-def dumped_value(dump: bytes, expires_ms: int, wall_ms: int) -> SourceValue | None:
-    """Returns None for a hash whose fields have all expired at `wall_ms`. Raises Unfit or UnreadableRdb."""
-    value = dumped_elements(dump)
+def parse_dump(dump: bytes, expires_ms: int, wall_ms: int) -> SourceValue | None:
+    """Converts a DUMP payload to a value to import; None for a hash whose fields have all expired.
+
+    Raises UnsupportedValue or UnreadableRdb.
+    """
+    value = parse_dump_elements(dump)
     if isinstance(value, bytearray):
         return SourceValue(bytes(value), expires_ms)
     packed = packed_elements(value, wall_ms)
     return SourceValue(packed, expires_ms, is_collection=True) if packed else None
 
 
-def dumped_elements(dump: bytes) -> Elements | bytearray:
-    """Returns the value as `read_elements` does. Raises Unfit or UnreadableRdb."""
+def parse_dump_elements(dump: bytes) -> Elements | bytearray:
+    """Parses a DUMP payload into a string or a collection. Raises UnsupportedValue or UnreadableRdb."""
     values, records = dialect(is_valkey=int.from_bytes(dump[-10:-8], "little") >= _FIRST_OF_VALKEY)
     reader = RdbReader(BytesIO(dump))
     while (value_type := reader.byte()) in records:
@@ -601,15 +600,15 @@ def dumped_elements(dump: bytes) -> Elements | bytearray:
     return read_elements(reader, value_type, values[value_type][0])
 
 
-# Checks an RDB file of Redis or Valkey, and lists its keys.
+# Whole files.
 
 
-_TITLE: Final = re.compile(rb"(?:[^\x00-\x08\n]*\n)*?(REDIS(\d{4})|VALKEY\d{3})")
-"""Lines before it are messages that were redirected with the data, such as redis-cli's about passwords."""
-_AFTER_THE_END: Final = re.compile(rb"([0-9a-f]{40})?([ -~]{10,}\n)*")
-"""The marker that `redis-cli --rdb -` cannot cut off a pipe, and its last messages."""
+_MAGIC: Final = re.compile(rb"(?:[^\x00-\x08\n]*\n)*?(REDIS(\d{4})|VALKEY\d{3})")
+"""The magic string of an RDB file, after any text lines, such as redis-cli's warning about passwords."""
+_TRAILER: Final = re.compile(rb"([0-9a-f]{40})?([ -~]{10,}\n)*")
+"""Bytes that `redis-cli --rdb -` may leave after the data: the EOF marker and its own messages."""
 _HEAD_BYTES: Final = 4_096
-_TITLE_BYTES: Final = 9
+_MAGIC_BYTES: Final = 9
 _FIRST_WITH_CHECKSUM: Final = 5
 _CHECKSUM_BYTES: Final = 8
 _CRC_CHUNK_BYTES: Final = 1024 * 1024
@@ -617,7 +616,7 @@ _END: Final = 255
 _DATABASE: Final = 254
 _EXPIRES_SECONDS: Final = 253
 _EXPIRES_MS: Final = 252
-_ABOUT: Final = 250
+_AUX: Final = 250
 _SLOT: Final = 244
 
 _crc = mkCrcFun(0x1AD93D23594C935A9, initCrc=0, rev=True)
@@ -629,36 +628,36 @@ class UnknownRdbType(UnreadableRdb):
 
 
 class RdbLayout(NamedTuple):
-    """Where a file has its RDB data, and what that tells about the file."""
+    """Start and end offsets of the RDB data in a file, and the metadata found while verifying it."""
 
     start: int
     end: int
     values: Mapping[int, tuple[str, Shape]]
-    """The names and shapes of its types."""
+    """Type name and layout by type byte, in the file's dialect."""
     has_commands: bool
     """Whether commands follow the end, as in an AOF."""
     is_base: bool
     """Whether it was written as the base of an appendonlydir."""
     is_of_a_cluster: bool
-    """Known from Redis 7.4 and Valkey 8 on."""
+    """Whether the file is a shard of a Redis Cluster. Detectable from Redis 7.4 and Valkey 8 on."""
 
 
 class RdbKey(NamedTuple):
-    """What an RDB file has before a value."""
+    """A key in an RDB file, with its database, expiry time and value type."""
 
     name: bytes
     value_type: int
     kind: str
-    """The name of its type."""
+    """Name of the value's type, such as "hash"."""
     shape: Shape
     database: int
     expires_ms: int
     """When it expires, in milliseconds since 1970; 0 for never."""
 
 
-def has_title(head: bytes) -> bool:
+def has_rdb_magic(head: bytes) -> bool:
     """Whether a file that begins with these bytes has RDB data."""
-    return _TITLE.match(head) is not None
+    return _MAGIC.match(head) is not None
 
 
 def check(file: BinaryIO) -> RdbLayout:
@@ -667,32 +666,34 @@ def check(file: BinaryIO) -> RdbLayout:
     Raises UnreadableRdb if the file is damaged or incomplete, so that nothing of it is imported.
     """
     file.seek(0)
-    if not (title := _TITLE.match(file.read(_HEAD_BYTES))):
-        raise UnreadableRdb("this is no RDB file")
-    start = file.seek(title.start(1))
+    if not (magic := _MAGIC.match(file.read(_HEAD_BYTES))):
+        raise UnreadableRdb("this is not an RDB file")
+    start = file.seek(magic.start(1))
     reader = RdbReader(file)
-    about: dict[bytes, bytes | None] = {}
+    aux_fields: dict[bytes, bytes | None] = {}
     try:
-        for key in keys_of(reader, about.__setitem__):
+        for key in keys_of(reader, aux_fields.__setitem__):
             skip(reader, key.shape)
         size = reader.position - start
-        has_checksum = not title[2] or int(title[2]) >= _FIRST_WITH_CHECKSUM
+        has_checksum = not magic[2] or int(magic[2]) >= _FIRST_WITH_CHECKSUM
         expected = int.from_bytes(reader.take(_CHECKSUM_BYTES), "little") if has_checksum else 0
         if expected and _checksum(file, start, size) != expected:
             raise UnreadableRdb("its checksum is wrong")
         end = file.seek(reader.position)
         rest = file.read(_HEAD_BYTES)
         has_commands = rest.startswith((b"*", b"#"))
-        if not has_commands and (len(rest) == _HEAD_BYTES or not _AFTER_THE_END.fullmatch(rest)):
+        if not has_commands and (len(rest) == _HEAD_BYTES or not _TRAILER.fullmatch(rest)):
             raise reader.error("other data follows its end")
     except UnknownRdbType:
         raise
     except UnreadableRdb as error:
-        has_passed_a_terminal = title[0].endswith(b"\r\n" + title[1])
+        has_passed_a_terminal = magic[0].endswith(b"\r\n" + magic[1])
         hint = " (a terminal has changed it: use kubectl or docker exec without -t)" * has_passed_a_terminal
         raise UnreadableRdb(f"the file is damaged or incomplete: {error}{hint}") from None
-    values, _ = dialect(is_valkey=not title[2])
-    return RdbLayout(start, end, values, has_commands, about.get(b"aof-base") == b"1", b"slot-info" in about)
+    values, _ = dialect(is_valkey=not magic[2])
+    return RdbLayout(
+        start, end, values, has_commands, aux_fields.get(b"aof-base") == b"1", b"slot-info" in aux_fields
+    )
 
 
 def _checksum(file: BinaryIO, start: int, size: int) -> int:
@@ -705,11 +706,13 @@ def _checksum(file: BinaryIO, start: int, size: int) -> int:
 
 
 def keys_of(
-    reader: RdbReader, note: Callable[[bytes, bytes | None], None] = lambda *_: None
+    reader: RdbReader, on_aux: Callable[[bytes, bytes | None], None] = lambda *_: None
 ) -> Iterator[RdbKey]:
-    """Yields all keys, from the beginning of the file on. Before the next one, the value has to be read or
-    skipped. `note` gets the name and value of each field about the server. Raises UnreadableRdb."""
-    values, records = dialect(is_valkey=reader.take(_TITLE_BYTES).startswith(b"VALKEY"))
+    """Yields the keys of an RDB file. The caller must read or skip each value before the next key.
+
+    `on_aux` receives the name and value of each AUX metadata field. Raises UnreadableRdb.
+    """
+    values, records = dialect(is_valkey=reader.take(_MAGIC_BYTES).startswith(b"VALKEY"))
     database = expires_ms = 0
     while (first := reader.byte()) != _END:
         if first in values:
@@ -722,11 +725,11 @@ def keys_of(
             expires_ms = int.from_bytes(reader.take(4), "little", signed=True) * 1_000
         elif first == _DATABASE:
             database = reader.length()
-        elif first == _ABOUT:
-            note(reader.string_up_to(_HEAD_BYTES) or b"", reader.string_up_to(_HEAD_BYTES))
+        elif first == _AUX:
+            on_aux(reader.string_up_to(_HEAD_BYTES) or b"", reader.string_up_to(_HEAD_BYTES))
         elif first in records:
             if first == _SLOT:
-                note(b"slot-info", None)  # As Valkey calls it.
+                on_aux(b"slot-info", None)  # As Valkey calls it.
             skip(reader, records[first])
         else:
             raise UnknownRdbType(

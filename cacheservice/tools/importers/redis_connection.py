@@ -1,4 +1,4 @@
-"""Connections to Redis and Valkey: sending commands, and explaining their errors."""
+"""Connections to Redis and Valkey: commands, error translation, and server status."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from redis.retry import Retry
 from cacheservice.tools.importers.addresses import redis_address
 from cacheservice.tools.importers.source import SourceFailed, SourceRefused, SourceStale
 
-ANSWER_SECONDS: Final = 10.0
-"""Time that a server has for each answer."""
+RESPONSE_TIMEOUT_SECONDS: Final = 10.0
+"""Socket timeout for connecting and for each reply."""
 RETRIES: Final = 3
-"""Number of times that a command is repeated after the connection was lost."""
+"""Number of retries of a command after a lost connection."""
 LOADING: Final = "the server is still loading its data"
 CUT_OFF: Final = "the server is a replica that is cut off from its primary"
 
 _NO_SUCH_COMMAND: Final = re.compile(
     r"(ERR )?(unknown (sub)?command|.*\b(not allowed|not supported|unsupported))", re.IGNORECASE
 )
-"""How servers answer to a command that is renamed or switched off. That error has no code of its own."""
+"""Matches the error for a renamed or disabled command, which has no error code."""
 _QUOTED_ARGUMENTS: Final = re.compile(r",? with args beginning with.*", re.DOTALL)
-"""A server that does not know AUTH quotes the password."""
+"""Matches the arguments quoted in an "unknown command" error. For AUTH they contain the password."""
 
 AnyRedis = Any
-"""A redis.Redis, whose types are those of its asyncio variant, too."""
+"""A redis.Redis. Typed as Any because redis-py's annotations mix synchronous and asyncio results."""
 Command = tuple[str | bytes, ...]
 
 SLOTS: Final = 16_384
@@ -42,24 +42,24 @@ _PING_SECONDS: Final = 10
 """How often a primary pings its replicas by default (`repl-ping-replica-period`)."""
 _LATE_SECONDS: Final = 2
 _MAX_DATABASES: Final = 1_024
-"""Number of databases that are tried one by one at most."""
+"""Maximum number of databases to probe with SELECT when INFO is forbidden."""
 _ASK_THE_PRIMARY: Final = "give the user the right +info, or name the primary"
 
 
-def redis_client(url: str, password: str | None, **instead: Any) -> AnyRedis:
-    """Returns a client that connects on first use. `password` is for a URL without one.
+def redis_client(url: str, password: str | None, **overrides: Any) -> AnyRedis:
+    """Returns a Redis client that connects on first use. `password` applies if the URL has none.
 
-    `instead` replaces parts of the URL, such as `host`. Raises ValueError if `redis_address` does.
+    `overrides` replace parts of the URL, such as `host`. Raises ValueError for an invalid URL.
     """
     redis_address(url)
     defaults = {
         "password": password,
         "protocol": 2,
-        "socket_timeout": ANSWER_SECONDS,
-        "socket_connect_timeout": ANSWER_SECONDS,
+        "socket_timeout": RESPONSE_TIMEOUT_SECONDS,
+        "socket_connect_timeout": RESPONSE_TIMEOUT_SECONDS,
         "retry": Retry(ExponentialWithJitterBackoff(cap=2, base=0.1), RETRIES),
     }
-    options: dict[str, Any] = defaults | parse_url(url) | instead  # type: ignore[no-untyped-call]
+    options: dict[str, Any] = defaults | parse_url(url) | overrides  # type: ignore[no-untyped-call]
     return redis.Redis.from_pool(redis.ConnectionPool(**options))
 
 
@@ -67,7 +67,7 @@ def database_of(client: AnyRedis) -> int:
     return client.get_connection_kwargs().get("db") or 0
 
 
-def answers(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
+def pipeline(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
     """Sends the commands together, and returns their raw replies; a ResponseError for each that has failed.
 
     A pipeline of redis-py would take four times as long.
@@ -84,18 +84,18 @@ def answers(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
     return replies
 
 
-def required(client: AnyRedis, *command: str | bytes) -> Any:
-    """Returns the reply. Raises SourceRefused if the server does not allow the command."""
-    [reply] = answers(client, [command])
+def call_required(client: AnyRedis, *command: str | bytes) -> Any:
+    """Runs a command and returns its reply. Raises SourceRefused if the server forbids the command."""
+    [reply] = pipeline(client, [command])
     if isinstance(reply, Exception):
         raise refusal(str(command[0]), reply) if is_refusal(reply) else reply
     return reply
 
 
-def if_allowed(client: AnyRedis, *command: str | bytes) -> Any:
-    """Returns the reply; None if the server does not allow the command."""
+def call_if_allowed(client: AnyRedis, *command: str | bytes) -> Any:
+    """Runs a command and returns its reply; None if the server forbids the command."""
     try:
-        return required(client, *command)
+        return call_required(client, *command)
     except SourceRefused:
         return None
 
@@ -106,7 +106,7 @@ def is_refusal(error: Exception) -> bool:
 
 
 def refusal(name: str, error: Exception) -> SourceRefused:
-    """Returns the error that names the missing right."""
+    """Builds the error for a forbidden command, with the ACL permission that the user needs."""
     return SourceRefused(
         f"the server does not allow {name}: the user needs the right +{name.lower().replace(' ', '|')},"
         f" and the command must not be renamed ({_text_of(error)})"
@@ -149,9 +149,7 @@ def _reply(connection: Any) -> Any:
         return error
 
 
-# What a Redis or Valkey server tells about itself: its role, its other databases, the shards of its cluster.
-#
-# Managed services often forbid INFO, so each question has another way to an answer where one exists.
+# Server status. Managed services often forbid INFO, so these functions fall back to other commands.
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +157,7 @@ class ServerStatus:
     info: Mapping[str, str]
     """The fields of INFO; empty if the server does not allow it."""
     is_cluster: bool
-    doubt: str = ""
+    uncertainty: str = ""
     """Why it is not known whether the server's data is current."""
 
     @property
@@ -173,8 +171,8 @@ class ServerStatus:
 
 
 def status_of(client: AnyRedis) -> ServerStatus:
-    """Raises SourceStale if the server's data is known not to be current, and SourceFailed for a Sentinel."""
-    if (text := if_allowed(client, "INFO")) is None:
+    """Queries a server's status. Raises SourceStale if its data is stale, and SourceFailed for a Sentinel."""
+    if (text := call_if_allowed(client, "INFO")) is None:
         return _without_info(client)
     lines = text.decode(errors="replace").splitlines()
     info = {name: value for name, colon, value in (line.partition(":") for line in lines) if colon}
@@ -193,8 +191,8 @@ def status_of(client: AnyRedis) -> ServerStatus:
 
 
 def other_databases(client: AnyRedis, status: ServerStatus) -> dict[int, int] | None:
-    """Returns the number of keys in each other database that has some; None if the server does not tell."""
-    counts = status.databases if status.info else _tried_databases(client)
+    """Returns the key counts of non-empty databases other than the client's; None if they are unavailable."""
+    counts = status.databases if status.info else _probe_databases(client)
     if counts is None:
         return None
     return {number: count for number, count in counts.items() if count and number != database_of(client)}
@@ -202,7 +200,7 @@ def other_databases(client: AnyRedis, status: ServerStatus) -> dict[int, int] | 
 
 def shards_of(client: AnyRedis) -> dict[tuple[str, int], set[int]]:
     """Returns the slots of each primary of a cluster, by its host and port."""
-    [ranges] = answers(client, [("CLUSTER", "SLOTS")])
+    [ranges] = pipeline(client, [("CLUSTER", "SLOTS")])
     if isinstance(ranges, Exception):
         if is_refusal(ranges):
             raise SourceFailed(
@@ -218,24 +216,24 @@ def shards_of(client: AnyRedis) -> dict[tuple[str, int], set[int]]:
 
 def is_migrating(client: AnyRedis) -> bool:
     """Whether a primary is known to be handing over the keys of a slot to another one."""
-    return b"->-" in (if_allowed(client, "CLUSTER", "NODES") or b"")
+    return b"->-" in (call_if_allowed(client, "CLUSTER", "NODES") or b"")
 
 
 def _without_info(client: AnyRedis) -> ServerStatus:
-    """HELLO needs no right. It tells the mode and the role, but nothing of a replica's link."""
-    hello = if_allowed(client, "HELLO", "2") or []
+    """Derives the server's status from HELLO, which needs no permission, and ROLE."""
+    hello = call_if_allowed(client, "HELLO", "2") or []
     fields = dict(zip(hello[::2], hello[1::2], strict=True))
     mode = fields.get(b"mode", b"").decode()
     _refuse_sentinel(mode)
-    doubt = ""
+    uncertainty = ""
     if not fields:
-        doubt = "the server allows neither INFO nor HELLO, so it may be one of several shards, or stale"
+        uncertainty = "the server allows neither INFO nor HELLO, so it may be one of several shards, or stale"
     elif mode != "cluster" and fields.get(b"role") != b"master":
-        if (role := if_allowed(client, "ROLE")) is None:
-            doubt = f"the server is a replica, and may be cut off from its primary: {_ASK_THE_PRIMARY}"
+        if (role := call_if_allowed(client, "ROLE")) is None:
+            uncertainty = f"the server is a replica, and may be cut off from its primary: {_ASK_THE_PRIMARY}"
         elif role[0] != b"master" and role[3] != b"connected":
             raise SourceStale(CUT_OFF)
-    return ServerStatus({}, mode == "cluster", doubt)
+    return ServerStatus({}, mode == "cluster", uncertainty)
 
 
 def _refuse_sentinel(mode: str | None) -> None:
@@ -247,16 +245,16 @@ def _refuse_sentinel(mode: str | None) -> None:
 
 
 def _ping_seconds(client: AnyRedis) -> int:
-    """Returns the replica's own setting, which is usually that of its primary."""
-    setting = if_allowed(client, "CONFIG", "GET", "repl-ping-replica-period")
+    """Returns a replica's `repl-ping-replica-period`, as an estimate of its primary's."""
+    setting = call_if_allowed(client, "CONFIG", "GET", "repl-ping-replica-period")
     return int(setting[1]) if setting else _PING_SECONDS
 
 
-def _tried_databases(client: AnyRedis) -> dict[int, int] | None:
+def _probe_databases(client: AnyRedis) -> dict[int, int] | None:
     counts: dict[int, int] = {}
     back = ("SELECT", str(database_of(client)))
     for number in range(_MAX_DATABASES):
-        selected, count, _ = answers(client, [("SELECT", str(number)), ("DBSIZE",), back])
+        selected, count, _ = pipeline(client, [("SELECT", str(number)), ("DBSIZE",), back])
         if isinstance(selected, Exception):
             return None if is_refusal(selected) and "cluster mode" not in str(selected) else counts
         if isinstance(count, Exception):

@@ -25,20 +25,20 @@ from cacheservice.clock import Clock
 from cacheservice.tools.importers.aof import (
     AofReader,
     AofReplay,
-    InBase,
     Keyspace,
     LeftOut,
+    RdbReference,
     StoredKey,
     listed_files,
     manifest_of,
 )
-from cacheservice.tools.importers.packing import Unfit
+from cacheservice.tools.importers.packing import UnsupportedValue
 from cacheservice.tools.importers.rdb import (
     RdbLayout,
     RdbReader,
     UnreadableRdb,
     check,
-    has_title,
+    has_rdb_magic,
     keys_of,
     packed_elements,
     read_elements,
@@ -47,15 +47,15 @@ from cacheservice.tools.importers.rdb import (
 from cacheservice.tools.importers.source import (
     MAX_BATCH_BYTES,
     KeyBatch,
+    KeyFilter,
     Position,
-    Selects,
     SourceFailed,
     SourceValue,
 )
 from cacheservice.tools.importers.tally import KeyTally
 
-MAX_PASSED: Final = 100_000
-"""Maximum number of keys without a value to import after which there is a batch all the same."""
+MAX_SCANNED_KEYS: Final = 100_000
+"""Number of keys after which a batch is yielded even if it is empty, so that progress is reported."""
 STANDARD_INPUT: Final = Path("-")
 
 _PIECE_BYTES: Final = 1024 * 1024
@@ -69,25 +69,25 @@ class _FileKey(NamedTuple):
     database: int
     name: bytes
     expires_ms: int
-    """In milliseconds since 1970; 0 for never."""
+    """Expiry time in milliseconds since 1970; 0 for never."""
     read: Callable[[], Any]
-    """Returns the value as StoredKey has it, but not InBase."""
+    """Loads the value: a bytearray, a collection or LeftOut."""
 
 
 class FileSource:
-    """The strings and collections of one database in the files.
+    """Import source that reads one Redis database from an RDB file or an AOF.
 
-    A position is the number of keys before it, and is good for as long as the files do not change.
+    A position is a count of keys already read. It is valid until the files change.
     """
 
-    def __init__(self, path: Path, selects: Selects, clock: Clock, page: int, database: int = 0) -> None:
-        """`path` is a file, which may be compressed with gzip; a pipe; "-" for the standard input; an
-        appendonlydir or its manifest. `page` is the maximum number of keys in a batch.
+    def __init__(self, path: Path, selects: KeyFilter, clock: Clock, page: int, database: int = 0) -> None:
+        """Opens the files, or raises SourceFailed.
 
-        Raises SourceFailed if it cannot be opened.
+        `path` is a plain or gzipped file, a pipe, "-" for standard input, an appendonlydir or its manifest.
+        `page` is the maximum number of keys per batch.
         """
         self.other_databases: Counter[int] = Counter()
-        """Counts only selected keys."""
+        """Number of selected keys in each database that is not imported."""
         self.gaps: list[str] = []
         self.warnings: list[str] = []
         self._path = path
@@ -95,19 +95,19 @@ class FileSource:
         self._clock = clock
         self._page = page
         self._database = database
-        self._stamp: list[int] = []
+        self._fingerprint: list[int] = []
         self._progress = 0.0
         with _file_errors(), ExitStack() as opened:
             self._manifest = manifest_of(path)
             paths = listed_files(self._manifest) if self._manifest else [path]
-            # All at once, because a running server removes them when it rewrites its AOF.
+            # Open all files now: a running server deletes them when it rewrites its AOF.
             self._files = [(each.name, opened.enter_context(self._open(each))) for each in paths]
             self._opened = opened.pop_all()
 
     def batches(self, start: Position | None) -> Iterator[KeyBatch]:
         with _file_errors():
             keys = self._keys()
-            done = start["keys"] if start and start["file"] == self._stamp else 0
+            done = start["keys"] if start and start["file"] == self._fingerprint else 0
             # The beginning of 1970, by Clock.now_ms.
             epoch = self._clock.now_ms() - self._clock.wall_ms()
             values: dict[bytes, SourceValue] = {}
@@ -119,7 +119,7 @@ class FileSource:
                 elif number > done and (found := self._value(key, epoch, tally)):
                     values[key.name] = found
                     size += len(found.value)
-                if len(values) == self._page or size >= MAX_BATCH_BYTES or number % MAX_PASSED == 0:
+                if len(values) == self._page or size >= MAX_BATCH_BYTES or number % MAX_SCANNED_KEYS == 0:
                     yield self._batch(values, tally, number)
                     values, tally, size = {}, KeyTally(), 0
             self._progress = 1.0
@@ -150,11 +150,11 @@ class FileSource:
         layout = None
         # An AOF may have no command yet.
         if not (_COMMANDS.match(head) or (not head and self._manifest)):
-            if not has_title(head):
-                raise UnreadableRdb(f"this is no RDB file and no AOF{_what_instead(head)}")
-            with self._named(name):
+            if not has_rdb_magic(head):
+                raise UnreadableRdb(f"this is not an RDB file or an AOF{_format_hint(head)}")
+            with self._errors_naming(name):
                 layout = check(first)
-        self._note_gaps(layout)
+        self._record_gaps(layout)
         if layout and not (layout.has_commands or increments):
             return self._keys_in(first, layout)
         return self._replayed(layout, [(name, first), *increments])
@@ -163,7 +163,7 @@ class FileSource:
         """Returns the file; or a temporary one with its content, if it is a pipe or compressed."""
         status = os.fstat(file.fileno())
         if stat.S_ISREG(status.st_mode):
-            self._stamp += [status.st_size, status.st_mtime_ns]
+            self._fingerprint += [status.st_size, status.st_mtime_ns]
         else:
             file = self._spooled(file)
         file.seek(0)
@@ -177,11 +177,11 @@ class FileSource:
         while piece := content.read(_PIECE_BYTES):
             copy.write(piece)
             digest.update(piece)
-        self._stamp.append(digest.intdigest())
+        self._fingerprint.append(digest.intdigest())
         copy.seek(0)
         return copy
 
-    def _note_gaps(self, layout: RdbLayout | None) -> None:
+    def _record_gaps(self, layout: RdbLayout | None) -> None:
         if layout and layout.is_of_a_cluster:
             self.gaps.append(
                 "it has one shard of a Redis Cluster, and other shards were not read:"
@@ -206,21 +206,21 @@ class FileSource:
         file.seek(layout.start)
         reader = RdbReader(file)
         for key in keys_of(reader):
-            place = InBase(key.value_type, reader.position)
+            place = RdbReference(key.value_type, reader.position)
             self._progress = place.position / layout.end
             yield _FileKey(key.database, key.name, key.expires_ms, partial(_read, reader, layout, place))
             if reader.position == place.position:
                 skip(reader, key.shape)
 
     def _replayed(self, layout: RdbLayout | None, files: list[tuple[str, BinaryIO]]) -> Iterator[_FileKey]:
-        """`layout` is that of the RDB data with which the first file begins, if it does."""
+        """Replays AOF files and yields the resulting keys. `layout` describes their RDB base, if any."""
         base = files[0][1]
         base.seek(layout.start if layout else 0)
         reader = RdbReader(base, piece_bytes=_HEAD_BYTES)
 
-        def load(place: InBase) -> Any:
+        def load(place: RdbReference) -> Any:
             assert layout is not None
-            position = base.tell()  # Its commands may be being read.
+            position = base.tell()  # AofReader may be reading the same file.
             reader.go_to(place.position)
             value = _read(reader, layout, place)
             base.seek(position)
@@ -230,14 +230,16 @@ class FileSource:
         if layout:
             for key in keys_of(reader):
                 keyspace.put(
-                    key.database, key.name, StoredKey(InBase(key.value_type, reader.position), key.expires_ms)
+                    key.database,
+                    key.name,
+                    StoredKey(RdbReference(key.value_type, reader.position), key.expires_ms),
                 )
-                keyspace.settle(len(key.name))
+                keyspace.spill_if_full(len(key.name))
                 skip(reader, key.shape)
             base.seek(layout.end) if layout.has_commands else base.seek(0, os.SEEK_END)
         for name, file in files:
             commands, replay = AofReader(file), AofReplay(keyspace)
-            with self._named(name):
+            with self._errors_naming(name):
                 for command in commands.commands():
                     replay.apply(command)
                 if commands.incomplete_bytes and file is not files[-1][1]:
@@ -252,13 +254,13 @@ class FileSource:
             self._progress = number / total
             read = (
                 partial(load, stored.value)
-                if isinstance(stored.value, InBase)
+                if isinstance(stored.value, RdbReference)
                 else partial(getattr, stored, "value")
             )
             yield _FileKey(database, key_name, stored.expires_ms, read)
 
     @contextmanager
-    def _named(self, name: str) -> Iterator[None]:
+    def _errors_naming(self, name: str) -> Iterator[None]:
         """Adds the file's name to errors, if there are several files."""
         try:
             yield
@@ -268,7 +270,7 @@ class FileSource:
             raise type(error)(f"{name}: {error}") from None
 
     def _value(self, key: _FileKey, epoch: int, tally: KeyTally) -> SourceValue | None:
-        """Returns the value if it is to be imported. Otherwise counts the key."""
+        """Returns a key's value to import, or None after counting the key as skipped in `tally`."""
         expires_ms = epoch + key.expires_ms if key.expires_ms else 0
         if not self._selects(key.name):
             tally.not_selected += 1
@@ -277,34 +279,36 @@ class FileSource:
             if not 0 != key.expires_ms <= self._clock.wall_ms():
                 value = key.read()
                 if isinstance(value, LeftOut):
-                    raise Unfit(value.reason)
+                    raise UnsupportedValue(value.reason)
                 if isinstance(value, bytearray):
                     return SourceValue(bytes(value), expires_ms)
                 if packed := packed_elements(value, self._clock.wall_ms()):
                     return SourceValue(packed, expires_ms, is_collection=True)
             tally.gone += 1
-        except Unfit as reason:
+        except UnsupportedValue as reason:
             tally.leave_out(str(reason), key.name)
         return None
 
     def _batch(self, values: dict[bytes, SourceValue], tally: KeyTally, number: int) -> KeyBatch:
-        return KeyBatch(list(values), partial(_some_of, values), tally, {"file": self._stamp, "keys": number})
+        return KeyBatch(
+            list(values), partial(_select_values, values), tally, {"file": self._fingerprint, "keys": number}
+        )
 
 
-def _read(reader: RdbReader, layout: RdbLayout, place: InBase) -> Any:
-    """Reads the value at the reader's position. If it is LeftOut, the reader goes back to its beginning."""
+def _read(reader: RdbReader, layout: RdbLayout, place: RdbReference) -> Any:
+    """Reads the value at the reader's position. For an unsupported one, rewinds and returns LeftOut."""
     try:
         return read_elements(reader, place.value_type, layout.values[place.value_type][0])
-    except Unfit as reason:
+    except UnsupportedValue as reason:
         reader.go_to(place.position)
         return LeftOut(str(reason))
 
 
-def _some_of(values: dict[bytes, SourceValue], keys: list[bytes]) -> dict[bytes, SourceValue]:
+def _select_values(values: dict[bytes, SourceValue], keys: list[bytes]) -> dict[bytes, SourceValue]:
     return {key: values[key] for key in keys}
 
 
-def _what_instead(head: bytes) -> str:
+def _format_hint(head: bytes) -> str:
     if not head:
         return ": it is empty"
     if head[257:262] == b"ustar" or head.startswith((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh", b"PK")):

@@ -18,26 +18,26 @@ from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_COLLECTION_ELEMENTS
 from cacheservice.tools.importers.packing import (
     TOO_MANY,
     TOO_MANY_BYTES,
-    Unfit,
+    UnsupportedValue,
     packed_hash,
     packed_list,
     packed_set,
     packed_sorted_set,
 )
-from cacheservice.tools.importers.rdb import UnknownType, UnreadableRdb, dumped_value
+from cacheservice.tools.importers.rdb import UnknownType, UnreadableRdb, parse_dump
 from cacheservice.tools.importers.redis_connection import (
     SLOTS,
     AnyRedis,
     Command,
-    answers,
-    if_allowed,
+    call_if_allowed,
+    call_required,
     is_migrating,
     is_refusal,
     other_databases,
+    pipeline,
     redis_client,
     redis_errors,
     refusal,
-    required,
     shards_of,
     status_of,
 )
@@ -45,16 +45,16 @@ from cacheservice.tools.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
     TOO_LARGE,
     KeyBatch,
+    KeyFilter,
     Position,
-    Selects,
     SourceFailed,
     SourceValue,
-    batches_of,
+    split_batches,
 )
 from cacheservice.tools.importers.tally import KeyTally
 
 LARGE_BYTES: Final = 128 * 1024
-"""Size of a collection above which changes of other keys should not wait for it."""
+"""Size above which a mirror defers a collection, so that it does not delay other keys."""
 
 _COUNTS: Final = {b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD"}
 """The commands that count the elements of collections, by their types."""
@@ -64,11 +64,11 @@ _FORBIDDEN_KEY: Final = "key that the user has no right to read"
 _CHECKED_SECONDS: Final = 1.0
 """How often a server is asked whether its data is still current."""
 _MAX_SCANS: Final = 5
-"""How often the keys of a server are listed from the beginning, if it may have been restarted meanwhile."""
+"""Maximum number of scans of one server. A scan starts over whenever the server may have restarted."""
 _ELEMENT_BYTES: Final = 64
-"""What an element counts at least in the size of a collection, because each takes time to read."""
+"""Minimum size charged per element when batching collections, because each element takes time to parse."""
 _MAX_OVERHEAD_BYTES: Final = 256
-"""What a server needs at most for an element, beside twice its bytes."""
+"""Upper bound of Redis's memory overhead per element, in addition to twice the element's size."""
 
 _PAGE: Final = 64
 """Number of elements that are asked for at a time while a collection is measured."""
@@ -78,22 +78,20 @@ _NO_FIELD: Final = -2
 
 
 class RedisSource:
-    """Lists keys with SCAN, and reads strings with GET and collections with DUMP, with their times to live.
+    """Import source that lists keys with SCAN, and reads strings with GET and collections with DUMP.
 
-    DUMP gives a collection as it is at one moment, with the times of its fields, and as RDB files have it.
-    Where it is forbidden, see redis_plain.py.
+    DUMP is atomic and includes per-field expiry. If it is forbidden, commands such as HGETALL are used.
 
-    A position names the servers that are done, and the cursor of the next one. That is good for as long as
-    the server's process lives; a new one is read from the beginning.
+    A position holds the finished servers and the current SCAN cursor. A server that has restarted is scanned
+    from the start.
     """
 
     def __init__(
-        self, url: str, selects: Selects, clock: Clock, page: int, password: str | None = None
+        self, url: str, selects: KeyFilter, clock: Clock, page: int, password: str | None = None
     ) -> None:
-        """`url` is one that redis-py takes, and `password` is for one without. `page` is about how many keys
-        the server looks at in one go.
+        """Prepares to read a redis:// or rediss:// `url`. Raises ValueError for an invalid URL.
 
-        Raises ValueError for another URL.
+        `password` applies if the URL has none. `page` is the COUNT of each SCAN.
         """
         self.other_databases: dict[int, int] = {}
         self.gaps: list[str] = []
@@ -113,7 +111,7 @@ class RedisSource:
             slots = shards_of(self._client) if status_of(self._client).is_cluster else None
             servers = {"": self._client} if slots is None else self._open_shards(slots)
             for client in servers.values():
-                self._look_at(client)
+                self._inspect_server(client)
             done: list[str] = start["done"] if start else []
             for address, client in servers.items():
                 if address not in done:
@@ -123,11 +121,10 @@ class RedisSource:
                 self.gaps.append("slots have moved between shards, so keys may be missing: run it again")
 
     def changed(self, keys: Mapping[bytes, bool], *, with_large: bool) -> tuple[list[KeyBatch], list[bytes]]:
-        """Returns these keys in batches, whose `read` returns what can be imported of them now. Unless
-        `with_large`, collections above LARGE_BYTES are in no batch, but in the list that follows.
+        """Returns batches that read the current values of changed keys, and a list of deferred keys.
 
-        False stands for a key of which only the time to live has changed. It is not among them if it cannot
-        be imported.
+        Collections above LARGE_BYTES are deferred unless `with_large` is set. False in `keys` marks a change
+        of the expiry only; such a key is ignored if its value cannot be imported.
         """
         with redis_errors():
             found = _survey(self._client, list(keys))
@@ -157,12 +154,12 @@ class RedisSource:
         self._shards = {join_address(host, port): self._connect(host=host, port=port) for host, port in slots}
         return self._shards
 
-    def _look_at(self, client: AnyRedis) -> None:
-        """Notes how many keys a server has, and what it has or may have beside them."""
+    def _inspect_server(self, client: AnyRedis) -> None:
+        """Records a server's key count, its other databases, and whether its data may be stale."""
         status = status_of(client)
-        if status.doubt:
-            self.gaps.append(status.doubt)
-        self._keys += if_allowed(client, "DBSIZE") or 0
+        if status.uncertainty:
+            self.gaps.append(status.uncertainty)
+        self._keys += call_if_allowed(client, "DBSIZE") or 0
         others = other_databases(client, status)
         if others is None:
             self.warnings[:] = [
@@ -175,18 +172,18 @@ class RedisSource:
         self, client: AnyRedis, address: str, done: list[str], start: Position | None
     ) -> Iterator[KeyBatch]:
         """Yields the keys of one server."""
-        process, checked = self._process_of(client), time.monotonic()
+        process, checked = self._process_id(client), time.monotonic()
         cursor = start["cursor"] if start and (start["server"], start["process"]) == (address, process) else 0
         seen, scans, is_done = self._seen, 1, False
         while not is_done:
             at = {"done": done, "server": address, "process": process, "cursor": cursor}
-            following, keys = required(client, "SCAN", str(cursor), "COUNT", str(self._page))
+            following, keys = call_required(client, "SCAN", str(cursor), "COUNT", str(self._page))
             cursor = int(following)
             is_done = not cursor
             if is_done or time.monotonic() - checked > _CHECKED_SECONDS:
-                now, checked = self._process_of(client), time.monotonic()
+                now, checked = self._process_id(client), time.monotonic()
                 if now != process:
-                    # Another process has another order, so keys may be missing.
+                    # A cursor is invalid after a restart, so scan again from the start.
                     process, cursor, self._seen, is_done, scans = now, 0, seen, False, scans + 1
             if scans > _MAX_SCANS:
                 raise SourceFailed(f"the server was restarted, or the connection lost, {_MAX_SCANS} times")
@@ -196,10 +193,10 @@ class RedisSource:
                 "process": process,
                 "cursor": cursor,
             }
-            yield from self._page_of(client, keys, at, after)
+            yield from self._page_batches(client, keys, at, after)
 
-    def _process_of(self, client: AnyRedis) -> str:
-        """Returns a text that changes when the server is restarted. Raises what `status_of` does."""
+    def _process_id(self, client: AnyRedis) -> str:
+        """Returns an id that changes when the server restarts. Raises SourceStale if its data is stale."""
         if run_id := status_of(client).info.get("run_id"):
             return run_id
         # Without INFO, only an unbroken connection shows that the process is the same.
@@ -209,10 +206,10 @@ class RedisSource:
         finally:
             client.connection_pool.release(connection)
 
-    def _page_of(
+    def _page_batches(
         self, client: AnyRedis, keys: list[bytes], before: Position, after: Position
     ) -> Iterator[KeyBatch]:
-        """Yields what can be imported among the keys, which were found between these positions."""
+        """Filters one SCAN page and splits it into batches. `before` and `after` are its checkpoints."""
         tally = KeyTally()
         self._seen += len(keys)
         wanted = list(filter(self._selects, dict.fromkeys(keys)))
@@ -225,60 +222,62 @@ class RedisSource:
         self, client: AnyRedis, found: _Survey, tally: KeyTally, before: Position, after: Position
     ) -> Iterator[KeyBatch]:
         keys = [*found.strings, *found.collections.items()]
-        return batches_of(keys, partial(self._read, client, found.collections), tally, before, after)
+        return split_batches(keys, partial(self._read, client, found.collections), tally, before, after)
 
     def _read(
         self, client: AnyRedis, collections: Container[bytes], keys: list[bytes]
     ) -> dict[bytes, SourceValue]:
         with redis_errors():
             values, replaced = self._strings(client, [key for key in keys if key not in collections])
-            # The mirror must not take these for removed: it may have copied their change already.
+            # Keys whose type changed must not look deleted: a mirror may have copied the new value already.
             found = _survey(client, replaced)
-            values |= {key: SourceValue(b"", 0, unfit=why) for key, why in found.others.items() if why}
+            values |= {key: SourceValue(b"", 0, skip_reason=why) for key, why in found.others.items() if why}
             dumped = [key for key in keys if key in collections]
             dumped += [key for key in replaced if key not in found.others]
             return values | self._dumped(client, dumped)
 
     def _strings(self, client: AnyRedis, keys: list[bytes]) -> tuple[dict[bytes, SourceValue], list[bytes]]:
-        """Returns the strings, and the keys that have something else by now."""
+        """Reads keys with GET. Returns the string values, and the keys that now hold another type."""
         values: dict[bytes, SourceValue] = {}
         replaced: list[bytes] = []
-        for key, value, expires_ms in self._answered(client, "GET", keys):
+        for key, value, expires_ms in self._read_with_expiry(client, "GET", keys):
             if value is None:
                 replaced.append(key)
-            elif isinstance(value, Unfit):
-                values[key] = SourceValue(b"", 0, unfit=str(value))
+            elif isinstance(value, UnsupportedValue):
+                values[key] = SourceValue(b"", 0, skip_reason=str(value))
             else:
                 values[key] = SourceValue(value, expires_ms)
         return values, replaced
 
     def _dumped(self, client: AnyRedis, keys: list[bytes]) -> dict[bytes, SourceValue]:
         values: dict[bytes, SourceValue] = {}
-        for key, dump, expires_ms in self._answered(client, "DUMP", keys):
+        for key, dump, expires_ms in self._read_with_expiry(client, "DUMP", keys):
             try:
                 if dump and (value := self._collection(client, key, dump, expires_ms)):
                     values[key] = value
-            except Unfit as reason:
-                values[key] = SourceValue(b"", expires_ms, unfit=str(reason))
+            except UnsupportedValue as reason:
+                values[key] = SourceValue(b"", expires_ms, skip_reason=str(reason))
         return values
 
     def _collection(
-        self, client: AnyRedis, key: bytes, dump: bytes | Unfit, expires_ms: int
+        self, client: AnyRedis, key: bytes, dump: bytes | UnsupportedValue, expires_ms: int
     ) -> SourceValue | None:
-        """Returns the value in the reply to DUMP; if that is a refusal or unreadable, asks in another way."""
+        """Parses a DUMP reply. Falls back to ordinary commands if DUMP was forbidden or is unreadable."""
         wall_ms = self._clock.wall_ms()
-        if not isinstance(dump, Unfit):
+        if not isinstance(dump, UnsupportedValue):
             with suppress(UnreadableRdb, UnknownType):
-                return dumped_value(dump, expires_ms, wall_ms)
+                return parse_dump(dump, expires_ms, wall_ms)
         return plain_value(client, key, expires_ms, wall_ms)
 
-    def _answered(self, client: AnyRedis, name: str, keys: list[bytes]) -> Iterator[tuple[bytes, Any, int]]:
-        """Yields the keys that are there, with the result of this command, and when they expire."""
-        # From before the question on, so that no entry lives longer than in Redis.
+    def _read_with_expiry(
+        self, client: AnyRedis, name: str, keys: list[bytes]
+    ) -> Iterator[tuple[bytes, Any, int]]:
+        """Runs the command `name` and PTTL on each key. Yields (key, reply, expiry) for existing keys."""
+        # Read the clock before the request, so that no entry lives longer than in Redis.
         now = self._clock.now_ms()
         replies = _results(client, [command for key in keys for command in ((name, key), ("PTTL", key))])
         for key, result, ttl_ms in zip(keys, replies[::2], replies[1::2], strict=True):
-            if isinstance(ttl_ms, Unfit):
+            if isinstance(ttl_ms, UnsupportedValue):
                 yield key, ttl_ms, 0
             elif ttl_ms > 0 or ttl_ms == -1:
                 yield key, result, now + ttl_ms if ttl_ms > 0 else 0
@@ -286,15 +285,15 @@ class RedisSource:
 
 @dataclass(slots=True)
 class _Survey:
-    """What some keys have. Sizes are in bytes."""
+    """Redis keys classified as strings, collections or not importable, with sizes in bytes."""
 
     strings: list[tuple[bytes, int]] = field(default_factory=list)
     collections: dict[bytes, int] = field(default_factory=dict)
     others: dict[bytes, str] = field(default_factory=dict)
-    """Why each cannot be imported; empty if it is gone."""
+    """Reason by key that cannot be imported; "" for a key that no longer exists."""
 
     def take_large(self) -> list[bytes]:
-        """Takes out the large collections, also those that were measured only to be left out."""
+        """Removes and returns the keys of large collections, including those too large to import."""
         large = [key for key, size in self.collections.items() if size > LARGE_BYTES]
         large += [key for key, reason in self.others.items() if reason == TOO_MANY_BYTES]
         for key in large:
@@ -304,13 +303,13 @@ class _Survey:
 
 
 def _survey(client: AnyRedis, keys: Sequence[bytes]) -> _Survey:
-    """Finds out what can be imported, without reading any value. Strings cost a single command."""
+    """Classifies keys by type and size before their values are read. A string costs one command."""
     found = _Survey()
     rest: list[bytes] = []
     for key, size in zip(keys, _results(client, [("STRLEN", key) for key in keys]), strict=True):
         if size is None:
             rest.append(key)
-        elif isinstance(size, Unfit):
+        elif isinstance(size, UnsupportedValue):
             found.others[key] = str(size)
         elif size > MAX_SOURCE_VALUE_BYTES:
             found.others[key] = TOO_LARGE
@@ -320,9 +319,9 @@ def _survey(client: AnyRedis, keys: Sequence[bytes]) -> _Survey:
     for key, kind in zip(rest, _results(client, [("TYPE", key) for key in rest]), strict=True):
         if kind in _COUNTS:
             kinds[key] = kind
-        elif isinstance(kind, Unfit):
+        elif isinstance(kind, UnsupportedValue):
             found.others[key] = str(kind)
-        elif kind == b"string":  # It has just become one.
+        elif kind == b"string":  # The type changed since STRLEN.
             found.strings.append((key, 0))
         else:
             found.others[key] = "" if kind == b"none" else kind.decode()
@@ -331,12 +330,15 @@ def _survey(client: AnyRedis, keys: Sequence[bytes]) -> _Survey:
 
 
 def _measure(client: AnyRedis, kinds: Mapping[bytes, bytes], found: _Survey) -> None:
-    """Adds collections to the survey. They are counted first, because the server looks at each element to
-    tell their size. From samples, it would miss a single huge one."""
+    """Adds the sizes of collections to the survey.
+
+    Elements are counted first, because an exact MEMORY USAGE visits all of them. Sampling would miss a single
+    huge element.
+    """
     counts: dict[bytes, int] = {}
     counting = [(_COUNTS[kind], key) for key, kind in kinds.items()]
     for key, count in zip(kinds, _results(client, counting), strict=True):
-        if isinstance(count, Unfit):
+        if isinstance(count, UnsupportedValue):
             found.others[key] = str(count)
         elif count and count > MAX_COLLECTION_ELEMENTS:
             found.others[key] = TOO_MANY
@@ -344,14 +346,18 @@ def _measure(client: AnyRedis, kinds: Mapping[bytes, bytes], found: _Survey) -> 
             counts[key] = count or 0
     sizes = _results(client, [("MEMORY", "USAGE", key, "SAMPLES", "0") for key in counts])
     for (key, count), usage in zip(counts.items(), sizes, strict=True):
-        most = 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES
+        limit = 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES
         try:
             # Unmeasured, its DUMP could take all of the server's memory.
-            size = measured_size(client, key, kinds[key], most) if isinstance(usage, Unfit) else usage
-        except Unfit as reason:
+            size = (
+                measured_size(client, key, kinds[key], limit)
+                if isinstance(usage, UnsupportedValue)
+                else usage
+            )
+        except UnsupportedValue as reason:
             found.others[key] = str(reason)
             continue
-        if size and size > most:
+        if size and size > limit:
             found.others[key] = TOO_MANY_BYTES
         else:
             found.collections[key] = max(size or 0, count * _ELEMENT_BYTES)
@@ -367,46 +373,46 @@ def _leave_out(others: Mapping[bytes, str], tally: KeyTally) -> None:
 
 
 def _results(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
-    """Returns the results of the commands; None for those that are not meant for the type of the value, and
-    an Unfit for a forbidden key, and for those of _FOR_COLLECTIONS that the server does not allow."""
+    """Pipelines read commands and returns their replies.
+
+    A WRONGTYPE error becomes None. A forbidden key or collection command becomes an UnsupportedValue.
+    """
     if not commands:
         return []
-    # The server is not to take our reads for uses, so that it evicts what it would have evicted. Older ones
-    # do not know this.
-    results = answers(client, [("CLIENT", "NO-TOUCH", "ON"), *commands])[1:]
+    # NO-TOUCH keeps these reads from affecting the server's eviction. Older servers reject it, harmlessly.
+    results = pipeline(client, [("CLIENT", "NO-TOUCH", "ON"), *commands])[1:]
     for position, result in enumerate(results):
         if isinstance(result, Exception):
-            results[position] = _instead_of(result, commands[position])
+            results[position] = _error_result(result, commands[position])
     return results
 
 
-def _instead_of(error: Exception, command: Command) -> Unfit | None:
-    """Returns what stands for this error among the results, or raises it."""
+def _error_result(error: Exception, command: Command) -> UnsupportedValue | None:
+    """Maps WRONGTYPE to None, and a tolerable permission error to UnsupportedValue. Raises other errors."""
     if str(error).startswith("WRONGTYPE"):
         return None
     if not is_refusal(error):
         raise error
     if isinstance(error, redis.exceptions.NoPermissionError) and "to access" in str(error):
-        return Unfit(_FORBIDDEN_KEY)
+        return UnsupportedValue(_FORBIDDEN_KEY)
     if command[0] in _FOR_COLLECTIONS:
-        return Unfit(f"collection, as the server does not allow {command[0]!s}")
+        return UnsupportedValue(f"collection, as the server does not allow {command[0]!s}")
     raise refusal(str(command[0]), error)
 
 
-# Reads collections with their ordinary commands, from servers that forbid DUMP or MEMORY USAGE.
-#
-# That takes several round trips for each key. The functions raise Unfit if these commands are forbidden, too.
+# Fallback for servers that forbid DUMP or MEMORY USAGE: ordinary commands, at several round trips per key.
+# These functions raise UnsupportedValue if those commands are forbidden, too.
 
 
 class _TypeChanged(Exception):
-    """The key has got a value of another type since TYPE was asked."""
+    """The key's type changed between TYPE and the command that reads it."""
 
 
-def measured_size(client: AnyRedis, key: bytes, kind: bytes, most: int) -> int:
-    """Returns the bytes in a collection's elements. Reads no further once they are more than `most`."""
+def measured_size(client: AnyRedis, key: bytes, kind: bytes, limit: int) -> int:
+    """Returns the bytes in a collection's elements. Reads no further once they are more than `limit`."""
     size, cursor = 0, 0
     try:
-        while size <= most:
+        while size <= limit:
             if kind == b"list":
                 page = _reply(client, "LRANGE", key, str(cursor), str(cursor + _PAGE - 1))
                 cursor = cursor + _PAGE if len(page) == _PAGE else 0
@@ -417,12 +423,12 @@ def measured_size(client: AnyRedis, key: bytes, kind: bytes, most: int) -> int:
             if not cursor:
                 break
     except _TypeChanged:
-        """Whoever reads the key finds out what it has now."""
+        """The later read of the key handles its new type."""
     return size
 
 
 def plain_value(client: AnyRedis, key: bytes, expires_ms: int, wall_ms: int) -> SourceValue | None:
-    """Returns the key's value, which a single command reads; None if it has none."""
+    """Reads a value with its type's ordinary command, such as HGETALL; None if the key does not exist."""
     for _ in range(_TRIES):
         try:
             kind = _reply(client, "TYPE", key)
@@ -433,7 +439,7 @@ def plain_value(client: AnyRedis, key: bytes, expires_ms: int, wall_ms: int) -> 
             return SourceValue(packed, expires_ms, is_collection=True) if packed else None
         except _TypeChanged:
             continue
-    raise Unfit("value whose type keeps changing")
+    raise UnsupportedValue("value whose type keeps changing")
 
 
 def _packed(client: AnyRedis, key: bytes, kind: bytes, wall_ms: int) -> bytes:
@@ -445,7 +451,7 @@ def _packed(client: AnyRedis, key: bytes, kind: bytes, wall_ms: int) -> bytes:
         flat = _reply(client, "ZRANGE", key, "0", "-1", "WITHSCORES")
         return packed_sorted_set(dict(zip(flat[::2], map(float, flat[1::2]), strict=True)))
     if kind != b"hash":
-        raise Unfit(kind.decode())
+        raise UnsupportedValue(kind.decode())
     flat = _reply(client, "HGETALL", key)
     fields = zip(flat[::2], flat[1::2], _field_times(client, key, flat[::2]), strict=True)
     return packed_hash(((name, value, max(0, at)) for name, value, at in fields if at != _NO_FIELD), wall_ms)
@@ -455,14 +461,14 @@ def _field_times(client: AnyRedis, key: bytes, names: list[bytes]) -> list[int]:
     if not names:
         return []
     command: Command = ("HPEXPIRETIME", key, "FIELDS", str(len(names)), *names)
-    [times] = answers(client, [command])
+    [times] = pipeline(client, [command])
     if isinstance(times, Exception) and str(times).startswith("unknown command"):
         return [0] * len(names)  # Fields expire from Redis 7.4 and Valkey 9 on.
     return list(_checked(times, "HPEXPIRETIME"))
 
 
 def _reply(client: AnyRedis, name: str, *arguments: str | bytes) -> Any:
-    return _checked(answers(client, [(name, *arguments)])[0], name)
+    return _checked(pipeline(client, [(name, *arguments)])[0], name)
 
 
 def _checked(reply: Any, name: str) -> Any:
@@ -471,5 +477,5 @@ def _checked(reply: Any, name: str) -> Any:
     if str(reply).startswith("WRONGTYPE"):
         raise _TypeChanged
     if is_refusal(reply):
-        raise Unfit(f"collection, as the server does not allow {name}")
+        raise UnsupportedValue(f"collection, as the server does not allow {name}")
     raise reply

@@ -1,10 +1,9 @@
-"""The changes of a running Redis or Valkey, from the stream that it sends to its replicas.
+"""Finds changed keys in the replication stream (PSYNC) of a running Redis or Valkey.
 
-The stream has every change. After a lost connection it goes on where it has ended, or says that this is not
-possible. Keyspace notifications are easier to get, but are lost while nobody listens or if the listener is
-slow, and do not tell of FLUSHALL.
+After a reconnect, the stream either resumes or reports a gap. Keyspace notifications would be simpler, but
+they are lost silently and omit FLUSHALL.
 
-Only the keys are of interest: whoever copies one reads what it has now.
+Only key names are extracted. The mirror reads the current values itself.
 """
 
 from __future__ import annotations
@@ -22,19 +21,19 @@ from cacheservice.tools.importers.redis_connection import (
     CUT_OFF,
     LOADING,
     AnyRedis,
-    answers,
+    call_required,
     database_of,
     is_refusal,
     other_databases,
+    pipeline,
     redis_client,
     redis_errors,
-    required,
     status_of,
 )
 from cacheservice.tools.importers.source import SourceFailed, SourceRefused, SourceStale
 
-SILENT_SECONDS: Final = 60.0
-"""How long the server may say nothing. It sends a PING every ten seconds, unless it is set otherwise."""
+IDLE_TIMEOUT_SECONDS: Final = 60.0
+"""Idle time after which the replication connection counts as lost. Redis pings every 10 s by default."""
 
 _HOST: Final = "localhost"
 _PORT: Final = 6379
@@ -43,18 +42,20 @@ _READ_SECONDS: Final = 0.1
 _RECEIVED_BYTES: Final = 256 * 1024
 _END_MARK: Final = b"$EOF:"
 
-_ONLY_TIME: Final = {b"expire", b"expireat", b"pexpire", b"pexpireat", b"persist"}
-_IN_A_STREAM: Final = {b"xack", b"xclaim", b"xdel", b"xsetid", b"xtrim"}
+_EXPIRY_COMMANDS: Final = {b"expire", b"expireat", b"pexpire", b"pexpireat", b"persist"}
+_STREAM_UPDATES: Final = {b"xack", b"xclaim", b"xdel", b"xsetid", b"xtrim"}
 """Commands that change a stream which has been counted as left out already."""
-_ELSEWHERE: Final = {b"copy", b"move"}
+_CROSS_DATABASE: Final = {b"copy", b"move"}
 """Commands that may write to another database than the selected one."""
 _SCRIPTS: Final = {b"eval", b"evalsha", b"fcall"}
-"""They can change keys that they do not name. A stream has scripts only if a server before Redis 7 is set to
-repeat them on its replicas (`lua-replicate-commands no`)."""
+"""Script commands, which can change undeclared keys.
+
+They are replicated only before Redis 7, with `lua-replicate-commands no`.
+"""
 
 
 class StreamEnd(NamedTuple):
-    """Where a server's stream is at one moment."""
+    """A server's current replication id (`history`) and offset."""
 
     history: str
     offset: int
@@ -62,77 +63,76 @@ class StreamEnd(NamedTuple):
     """Number of keys in each database that is not followed."""
 
 
-def _forbidden(name: str, answer: str = "") -> SourceRefused:
+def _forbidden(name: str, response: str = "") -> SourceRefused:
     return SourceRefused(
-        f"the server does not allow {name}{f' ({answer})' if answer else ''}: a mirror needs the rights"
+        f"the server does not allow {name}{f' ({response})' if response else ''}: a mirror needs the rights"
         " +psync +replconf +info +command, and `cacheservice import` works without them"
     )
 
 
 class ReplicationStream:
-    """The stream of one server. Its methods block, and raise SourceFailed."""
+    """Connects to Redis as a replica, and reports changed keys. Methods block, and raise SourceFailed."""
 
     def __init__(self, url: str, password: str | None = None) -> None:
-        """For the arguments, see RedisSource."""
+        """`url` is a redis:// or rediss:// URL. `password` applies if the URL has none."""
         self.offset = 0
-        """Number of bytes of the server's stream before what `read` returns next."""
+        """Replication offset in bytes up to which `read` has returned changes."""
         self.history = ""
-        """The server's id of the stream, whose offsets count from its beginning."""
+        """The server's replication id, to which `offset` refers."""
         self._selected: int | None = None
-        """The database that the stream had selected there."""
+        """The database that the stream had selected at `offset`."""
         self._has_gap = True
-        """Whether changes before `offset` may be missing, and nobody was told."""
+        """Whether the stream has a gap that `connect` has not reported yet."""
         self._client: AnyRedis = redis_client(url, password)
         self._connection: Any = None
         self._commands: RedisCommands | None = None
         self._data = b""
-        """What has been received and is not in `_reader` yet."""
+        """Received bytes that have not been fed to the parser yet."""
         self._reader = hiredis.Reader()
-        self._heard = self._acknowledged = 0.0
+        self._received_at = self._acknowledged = 0.0
 
     @property
     def address(self) -> str:
-        """The server and the database."""
+        """The source as HOST:PORT/DATABASE."""
         found = self._client.get_connection_kwargs()
         place = found.get("path") or f"{found.get('host', _HOST)}:{found.get('port', _PORT)}"
         return f"{place}/{found.get('db') or 0}"
 
     def connect(self) -> bool:
-        """Returns whether the stream goes on where it has ended. If not, changes may be missing before its
-        beginning, as they are the first time."""
+        """Performs the PSYNC handshake. Returns True if the stream resumed without a gap; False at first."""
         self.close()
         with redis_errors():
             end = self.latest()
             if not self.history:
-                # If the server has had replicas before, it goes on from there. Otherwise it forks first.
+                # A server with a replication backlog continues from its current offset without forking.
                 self.history, self.offset, _ = end
             self._connection = self._client.connection_pool.make_connection()
             self._connection.connect()
             self._reader, self._data = hiredis.Reader(), b""
             self._send("REPLCONF", "capa", "eof", "capa", "psync2")
-            self._answer_to("REPLCONF")
-            # So that the server need not send its entries; we ask for those by ourselves. Redis 6 sends them.
+            self._read_reply("REPLCONF")
+            # Requests an empty RDB file, because the import reads the entries. Redis 6 sends them anyway.
             self._send("REPLCONF", "rdb-filter-only", "")
             self._line()
             self._send("PSYNC", self.history, str(self.offset + 1))
-            answer, *rest = self._answer_to("PSYNC").split()
-            if answer != b"+CONTINUE":
+            response, *rest = self._read_reply("PSYNC").split()
+            if response != b"+CONTINUE":
                 history, offset = rest
                 self.history, self.offset = history.decode(), int(offset)
                 self._selected, self._has_gap = None, True
-                self._skip_entries()
+                self._skip_rdb()
             elif rest:
                 self.history = rest[0].decode()
             self._commands = RedisCommands(self._client, self._selected)
             self._connection._sock.settimeout(_READ_SECONDS)
             self._acknowledge()
-        goes_on, self._has_gap = not self._has_gap, False
-        return goes_on
+        resumed, self._has_gap = not self._has_gap, False
+        return resumed
 
     def read(self) -> KeyChanges:
-        """Returns what has changed, after a tenth of a second at most.
+        """Returns the keys changed since the last call. Waits for data for at most 0.1 seconds.
 
-        After an error, the changes come once more from the next connection.
+        After an error, the next connection delivers the same changes again.
         """
         assert self._commands is not None
         changes, offset = KeyChanges(), self.offset
@@ -142,14 +142,14 @@ class ReplicationStream:
             try:
                 self._reader.feed(self._data or self._receive())
             except TimeoutError:
-                if time.monotonic() - self._heard > SILENT_SECONDS:
+                if time.monotonic() - self._received_at > IDLE_TIMEOUT_SECONDS:
                     raise
             self._data = b""
             while (command := self._reader.gets()) is not False:
                 if not (isinstance(command, list) and command):
                     raise SourceFailed(f"its stream has something other than a command: {command!r:.100}")
                 offset += _size(command)
-                if command[0] == b"REPLCONF":  # It asks how far we are.
+                if command[0] == b"REPLCONF":  # GETACK requests the current offset.
                     self._acknowledged = 0.0
                 else:
                     self._commands.note(command, changes)
@@ -157,7 +157,7 @@ class ReplicationStream:
         return changes
 
     def latest(self) -> StreamEnd:
-        """Returns where the server is now. Raises SourceStale if its own data is not current."""
+        """Returns the server's current replication id and offset. Raises SourceStale for stale data."""
         with redis_errors():
             status = status_of(self._client)
             if status.is_cluster:
@@ -174,7 +174,7 @@ class ReplicationStream:
             self._connection.disconnect()
             self._connection = None
 
-    def _skip_entries(self) -> None:
+    def _skip_rdb(self) -> None:
         """Skips the RDB file that comes before a new stream."""
         header = self._line()
         if header.startswith(_END_MARK):
@@ -190,15 +190,14 @@ class ReplicationStream:
         self._data = self._data[left:]
 
     def _acknowledge(self) -> None:
-        """Says how far we are. The server gives up replicas that say nothing, and waits for those that are
-        behind when it is shut down."""
+        """Sends REPLCONF ACK. Redis drops silent replicas, and waits for lagging ones at shutdown."""
         self._send("REPLCONF", "ACK", str(self.offset))
         self._acknowledged = time.monotonic()
 
     def _send(self, *command: str) -> None:
         self._connection._sock.sendall(b"".join(self._connection.pack_command(*command)))
 
-    def _answer_to(self, name: str) -> bytes:
+    def _read_reply(self, name: str) -> bytes:
         line = self._line()
         if not line.startswith(b"-"):
             return line
@@ -226,7 +225,7 @@ class ReplicationStream:
         data: bytes = self._connection._sock.recv(_RECEIVED_BYTES)
         if not data:
             raise ConnectionResetError("the server has closed the connection")
-        self._heard = time.monotonic()
+        self._received_at = time.monotonic()
         return data
 
 
@@ -238,13 +237,13 @@ def _size(command: Sequence[bytes]) -> int:
 
 @dataclass(slots=True)
 class KeyChanges:
-    """What has changed in a database."""
+    """The keys that a part of the replication stream has changed in one database."""
 
     keys: dict[bytes, bool] = field(default_factory=dict)
     """The changed keys, in the order of their first change. False if only the time to live has changed."""
-    is_emptied: bool = False
-    """Whether everything was removed, before these keys were changed."""
-    not_understood: str = ""
+    is_flushed: bool = False
+    """Whether the database was flushed before the changes in `keys`."""
+    unknown_command: str = ""
     """The name of a command after which any other key may have changed, too."""
 
     def add(self, keys: Sequence[bytes], *, has_value: bool) -> None:
@@ -253,80 +252,81 @@ class KeyChanges:
 
     def empty(self) -> None:
         self.keys.clear()
-        self.is_emptied = True
+        self.is_flushed = True
 
 
-class _Description(NamedTuple):
-    """What the server tells about a command."""
+class _CommandInfo(NamedTuple):
+    """A command's name and key positions, from the reply to COMMAND."""
 
     name: bytes
-    """The original one, if the command is renamed."""
+    """The command's original name, even if the server has renamed it."""
     first: int
     """Position of the first key; 0 if only the server can find the keys."""
     last: int
-    """Negative if counted from the end."""
+    """Position of the last key; negative if counted from the end."""
     step: int
     names_its_keys: bool
-    """Whether it changes no other keys than those among its arguments."""
+    """Whether the command changes only keys that are among its arguments."""
 
 
-def _described(reply: Sequence[Any]) -> _Description:
+def _parse_command_info(reply: Sequence[Any]) -> _CommandInfo:
     """Reads an element of the reply to COMMAND."""
     name, _, flags, first, last, step, *_ = reply
     name = name.lower()
     is_of_a_module = b"module" in flags or b"." in name
     names_its_keys = name.startswith(KNOWN_MODULES) if is_of_a_module else name not in _SCRIPTS
-    return _Description(name, 0 if b"movablekeys" in flags else first, last, step, names_its_keys)
+    return _CommandInfo(name, 0 if b"movablekeys" in flags else first, last, step, names_its_keys)
 
 
 class RedisCommands:
-    """The commands of a server, and the database to which those of its stream belong.
-
-    A command is understood if it is known to change no key, or if the server tells which keys it changes.
-    """
+    """Determines which keys each replicated command changes, using the server's COMMAND table."""
 
     def __init__(self, client: AnyRedis, selected: int | None = None) -> None:
         """`client` is connected to the database whose changes are wanted."""
         self.selected = selected
-        """None as long as the stream has not said so. Its changes are then taken for those of our database:
-        whoever reads a key finds out what it has there."""
+        """The stream's current database; None before the first SELECT.
+
+        Until then all changes count for the mirrored database, which at worst copies unchanged keys.
+        """
         self._client = client
         self._own = database_of(client)
-        # Expired and evicted keys are replicated with these, even if they are switched off for clients.
-        self._known = {name: _Description(name, 1, -1, 1, True) for name in (b"del", b"unlink")}
-        self._known |= {each.name: each for each in map(_described, required(client, "COMMAND"))}
+        # Expiry and eviction are replicated as DEL or UNLINK, even if these are disabled for clients.
+        self._known = {name: _CommandInfo(name, 1, -1, 1, True) for name in (b"del", b"unlink")}
+        self._known |= {
+            each.name: each for each in map(_parse_command_info, call_required(client, "COMMAND"))
+        }
 
     def note(self, command: Sequence[bytes], changes: KeyChanges) -> None:
-        """Adds what the command may have changed in our database."""
+        """Adds to `changes` the keys that the command may have changed in the mirrored database."""
         name = command[0].lower()
         if name in WITHOUT_EFFECT:
             return
-        about = self._known.get(name) or self._look_up(name)
-        name = about.name if about else name
+        info = self._known.get(name) or self._look_up(name)
+        name = info.name if info else name
         if name == b"select":
             self.selected = int(command[1])
         elif name == b"flushall" or (name == b"flushdb" and self.selected == self._own):
             changes.empty()
         elif name in WITHOUT_EFFECT or (name == b"flushdb" and self.selected is not None):
             return
-        elif about is None or not (keys := self._keys(command, about)):
-            changes.not_understood = name[:64].decode(errors="replace").upper()
-        elif self.selected in (None, self._own) or name in _ELSEWHERE:
-            changes.add(keys, has_value=name not in _ONLY_TIME and name not in _IN_A_STREAM)
+        elif info is None or not (keys := self._keys(command, info)):
+            changes.unknown_command = name[:64].decode(errors="replace").upper()
+        elif self.selected in (None, self._own) or name in _CROSS_DATABASE:
+            changes.add(keys, has_value=name not in _EXPIRY_COMMANDS and name not in _STREAM_UPDATES)
 
-    def _look_up(self, name: bytes) -> _Description | None:
-        """Asks about a command that is renamed, or whose module was loaded after we had connected."""
-        [reply] = answers(self._client, [("COMMAND", "INFO", name)])
+    def _look_up(self, name: bytes) -> _CommandInfo | None:
+        """Fetches COMMAND INFO for a renamed command, or one from a newly loaded module."""
+        [reply] = pipeline(self._client, [("COMMAND", "INFO", name)])
         if isinstance(reply, Exception) or not reply[0]:
             return None
-        self._known[name] = _described(reply[0])
+        self._known[name] = _parse_command_info(reply[0])
         return self._known[name]
 
-    def _keys(self, command: Sequence[bytes], about: _Description) -> Sequence[bytes]:
-        """Returns none if they are not known, as while a script keeps the server busy."""
-        if not about.names_its_keys:
+    def _keys(self, command: Sequence[bytes], info: _CommandInfo) -> Sequence[bytes]:
+        """Returns the keys among a command's arguments; empty if they cannot be determined."""
+        if not info.names_its_keys:
             return ()
-        if about.first:
-            return command[about.first : about.last % len(command) + 1 : about.step]
-        [keys] = answers(self._client, [("COMMAND", "GETKEYS", *command)])
+        if info.first:
+            return command[info.first : info.last % len(command) + 1 : info.step]
+        [keys] = pipeline(self._client, [("COMMAND", "GETKEYS", *command)])
         return () if isinstance(keys, Exception) else keys

@@ -1,4 +1,4 @@
-"""What an import needs to know of the cache that entries come from. Times are in milliseconds."""
+"""The interface of import sources, such as Redis or memcached. Times are in milliseconds."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from cacheservice.tools.importers.tally import KeyTally
 MAX_BATCH_KEYS: Final = 1_000
 """Maximum number of keys that are read and written together."""
 MAX_BATCH_BYTES: Final = 1024 * 1024
-"""Maximum size of their values; the last one may exceed it."""
+"""Maximum size of the values in one batch; the last value may exceed it."""
 MAX_SOURCE_VALUE_BYTES: Final = 256 * 1024 * 1024
-"""Size above which no cluster takes a value (the highest `max_value_bytes`). It is not read then."""
+"""Values above this size are skipped unread: it is the highest possible `max_value_bytes`."""
 TOO_LARGE: Final = "value above 256 MiB"
 
 Position = dict[str, Any]
-"""How far an import has come, as JSON. Only the source that made it understands it."""
-Selects = Callable[[bytes], bool]
+"""An import's checkpoint as JSON, in a format that is private to each source."""
+KeyFilter = Callable[[bytes], bool]
 """Whether an entry with this key is wanted."""
 
 
 class SourceFailed(Exception):
-    """The source cannot be read, or not any further."""
+    """Reading from the import source failed."""
 
 
 class SourceRefused(SourceFailed):
@@ -31,7 +31,7 @@ class SourceRefused(SourceFailed):
 
 
 class SourceStale(SourceFailed):
-    """The source answers, but its data is not current: it is loading, or cut off from its primary."""
+    """The source's data is not current: it is loading, or disconnected from its primary."""
 
 
 class SourceValue(NamedTuple):
@@ -39,11 +39,11 @@ class SourceValue(NamedTuple):
     expires_ms: int
     """When it expires, by Clock.now_ms; 0 for never."""
     lost: str = ""
-    """What the source has beside the value, and the cluster has no place for."""
+    """Name of source metadata that the cluster cannot store, such as memcached's client flags."""
     is_collection: bool = False
-    """Whether `value` is one, as packing.py makes it."""
-    unfit: str = ""
-    """Why the value cannot be imported, if that has shown only when it was read. `value` is empty then."""
+    """Whether `value` is a collection in the nodes' storage format."""
+    skip_reason: str = ""
+    """Why the value cannot be imported, if reading it revealed that. `value` is then empty."""
 
     def has_expired(self, now_ms: int) -> bool:
         return 0 < self.expires_ms <= now_ms
@@ -51,27 +51,27 @@ class SourceValue(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class KeyBatch:
-    """Keys whose values the source can give, at most MAX_BATCH_KEYS."""
+    """Up to MAX_BATCH_KEYS source keys, with a function that reads their values."""
 
     keys: list[bytes]
     read: Callable[[list[bytes]], dict[bytes, SourceValue]]
-    """Returns the values of some of the keys, as they are now. Those that have none any more are missing."""
+    """Returns the current values of the given keys, and omits keys that no longer exist."""
     tally: KeyTally
-    """What became of other keys that were found together with these."""
+    """Outcome counts for this batch, starting with the keys that were skipped while it was listed."""
     position: Position
-    """Where to go on after this batch."""
+    """Checkpoint from which an import resumes after this batch."""
 
 
 class Source(Protocol):
-    """A cache that is read once. Its methods block; one thread at a time calls them.
+    """A cache or file to import from. Its methods block, and are not thread-safe.
 
-    All of them, and `read` of its batches, raise SourceFailed.
+    The methods, and `read` of each batch, raise SourceFailed.
     """
 
     def batches(self, start: Position | None) -> Iterator[KeyBatch]:
-        """Yields all keys that are there during the whole iteration, from `start` on.
+        """Yields batches of keys, from the checkpoint `start` on.
 
-        Some may come twice.
+        Every key that exists throughout the iteration appears at least once.
         """
         ...
 
@@ -88,7 +88,7 @@ class Source(Protocol):
 
 
 class ReportingSource(Source, Protocol):
-    """A source that tells what it does not know. Both lists have sentences, once everything has been read."""
+    """An import source that also reports possible data gaps and warnings, once it has been read."""
 
     @property
     def gaps(self) -> Sequence[str]:
@@ -97,20 +97,20 @@ class ReportingSource(Source, Protocol):
 
     @property
     def warnings(self) -> Sequence[str]:
-        """What the operator should know, although everything that was asked for has been read."""
+        """Messages for the operator that do not make the import incomplete."""
         ...
 
 
-def batches_of(
+def split_batches(
     keys: Sequence[tuple[bytes, int]],
     read: Callable[[list[bytes]], dict[bytes, SourceValue]],
     tally: KeyTally,
     before: Position,
     after: Position,
 ) -> Iterator[KeyBatch]:
-    """Cuts keys, given with the sizes of their values in bytes, into batches.
+    """Splits (key, value size) pairs into at least one batch, within the key and byte limits.
 
-    Yields at least one batch. Only the last one is followed by the position `after`.
+    The last batch has the checkpoint `after`; all others have `before`.
     """
     batch: list[bytes] = []
     total = 0

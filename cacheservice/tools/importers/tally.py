@@ -1,4 +1,4 @@
-"""What became of the keys of an import or a copy: each counts once."""
+"""Counts the keys of an import, copy or restore by outcome."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cacheservice.errors import CacheServiceError
 
 
 @dataclass(slots=True)
-class Named:
+class KeyCount:
     """A number of keys, with one of them as an example."""
 
     count: int
@@ -19,33 +19,33 @@ class Named:
 
 @dataclass(slots=True)
 class KeyTally:
-    """Counts of keys."""
+    """Number of keys by outcome of an import, copy or restore."""
 
     imported: int = 0
     kept: int = 0
-    """The cluster has an entry of its own, or a service has removed it during the import."""
+    """Keys that the cluster already had, or that an application deleted during the import."""
     gone: int = 0
     """Expired, removed or invalidated in the source."""
     not_selected: int = 0
-    left_out: dict[str, Named] = field(default_factory=dict)
-    """Those that should have come and could not, by reason."""
-    incomplete: dict[str, Named] = field(default_factory=dict)
-    """Those among the imported ones that have lost something, by what that is."""
+    left_out: dict[str, KeyCount] = field(default_factory=dict)
+    """Selected keys that could not be imported, by reason."""
+    incomplete: dict[str, KeyCount] = field(default_factory=dict)
+    """Imported keys that lost metadata, by the name of that metadata."""
 
     @property
-    def lacking(self) -> int:
+    def left_out_count(self) -> int:
         """Number of keys that were left out."""
         return sum(named.count for named in self.left_out.values())
 
     @property
     def total(self) -> int:
-        return self.imported + self.kept + self.gone + self.not_selected + self.lacking
+        return self.imported + self.kept + self.gone + self.not_selected + self.left_out_count
 
     def leave_out(self, reason: str, key: bytes | str, count: int = 1) -> None:
-        _note(self.left_out, reason, key, count)
+        _add_count(self.left_out, reason, key, count)
 
-    def has_lost(self, what: str, key: bytes | str) -> None:
-        _note(self.incomplete, what, key, 1)
+    def record_loss(self, what: str, key: bytes | str) -> None:
+        _add_count(self.incomplete, what, key, 1)
 
     def add(self, other: KeyTally) -> None:
         self.imported += other.imported
@@ -53,9 +53,9 @@ class KeyTally:
         self.gone += other.gone
         self.not_selected += other.not_selected
         for reason, named in other.left_out.items():
-            _note(self.left_out, reason, named.example, named.count)
+            _add_count(self.left_out, reason, named.example, named.count)
         for what, named in other.incomplete.items():
-            _note(self.incomplete, what, named.example, named.count)
+            _add_count(self.incomplete, what, named.example, named.count)
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -64,7 +64,7 @@ class KeyTally:
     def from_json(values: Mapping[str, Any]) -> KeyTally:
         """Reverses `as_json`. Raises TypeError or KeyError for anything else."""
         named = {
-            name: {reason: Named(**each) for reason, each in values[name].items()}
+            name: {reason: KeyCount(**each) for reason, each in values[name].items()}
             for name in ("left_out", "incomplete")
         }
         return KeyTally(**{**values, **named})
@@ -76,9 +76,9 @@ def reason_of(error: CacheServiceError) -> str:
     return f"{field_} must be {bound}" if field_ and bound else error.reason
 
 
-def _note(noted: dict[str, Named], reason: str, key: bytes | str, count: int) -> None:
-    if (named := noted.get(reason)) is not None:
+def _add_count(counts: dict[str, KeyCount], reason: str, key: bytes | str, count: int) -> None:
+    if (named := counts.get(reason)) is not None:
         named.count += count
     else:
         example = key if isinstance(key, str) else key.decode(errors="backslashreplace")
-        noted[reason] = Named(count, example)
+        counts[reason] = KeyCount(count, example)

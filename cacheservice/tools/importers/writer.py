@@ -1,9 +1,8 @@
-"""Writes imported entries, unless the cluster knows better.
+"""Writes imported entries without overwriting newer data in the cluster.
 
-The import is one more caller that loads missing values (node/shard/leases.py): it takes the lease of a key,
-reads the value from the source, and stores it with the lease's token. So a value that a service writes,
-removes or invalidates meanwhile is not brought back, and services that ask for the key wait for the import
-instead of asking their database.
+The writer acts as a loader (node/shard/leases.py): it takes a key's lease, reads the source, and writes with
+the lease token. So concurrent writes, deletes and invalidations win, and readers wait for the import instead
+of querying their database.
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ from cacheservice.wire import from_status
 ReadSource = Callable[[list[str]], Awaitable[Mapping[str, SourceValue]]]
 """Reads the values of some keys, named as in the cluster, from the source."""
 Postponed = dict[str, CacheServiceError | None]
-"""Keys to try again, with the error; None if another caller is loading the value."""
+"""Keys to retry, each with its error, or with None after a lease conflict."""
 
-ABOVE_MESSAGE = "entry is larger than a message to the nodes may be (max_message_bytes)"
+EXCEEDS_MESSAGE_LIMIT = "entry is larger than a message to the nodes may be (max_message_bytes)"
 
 TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
-"""Errors of nodes that may do tomorrow what they do not do today."""
+"""Errors after which a retry may succeed."""
 _NO_TOKEN = b""
 
 _RELEASED_AT_A_TIME = 32
 
 
 class EntryWriter:
-    """Writes through any node of the cluster."""
+    """Writes batches of imported entries to the cluster, under leases unless it may overwrite."""
 
     def __init__(self, client: Client, clock: Clock, *, overwrite: bool = False) -> None:
         """With `overwrite`, the source's values replace whatever the cluster has."""
@@ -56,9 +55,9 @@ class EntryWriter:
         self._overwrite = overwrite
 
     async def write(self, keys: list[str], read: ReadSource, tally: KeyTally) -> Postponed:
-        """Writes the entries and counts them in `tally`. Returns those that it could not decide about.
+        """Imports the keys, and counts the outcomes in `tally`. Returns the keys to retry.
 
-        Raises what the cluster returns for all keys alike, such as Unauthenticated.
+        Raises permanent errors that affect the whole call, such as Unauthenticated.
         """
         if self._overwrite:
             tokens, postponed = dict.fromkeys(keys, _NO_TOKEN), Postponed()
@@ -73,8 +72,8 @@ class EntryWriter:
                 found = values.get(key)
                 if found is None or found.has_expired(now):
                     tally.gone += 1
-                elif found.unfit:
-                    self._leave_out(key, found.unfit, tally)
+                elif found.skip_reason:
+                    self._leave_out(key, found.skip_reason, tally)
                 else:
                     requests.append(self._request(key, found, token, now))
                     del unused[key]
@@ -87,10 +86,10 @@ class EntryWriter:
         return postponed
 
     async def _claim(self, keys: list[str], tally: KeyTally) -> tuple[dict[str, bytes], Postponed]:
-        """Takes the leases of keys without a value. Returns their tokens, and the keys to try again."""
+        """Takes the leases of keys without a value. Returns their tokens, and the keys to retry."""
         request = pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions(spares_origin=True))
         try:
-            answer = await self._nodes.call(
+            response = await self._nodes.call(
                 lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), repeatable=True
             )
         except TRANSIENT as error:
@@ -98,15 +97,15 @@ class EntryWriter:
         tokens: dict[str, bytes] = {}
         unwanted: dict[str, bytes] = {}
         postponed: Postponed = {}
-        for key, result in zip(keys, answer.results, strict=True):
+        for key, result in zip(keys, response.results, strict=True):
             found = result.response
             token = found.lease_token
             if result.HasField("error"):
                 why = from_status(result.error)
-                if isinstance(why, AnswerTooLarge | WrongKind):  # There is a value, then.
+                if isinstance(why, AnswerTooLarge | WrongKind):  # Both imply that the key exists.
                     tally.kept += 1
                 else:
-                    self._refused(key, why, tally, postponed)
+                    self._record_error(key, why, tally, postponed)
             elif found.outcome in (pb.GET_OUTCOME_HIT, pb.GET_OUTCOME_ABSENT):
                 tally.kept += 1
                 if token:  # The entry is due to be refreshed early, from the services' own origin.
@@ -135,12 +134,12 @@ class EntryWriter:
     async def _store(
         self, requests: Sequence[pb.SetRequest], values: Mapping[str, SourceValue], tally: KeyTally
     ) -> Postponed:
-        """Writes the entries and counts them. Returns those to try again."""
+        """Sends a batch of writes, and counts the outcomes in `tally`. Returns the keys to retry."""
         if not requests:
             return {}
         batch = pb.BatchSetRequest(requests=requests)
         try:
-            answer = await self._nodes.call(
+            response = await self._nodes.call(
                 lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), repeatable=True
             )
         except TRANSIENT as error:
@@ -148,23 +147,23 @@ class EntryWriter:
         except (ResourceExhausted, InvalidArgument):
             # The message as a whole is too large.
             if len(requests) == 1:
-                self._leave_out(requests[0].key, ABOVE_MESSAGE, tally)
+                self._leave_out(requests[0].key, EXCEEDS_MESSAGE_LIMIT, tally)
                 await release_leases(self._nodes, {requests[0].key: requests[0].lease_token})
                 return {}
             alone = [await self._store([request], values, tally) for request in requests]
             return {key: error for postponed in alone for key, error in postponed.items()}
         postponed: Postponed = {}
         refused: dict[str, bytes] = {}
-        for request, result in zip(requests, answer.results, strict=True):
+        for request, result in zip(requests, response.results, strict=True):
             key = request.key
             if result.HasField("error"):
-                self._refused(key, from_status(result.error), tally, postponed)
+                self._record_error(key, from_status(result.error), tally, postponed)
                 if key not in postponed:
                     refused[key] = request.lease_token
             elif result.response.outcome == pb.SET_OUTCOME_STORED:
                 tally.imported += 1
                 if lost := values[key].lost:
-                    tally.has_lost(lost, key)
+                    tally.record_loss(lost, key)
             elif result.response.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
                 postponed[key] = None
             else:
@@ -172,8 +171,10 @@ class EntryWriter:
         await release_leases(self._nodes, refused)
         return postponed
 
-    def _refused(self, key: str, error: CacheServiceError, tally: KeyTally, postponed: Postponed) -> None:
-        """Leaves out the key, unless it is worth another try."""
+    def _record_error(
+        self, key: str, error: CacheServiceError, tally: KeyTally, postponed: Postponed
+    ) -> None:
+        """Postpones the key after a transient error, and otherwise counts it as left out."""
         if isinstance(error, TRANSIENT):
             postponed[key] = error
         else:
@@ -184,7 +185,7 @@ class EntryWriter:
 
 
 async def release_leases(nodes: Nodes, tokens: Mapping[str, bytes]) -> None:
-    """Gives leases back, so that nobody waits for them. If nodes do not answer, the leases expire."""
+    """Releases unused leases, so that no reader waits for them. On errors, they are left to expire."""
 
     async def release(key: str, token: bytes) -> None:
         request = pb.ReleaseLeaseRequest(key=key, lease_token=token)

@@ -1,9 +1,11 @@
-"""Latency histogram with constant relative precision over a wide range, like HdrHistogram (Gil Tene).
+"""Latency histogram with constant relative precision, like HdrHistogram (Gil Tene).
 
-Each cell stands for the first four decimal digits of a latency in microseconds. So latencies below 10 ms are
-exact, and longer ones are rounded down by less than a thousandth. Those above an hour count as an hour. That
-makes at most 57,601 cells: 10,000 below 10 ms, 9,000 for each power of ten up to 1,000 s, and 2,601 up to the
-hour. All of them together take some 6 MB.
+A cell holds the first four decimal digits of a latency in microseconds. Latencies below 10 ms are exact,
+longer ones are rounded down by under 0.1 %, and the maximum is one hour. That gives at most 57,601 cells, or
+6 MB.
+
+The package hdrhistogram (0.10.8) is not used: it records at least twice as slowly, and has no wheels for
+Linux on Arm.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ def cell(seconds: float) -> int:
 
 
 class Histogram:
-    """Latencies of operations. What it returns is in milliseconds, and 0 if there are none."""
+    """Distribution of operation latencies. Results are in milliseconds, and 0 if it is empty."""
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
@@ -64,7 +66,7 @@ class Histogram:
         self._counts.update(latencies)
 
     def at(self, percentiles: Iterable[float]) -> dict[float, float]:
-        """Returns the latencies that so many percent of the operations do not exceed, by percentile."""
+        """Returns the latency in milliseconds at each percentile (0 to 100), by the nearest-rank method."""
         cells = iter(sorted(self._counts.items()))
         count = self.count
         found = {}
@@ -80,7 +82,7 @@ class Histogram:
 
 
 def curve(histogram: Histogram) -> tuple[list[float], list[float]]:
-    """Returns positions and latencies in milliseconds of at most 320 percentiles of a non-empty histogram."""
+    """Returns the x and y values of a percentile plot: 1 / (1 - quantile), and latency in milliseconds."""
     # Higher percentiles would only repeat the latency of the slowest operation.
     least_left = 1 / histogram.count
     lefts = [10 ** (-step / _STEPS_A_POWER) for step in range(_STEPS)]
@@ -89,5 +91,5 @@ def curve(histogram: Histogram) -> tuple[list[float], list[float]]:
 
 
 def ticks(count: int) -> dict[int, str]:
-    """Returns positions and labels up to about the end of the curve of `count` operations."""
+    """Returns the labels of a percentile axis by position, for a histogram of `count` operations."""
     return {place: label for place, label in _TICKS.items() if place <= 10 * count}

@@ -1,6 +1,6 @@
 """Closed and open loops: operations start one after the other, or when they are due.
 
-In a closed loop each caller waits for its answer. A server that stops for a second then delays each caller
+In a closed loop each caller waits for its response. A server that stops for a second then delays each caller
 only once, and the operations that they would have started in that second are neither sent nor measured. This
 is coordinated omission (Gil Tene, How NOT to Measure Latency, 2013). In an open loop operations are due at
 fixed times, whatever the server does, and their latency counts from then.
@@ -20,8 +20,8 @@ from cacheservice.tools.loadgen.plan import LoadOperation
 Perform = Callable[[LoadOperation, float], Awaitable[None]]
 """Performs the operation, whose latency counts from the given moment."""
 
-_LEAST_SLEEP = 0.001
-_LONGEST_SLEEP = 0.1
+_MIN_SLEEP = 0.001
+_MAX_SLEEP = 0.1
 
 
 class PacingClock(Protocol):
@@ -33,7 +33,7 @@ class PacingClock(Protocol):
 
 
 class SystemPacingClock:
-    """Sleeps in a thread, which is 0.1 to 0.3 ms late.
+    """A clock that sleeps in a thread, and wakes only 0.1 to 0.3 ms late.
 
     The timers of an event loop are up to a millisecond early or late: longer than many operations take.
     """
@@ -51,7 +51,7 @@ class SystemPacingClock:
 
 class Loop(Protocol):
     async def run(self) -> None:
-        """Runs until `stop`, and until all operations that have started are answered."""
+        """Generates load until `stop`, then waits for the operations in flight."""
         ...
 
     def stop(self) -> None: ...
@@ -62,7 +62,7 @@ class Loop(Protocol):
 
 
 class ClosedLoop:
-    """Callers that each start an operation when the previous one is answered."""
+    """Closed-loop load: each caller starts an operation when its previous one has completed."""
 
     def __init__(
         self, callers: int, operations: Iterator[LoadOperation], perform: Perform, clock: PacingClock
@@ -104,7 +104,7 @@ class OpenLoop:
         operations: Iterator[LoadOperation],
         perform: Perform,
         clock: PacingClock,
-        began_late: Callable[[float], None],
+        record_start_delay: Callable[[float], None],
     ) -> None:
         self._callers = callers
         self._interval = interval
@@ -112,8 +112,8 @@ class OpenLoop:
         self._operations = operations
         self._perform = perform
         self._clock = clock
-        self._began_late = began_late
-        self._begun = 0
+        self._record_start_delay = record_start_delay
+        self._started_count = 0
         self._idle: deque[asyncio.Future[None]] = deque()
         self._stopped_at: float | None = None
 
@@ -128,21 +128,21 @@ class OpenLoop:
 
     def not_started(self) -> int:
         until = self._clock.now() if self._stopped_at is None else self._stopped_at
-        return max(0, int((until - self._first) / self._interval) + 1 - self._begun)
+        return max(0, int((until - self._first) / self._interval) + 1 - self._started_count)
 
     @property
     def _next_due(self) -> float:
-        return self._first + self._begun * self._interval
+        return self._first + self._started_count * self._interval
 
     async def _wake_callers(self) -> None:
-        """Wakes as many callers as operations are due. Those that finish one check by themselves."""
+        """Wakes one idle caller for each operation that is due, until the loop is stopped."""
         while self._stopped_at is None:
             for _ in range(min(self.not_started(), len(self._idle))):
                 self._idle.popleft().set_result(None)
             # Lets the callers start, which determines when the next operation is due.
             await asyncio.sleep(0)
             wait = self._next_due - self._clock.now()
-            await self._clock.sleep(min(max(wait, _LEAST_SLEEP), _LONGEST_SLEEP))
+            await self._clock.sleep(min(max(wait, _MIN_SLEEP), _MAX_SLEEP))
         for caller in self._idle:
             caller.set_result(None)
 
@@ -156,6 +156,6 @@ class OpenLoop:
             if self._stopped_at is not None:
                 return
             due = self._next_due
-            self._begun += 1
-            self._began_late(self._clock.now() - due)
+            self._started_count += 1
+            self._record_start_delay(self._clock.now() - due)
             await self._perform(operation, due)

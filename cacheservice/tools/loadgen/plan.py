@@ -25,7 +25,7 @@ _BLOCK = 200
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """One load, already validated by its creator. Times are in seconds, sizes in bytes."""
+    """Validated parameters of a benchmark run. Times are in seconds, sizes in bytes."""
 
     targets: tuple[str, ...]
     callers: int
@@ -113,10 +113,10 @@ class Trace:
 
 
 def operations(share: Share) -> Iterator[LoadOperation]:
-    """Yields the operations of one process."""
+    """Yields one load process's operations endlessly, drawn at random or replayed from the access log."""
     plan = share.plan
     rng = Random(f"{plan.seed}/{share.index}")
-    return _drawn(plan, rng) if plan.trace is None else _recorded(share, rng)
+    return _random_operations(plan, rng) if plan.trace is None else _trace_operations(share, rng)
 
 
 def entries(share: Share) -> Iterator[tuple[str, int]]:
@@ -136,7 +136,7 @@ def entry_count(plan: Plan) -> int:
     return plan.keys if plan.trace is None else len(set(plan.trace.keys))
 
 
-def _drawn(plan: Plan, rng: Random) -> Iterator[LoadOperation]:
+def _random_operations(plan: Plan, rng: Random) -> Iterator[LoadOperation]:
     prefix, batch = plan.prefix, plan.batch
     number, size = _numbers(plan, rng), _sizes(plan, rng)
     count = max(1, _BLOCK // batch)
@@ -149,17 +149,17 @@ def _drawn(plan: Plan, rng: Random) -> Iterator[LoadOperation]:
         yield from zip(kinds, keys, sizes, repeat(plan.ttl))
 
 
-def _recorded(share: Share, rng: Random) -> Iterator[LoadOperation]:
+def _trace_operations(share: Share, rng: Random) -> Iterator[LoadOperation]:
     """Yields every n-th request of the log, where n is the number of processes; starts over at its end."""
     plan, trace = share.plan, share.plan.trace
     assert trace is not None
     size = _sizes(plan, rng)
-    # With more processes than requests, some processes repeat what others do.
+    # With more processes than requests, several processes replay the same request.
     own = range(share.index % len(trace), len(trace), plan.processes)
     while True:
         for row in own:
-            told = trace.sizes[row]
-            bytes_of_value = size() if told == UNKNOWN else told
+            logged_size = trace.sizes[row]
+            bytes_of_value = size() if logged_size == UNKNOWN else logged_size
             yield (
                 trace.kinds[row],
                 [plan.prefix + trace.keys[row]],

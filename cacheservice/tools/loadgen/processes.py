@@ -29,7 +29,7 @@ class ProcessEnded(Exception):
 
 @dataclass(slots=True)
 class LoadProgress:
-    """State of a load, in addition to its measurements."""
+    """Progress of a benchmark run: the initial fill, the current phase, and the machine's CPU use."""
 
     filled: int = 0
     not_filled: int = 0
@@ -42,7 +42,7 @@ class LoadProgress:
 
 
 def generate(plan: Plan, show: Callable[[LoadProgress, Report], None]) -> tuple[LoadProgress, Report]:
-    """Runs the load, and calls `show` from time to time with what was measured so far.
+    """Runs the workload in child processes, and calls `show` periodically with the results so far.
 
     Ctrl-C ends it early; the second time, it raises KeyboardInterrupt. Raises ProcessEnded if a process
     fails.
@@ -55,7 +55,7 @@ def generate(plan: Plan, show: Callable[[LoadProgress, Report], None]) -> tuple[
         while running:
             if interrupted() and not progress.was_stopped:
                 progress.was_stopped = True
-                _tell(pipes, STOP)
+                _broadcast(pipes, STOP)
             readable = wait(list(running), _POLL_SECONDS)
             for connection in [each for each in running if each in readable]:
                 message = _receive(connection)
@@ -71,8 +71,8 @@ def generate(plan: Plan, show: Callable[[LoadProgress, Report], None]) -> tuple[
                         del running[connection]
             if not getting_ready and not progress.is_loading:
                 progress.is_loading = True
-                machine = _Machine()
-                _tell(pipes, GO)
+                machine = _CpuMeter()
+                _broadcast(pipes, GO)
             show(progress, report)
         progress.machine_share = machine.share() if machine else None
     return progress, report
@@ -82,22 +82,22 @@ def generate(plan: Plan, show: Callable[[LoadProgress, Report], None]) -> tuple[
 class _Pipes:
     """Pipes to and from a process."""
 
-    orders: Connection
+    commands: Connection
     results: Connection
 
     def close(self) -> None:
-        self.orders.close()
+        self.commands.close()
         self.results.close()
 
 
-class _Machine:
-    """Measures how busy this machine is from now on."""
+class _CpuMeter:
+    """Measures the machine's CPU utilisation since this object was created."""
 
     def __init__(self) -> None:
-        self._before = processors()
+        self._before = read_cpu_times()
 
     def share(self) -> float | None:
-        now = processors()
+        now = read_cpu_times()
         if self._before is None or now is None or now.total <= self._before.total:
             return None
         return (now.busy - self._before.busy) / (now.total - self._before.total)
@@ -128,22 +128,21 @@ def _started(plan: Plan) -> Iterator[list[_Pipes]]:
     pipes: list[_Pipes] = []
     processes = []
     try:
-        # The processes inherit that they ignore Ctrl-C. It reaches the whole terminal, but they should end
-        # only when they are told to.
-        noting = signal.signal(signal.SIGINT, signal.SIG_IGN)
+        # The children inherit SIG_IGN. Ctrl-C reaches the whole process group, but they must wait for STOP.
+        previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
         try:
             for index in range(plan.processes):
-                their_orders, orders = context.Pipe(duplex=False)
-                results, their_results = context.Pipe(duplex=False)
-                pipes.append(_Pipes(orders, results))
-                with their_orders, their_results:
+                child_commands, commands = context.Pipe(duplex=False)
+                results, child_results = context.Pipe(duplex=False)
+                pipes.append(_Pipes(commands, results))
+                with child_commands, child_results:
                     process = context.Process(
-                        target=work, args=(Share(plan, index), their_orders, their_results), daemon=True
+                        target=work, args=(Share(plan, index), child_commands, child_results), daemon=True
                     )
                     process.start()
                 processes.append(process)
         finally:
-            signal.signal(signal.SIGINT, noting)
+            signal.signal(signal.SIGINT, previous_handler)
         yield pipes
     finally:
         for pipe in pipes:
@@ -157,10 +156,10 @@ def _started(plan: Plan) -> Iterator[list[_Pipes]]:
             process.close()
 
 
-def _tell(pipes: list[_Pipes], order: str) -> None:
+def _broadcast(pipes: list[_Pipes], command: str) -> None:
     for pipe in pipes:
         with suppress(OSError):
-            pipe.orders.send(order)
+            pipe.commands.send(command)
 
 
 def _receive(connection: Connection) -> Filling | Ready | Interval:
@@ -171,14 +170,14 @@ def _receive(connection: Connection) -> Filling | Ready | Interval:
     return message
 
 
-class Processors(NamedTuple):
+class CpuTimes(NamedTuple):
     """Time since the machine started, summed over all CPUs, in clock ticks."""
 
     busy: int
     total: int
 
 
-def processors() -> Processors | None:
+def read_cpu_times() -> CpuTimes | None:
     """Reads the CPU times from /proc/stat; returns None if they are not there in the format of Linux."""
     try:
         fields = _STAT.read_text().partition("\n")[0].split()
@@ -189,4 +188,4 @@ def processors() -> Processors | None:
     # user nice system idle iowait irq softirq steal; the time of guests is included in user.
     ticks = [int(field) for field in fields[1:9]]
     total = sum(ticks)
-    return Processors(total - ticks[3] - ticks[4], total)
+    return CpuTimes(total - ticks[3] - ticks[4], total)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from cacheservice.errors import CacheServiceError
 from cacheservice.tools.loadgen.histogram import Histogram, Latencies, cell
 
-_MOST_MESSAGE_CHARACTERS = 200
+_MAX_MESSAGE_CHARACTERS = 200
 
 
 def _latencies() -> Latencies:
@@ -17,7 +17,7 @@ def _latencies() -> Latencies:
 
 @dataclass(slots=True)
 class Interval:
-    """Counts between two moments."""
+    """Latencies and error counts that one load process recorded in about one second."""
 
     seconds: float = 0.0
     latencies: dict[str, Latencies] = field(default_factory=lambda: defaultdict(_latencies))
@@ -38,17 +38,17 @@ class Interval:
     """Number of operations that were due at the end but had not started. Only the last interval has it."""
     is_last: bool = False
 
-    def took(self, kind: str, seconds: float) -> None:
+    def record_latency(self, kind: str, seconds: float) -> None:
         self.latencies[kind][cell(seconds)] += 1
 
-    def began_late(self, seconds: float) -> None:
+    def record_start_delay(self, seconds: float) -> None:
         self.start_delays[cell(seconds)] += 1
 
-    def failed_with(self, kind: str, error: CacheServiceError) -> None:
+    def record_error(self, kind: str, error: CacheServiceError) -> None:
         reason = error.reason or "UNKNOWN"
         self.failed[kind] += 1
         self.errors[reason] += 1
-        self.messages.setdefault(reason, error.message[:_MOST_MESSAGE_CHARACTERS])
+        self.messages.setdefault(reason, error.message[:_MAX_MESSAGE_CHARACTERS])
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Report:
 
     @property
     def seconds(self) -> float:
-        """Duration of the load, until the last operation was answered."""
+        """Duration of the measurement, until the last operation completed."""
         return max(self._seconds)
 
     @property

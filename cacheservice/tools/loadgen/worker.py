@@ -1,4 +1,4 @@
-"""One process that generates load. It gets orders through one pipe, and sends results through another.
+"""A child process that generates load. It receives commands on one pipe, and sends results on another.
 
 While it writes the entries, it sends Filling from time to time, then Ready. After GO, it sends an Interval
 every second, the last of which is marked. It ends on STOP, or when a pipe is closed.
@@ -43,38 +43,38 @@ _FILL_TRIES = 3
 
 @dataclass(frozen=True, slots=True)
 class Filling:
-    """Reports how many more entries were written."""
+    """Progress message to the parent: the number of entries that the initial fill has just processed."""
 
     entries: int
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """Reports that the entries are written, except those that failed."""
+    """Message to the parent that the initial fill has ended, with the number of failed entries."""
 
     not_filled: int
     message: str
     """Error of the first entry that failed."""
 
 
-def work(share: Share, orders: Connection, results: Connection) -> None:
-    """Runs the process.
+def work(share: Share, commands: Connection, results: Connection) -> None:
+    """Entry point of a load process: fills the cache, then generates its share of the load.
 
     Each pipe is one-way, because the event loop makes the one that it reads non-blocking. The other one has
     to block, so that results wait if the reader is busy.
     """
     # The process that reads the results may have ended.
     with suppress(BrokenPipeError), ThreadPoolExecutor(1, "results") as sender:
-        uvloop.run(_Worker(share, orders, results, sender).run())
+        uvloop.run(_Worker(share, commands, results, sender).run())
 
 
 class _Worker:
     def __init__(
-        self, share: Share, orders: Connection, results: Connection, sender: ThreadPoolExecutor
+        self, share: Share, commands: Connection, results: Connection, sender: ThreadPoolExecutor
     ) -> None:
         self._share = share
         self._plan = share.plan
-        self._orders = orders
+        self._commands = commands
         self._results = results
         self._sender = sender
         self._go = asyncio.Event()
@@ -82,7 +82,7 @@ class _Worker:
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
-        loop.add_reader(self._orders.fileno(), self._take_order)
+        loop.add_reader(self._commands.fileno(), self._receive_command)
         clock = SystemPacingClock()
         try:
             async with Client(
@@ -91,23 +91,23 @@ class _Worker:
                 timeout=self._plan.timeout,
                 tls=self._plan.tls,
             ) as client:
-                performer = Performer(
-                    client, clock, _most_bytes(self._share), get_or_load=self._plan.get_or_load
+                runner = RequestRunner(
+                    client, clock, _max_value_bytes(self._share), get_or_load=self._plan.get_or_load
                 )
-                await self._send(await self._fill(performer) if self._plan.fill else Ready(0, ""))
+                await self._send(await self._fill(runner) if self._plan.fill else Ready(0, ""))
                 await self._go.wait()
-                await self._load(performer, clock)
+                await self._load(runner, clock)
         finally:
-            loop.remove_reader(self._orders.fileno())
+            loop.remove_reader(self._commands.fileno())
             clock.close()
 
-    def _take_order(self) -> None:
+    def _receive_command(self) -> None:
         try:
-            order = self._orders.recv()
+            command = self._commands.recv()
         except EOFError:
-            order = STOP
-            asyncio.get_running_loop().remove_reader(self._orders.fileno())
-        if order == STOP:
+            command = STOP
+            asyncio.get_running_loop().remove_reader(self._commands.fileno())
+        if command == STOP:
             self._stopped.set()
         self._go.set()
 
@@ -116,7 +116,7 @@ class _Worker:
         # message at a time.
         await asyncio.get_running_loop().run_in_executor(self._sender, self._results.send, message)
 
-    async def _fill(self, performer: Performer) -> Ready:
+    async def _fill(self, runner: RequestRunner) -> Ready:
         not_filled, message = 0, ""
         parts = _parts(entries(self._share))
 
@@ -125,7 +125,7 @@ class _Worker:
             for part in parts:
                 if self._stopped.is_set():
                     return
-                problem = await self._write(performer, part)
+                problem = await self._write(runner, part)
                 if problem:
                     not_filled += len(part)
                     message = message or problem
@@ -134,23 +134,23 @@ class _Worker:
         await asyncio.gather(*(write() for _ in range(_FILLS_AT_A_TIME)))
         return Ready(not_filled, message)
 
-    async def _write(self, performer: Performer, part: dict[str, int]) -> str:
+    async def _write(self, runner: RequestRunner, part: dict[str, int]) -> str:
         """Writes the entries, with retries; returns the last error, or an empty string if it worked."""
         problem = ""
         for _ in range(_FILL_TRIES):
             try:
-                await performer.fill(part, self._plan.ttl)
+                await runner.fill(part, self._plan.ttl)
             except CacheServiceError as error:
                 problem = f"{error.reason}: {error.message}"
             else:
                 return ""
         return problem
 
-    async def _load(self, performer: Performer, clock: SystemPacingClock) -> None:
-        loop = self._loop(performer, clock)
+    async def _load(self, runner: RequestRunner, clock: SystemPacingClock) -> None:
+        loop = self._loop(runner, clock)
         running = asyncio.create_task(loop.run())
         await self._sleep(self._plan.warm_up)
-        meter = _Meter(performer, clock)
+        meter = _Meter(runner, clock)
         ends = clock.now() + self._plan.seconds
         while not self._stopped.is_set():
             left = ends - clock.now()
@@ -166,8 +166,8 @@ class _Worker:
         last.not_started = not_started
         await self._send(last)
 
-    def _loop(self, performer: Performer, clock: SystemPacingClock) -> Loop:
-        share, perform = self._share, performer.perform
+    def _loop(self, runner: RequestRunner, clock: SystemPacingClock) -> Loop:
+        share, perform = self._share, runner.perform
         if self._plan.rate is None:
             return ClosedLoop(share.callers, operations(share), perform, clock)
         return OpenLoop(
@@ -177,41 +177,41 @@ class _Worker:
             operations(share),
             perform,
             clock,
-            lambda seconds: performer.interval.began_late(seconds),
+            lambda seconds: runner.interval.record_start_delay(seconds),
         )
 
     async def _sleep(self, seconds: float) -> None:
-        """Sleeps for that time, or until the process is told to stop."""
+        """Sleeps for `seconds`, or until the parent sends STOP."""
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)):
                 await self._stopped.wait()
 
 
 class _Meter:
-    """Takes the measurements since the last time."""
+    """Cuts a runner's measurements into intervals, and adds their wall and CPU time."""
 
-    def __init__(self, performer: Performer, clock: SystemPacingClock) -> None:
-        self._performer = performer
+    def __init__(self, runner: RequestRunner, clock: SystemPacingClock) -> None:
+        self._runner = runner
         self._clock = clock
         self._begin()
 
     def take(self) -> Interval:
-        done = self._performer.interval
+        done = self._runner.interval
         done.seconds = self._clock.now() - self._started
         done.processor_seconds = time.process_time() - self._processor_seconds
         self._begin()
         return done
 
     def _begin(self) -> None:
-        self._performer.interval = Interval()
+        self._runner.interval = Interval()
         self._started = self._clock.now()
         self._processor_seconds = time.process_time()
 
 
-def _most_bytes(share: Share) -> int:
+def _max_value_bytes(share: Share) -> int:
     trace = share.plan.trace
-    told = max(trace.sizes, default=0) if trace is not None else 0
-    return min(MAX_VALUE_BYTES, max(told, share.plan.sizes[1]))
+    logged_size = max(trace.sizes, default=0) if trace is not None else 0
+    return min(MAX_VALUE_BYTES, max(logged_size, share.plan.sizes[1]))
 
 
 def _parts(rows: Iterator[tuple[str, int]]) -> Iterator[dict[str, int]]:
@@ -228,11 +228,10 @@ def _parts(rows: Iterator[tuple[str, int]]) -> Iterator[dict[str, int]]:
         yield part
 
 
-class Performer:
-    """Performs operations on values of up to `max_bytes`, and records them in `interval`.
+class RequestRunner:
+    """Executes load operations with a client, and records their results in `interval`.
 
-    The caller may replace `interval` at any time. The latency, misses and error of an operation are always in
-    the same one.
+    The caller may replace `interval` at any time; an operation's latency, misses and error stay together.
     """
 
     def __init__(
@@ -251,7 +250,7 @@ class Performer:
         try:
             if kind == GET:
                 if self._is_plain and len(keys) == 1:
-                    # Avoids one more call, because most loads mainly consist of these.
+                    # Inlined, because single gets dominate most workloads.
                     misses = 1 if await self._client.get(keys[0]) is None else 0
                 else:
                     misses = await self._get(keys, size, ttl)
@@ -264,15 +263,15 @@ class Performer:
             else:
                 await self._client.delete_many(keys)
         except CacheServiceError as error:
-            self.interval.took(kind, self._clock.now() - since)
-            self.interval.failed_with(kind, error)
+            self.interval.record_latency(kind, self._clock.now() - since)
+            self.interval.record_error(kind, error)
             # Operations that fail at once must not keep the other callers from running.
             await asyncio.sleep(0)
         else:
-            self.interval.took(kind, self._clock.now() - since)
+            self.interval.record_latency(kind, self._clock.now() - since)
 
     async def fill(self, sizes: Mapping[str, int], ttl: float) -> None:
-        """Writes values of these sizes, without recording anything. Raises what the client raises."""
+        """Writes a value of the given size for each key, unmeasured. Raises CacheServiceError."""
         await self._client.set_many({key: self._content[:size] for key, size in sizes.items()}, ttl)
 
     async def _set(self, keys: list[str], size: int, ttl: float) -> None:
@@ -283,7 +282,7 @@ class Performer:
             await self._client.set_many(dict.fromkeys(keys, value), ttl)
 
     async def _get(self, keys: list[str], size: int, ttl: float) -> int:
-        """Returns the number of keys without a value."""
+        """Reads the keys, and returns the number of misses."""
         if self._is_plain:
             found = await self._client.get_many(keys)
             return sum(key not in found for key in keys)

@@ -33,7 +33,7 @@ def zipf(count: int, alpha: float, rng: Random) -> Callable[[], int]:
 
     most = integral(count + 0.5)
     width = integral(1.5) - 1 - most
-    surely = 2 - inverse(integral(2.5) - 2.0**-alpha)
+    squeeze = 2 - inverse(integral(2.5) - 2.0**-alpha)
     """Distance to the left of its rank up to which a point always lies under the rank's bar."""
 
     def draw() -> int:
@@ -41,7 +41,7 @@ def zipf(count: int, alpha: float, rng: Random) -> Callable[[], int]:
             area = most + random() * width
             x = inverse(area)
             rank = min(int(x + 0.5), count) or 1
-            if rank - x <= surely or area >= integral(rank + 0.5) - float(rank) ** -alpha:
+            if rank - x <= squeeze or area >= integral(rank + 0.5) - float(rank) ** -alpha:
                 return rank - 1
 
     return draw

@@ -1,1 +1,1 @@
-"""Access logs: reads what caches and researchers record, whatever its format, as the same requests."""
+"""Parses cache access logs of several formats into a common stream of requests."""

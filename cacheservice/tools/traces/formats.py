@@ -1,4 +1,4 @@
-"""The formats of access logs that can be read, and how they are told apart."""
+"""Opens an access log, detects its format, and reads its requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,14 @@ import zstandard
 from cacheservice.tools.traces.keys import KEYS
 from cacheservice.tools.traces.memcached import MEMCACHED
 from cacheservice.tools.traces.redis import REDIS
-from cacheservice.tools.traces.request import Ignored, LogFormat, NotARequest, Request, lines_of, shown_line
+from cacheservice.tools.traces.request import (
+    Ignored,
+    LogFormat,
+    MalformedRecord,
+    Request,
+    lines_of,
+    quote_line,
+)
 from cacheservice.tools.traces.research import ARC, CACHELIB, LIRS, ORACLE_GENERAL, TWITTER
 
 FORMATS: Final = {
@@ -26,12 +33,12 @@ FORMATS: Final = {
 }
 
 _MAX_KINDS: Final = 100
-"""Number of kinds of Ignored that are counted separately."""
+"""Maximum number of distinct descriptions under which ignored commands are counted."""
 
 _log = logging.getLogger(__name__)
 
-DAMAGED = (EOFError, OSError, UnicodeDecodeError, zlib.error, zstandard.ZstdError)
-"""What reading a file raises that is cut off or damaged."""
+READ_ERRORS = (EOFError, OSError, UnicodeDecodeError, zlib.error, zstandard.ZstdError)
+"""Exceptions from reading a truncated or corrupt log file."""
 
 _HEAD_BYTES = 1 << 16
 _CHUNK_BYTES = 1 << 16
@@ -40,27 +47,26 @@ _CHUNK_BYTES = 1 << 16
 def read_trace(
     path: Path, limit: int | None = None, name: str | None = None, ignored: Counter[str] | None = None
 ) -> Iterator[Request]:
-    """Yields the log's requests, at most `limit`, while it reads. `path` is plain, .gz or .zst.
+    """Streams up to `limit` requests from a plain, .gz or .zst access log.
 
-    `name` is that of the format; without it, the format is detected. Raises ValueError if that is not
-    possible, for the first line that is not of the format, and for damaged or truncated files.
+    `name` selects the format, which is detected by default. Raises ValueError for an unknown format, a
+    malformed line, or a corrupt or truncated file.
 
-    Commands that would change the result and are not yielded are counted in `ignored`, and in a warning at
-    the end.
+    Unsupported commands that could affect the result are counted in `ignored`, and logged as a warning.
     """
     ignored = Counter() if ignored is None else ignored
     try:
-        with opened(path) as (head, content):
+        with open_log(path) as (head, content):
             if not head:
                 return
-            form = detected(path, head) if name is None else FORMATS[name]
+            form = detect_format(path, head) if name is None else FORMATS[name]
             yield from islice(_requests(form.read(content), ignored), limit)
-    except NotARequest as error:
+    except MalformedRecord as error:
         raise ValueError(f"{path}, {error} is not of the format {form.name}: {form.form}") from None
-    except DAMAGED as error:
+    except READ_ERRORS as error:
         raise ValueError(f"{path} cannot be read to its end: {error}") from None
     if ignored:
-        counts = "; ".join(f"{what}: {count:,}" for what, count in ignored.most_common())
+        counts = "; ".join(f"{description}: {count:,}" for description, count in ignored.most_common())
         _log.warning("warning: the result may be off, because these were ignored in %s: %s", path, counts)
 
 
@@ -69,12 +75,12 @@ def _requests(found: Iterator[Request | Ignored], ignored: Counter[str]) -> Iter
         if isinstance(each, Request):
             yield each
         else:
-            ignored[each.what if each.what in ignored or len(ignored) < _MAX_KINDS else "others"] += (
-                each.times
-            )
+            ignored[
+                each.description if each.description in ignored or len(ignored) < _MAX_KINDS else "others"
+            ] += each.times
 
 
-def detected(path: Path, head: bytes) -> LogFormat:
+def detect_format(path: Path, head: bytes) -> LogFormat:
     """Returns the only format that a log with this beginning can have.
 
     Raises ValueError if there is none, or if there are several.
@@ -82,25 +88,25 @@ def detected(path: Path, head: bytes) -> LogFormat:
     found = [each for each in FORMATS.values() if each.matches(head)]
     if len(found) == 1:
         return found[0]
-    where = "" if found else _first_strange_line(head)
-    what = "may have several formats" if found else "has none of the formats that can be detected"
+    where = "" if found else _first_mismatch(head)
+    description = "may have several formats" if found else "has none of the formats that can be detected"
     known = "; ".join(f"{each.name} ({each.written_by})" for each in found or FORMATS.values())
-    raise ValueError(f"{path}{where} {what}. --format names the right one: {known}")
+    raise ValueError(f"{path}{where} {description}. --format names the right one: {known}")
 
 
-def _first_strange_line(head: bytes) -> str:
-    """Returns the place of the first line that does not go with the first one; "" if there is none."""
+def _first_mismatch(head: bytes) -> str:
+    """Describes the first line that does not match the format of line 1, for an error; "" if all match."""
     lines = lines_of(head)
     possible = [each for each in FORMATS.values() if lines and each.matches(lines[0].encode())]
     for number, line in enumerate(lines, 1):
         if not any(each.matches(line.encode()) for each in possible):
-            return f", line {number}: {shown_line(line)}"
+            return f", line {number}: {quote_line(line)}"
     return ""
 
 
 @contextmanager
-def opened(path: Path) -> Iterator[tuple[bytes, BinaryIO]]:
-    """Opens a log. Yields its beginning, and the whole content.
+def open_log(path: Path) -> Iterator[tuple[bytes, BinaryIO]]:
+    """Opens and decompresses a log. Yields its first 64 KiB, and a stream of its whole content.
 
     It is read once from the beginning to the end, so `path` may be a pipe.
     """
@@ -114,11 +120,11 @@ def opened(path: Path) -> Iterator[tuple[bytes, BinaryIO]]:
             case _:
                 content = raw
         head = content.read(_HEAD_BYTES)
-        yield head, io.BufferedReader(_Joined(head, content), _CHUNK_BYTES)
+        yield head, io.BufferedReader(_PrefixedReader(head, content), _CHUNK_BYTES)
 
 
-class _Joined(io.RawIOBase):
-    """What was read of a file already, followed by the rest."""
+class _PrefixedReader(io.RawIOBase):
+    """A stream that replays bytes already read from a file, and then continues with the file."""
 
     def __init__(self, head: bytes, rest: BinaryIO) -> None:
         self._head = memoryview(head)

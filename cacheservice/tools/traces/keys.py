@@ -1,4 +1,4 @@
-"""Our own format: a key on each line, and what else is known."""
+"""Parses the native access log format: one `key[,size[,ttl[,op]]]` per line."""
 
 from __future__ import annotations
 
@@ -6,7 +6,14 @@ import re
 from collections.abc import Iterator
 
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.tools.traces.request import LogFormat, NotARequest, Request, by_lines, has_only, lines_of
+from cacheservice.tools.traces.request import (
+    LogFormat,
+    MalformedRecord,
+    Request,
+    all_lines_match,
+    by_lines,
+    lines_of,
+)
 
 MAX_SIZE = 1 << 30
 """Maximum size of a value in bytes."""
@@ -17,12 +24,12 @@ _FEW = 10
 
 
 def _matches(head: bytes) -> bool:
-    """Whether it cannot be anything else, although any line without a comma may be a key.
+    """Whether the start of a log is unambiguously in the `keys` format.
 
-    Mere numbers, and "*" among them, are left to the format of LIRS, which reads numbers as the same keys. A
-    first column of numbers that only grow has times, not keys.
+    Lines of bare numbers are left to the LIRS parser, which yields the same keys. An ascending numeric first
+    column is taken for timestamps.
     """
-    if not has_only(_LINE)(head):
+    if not all_lines_match(_LINE)(head):
         return False
     keys, commas, _ = zip(*(line.partition(",") for line in lines_of(head)), strict=True)
     numbers = [int(key) for key in keys if key.isdecimal()]
@@ -46,10 +53,10 @@ def _with_details(text: str) -> Request:
     try:
         request = Request(key, int(size) if size else None, float(ttl) if ttl else 0.0, op or "get")
     except ValueError:
-        raise NotARequest(text) from None
+        raise MalformedRecord(text) from None
     in_bounds = 0 <= (request.size or 0) <= MAX_SIZE and 0 <= request.ttl <= MAX_TTL_SECONDS
     if not key or request.op not in _OPERATIONS or any(surplus) or not in_bounds:
-        raise NotARequest(text)
+        raise MalformedRecord(text)
     return request
 
 

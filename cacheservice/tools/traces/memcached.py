@@ -1,4 +1,4 @@
-"""What memcached tells those who send it `watch fetchers mutations` (its doc/protocol.txt, "Watchers")."""
+"""Parses the output of memcached's `watch fetchers mutations` (its doc/protocol.txt, "Watchers")."""
 
 from __future__ import annotations
 
@@ -6,20 +6,27 @@ import re
 from collections.abc import Iterator
 from urllib.parse import unquote
 
-from cacheservice.tools.traces.request import Ignored, LogFormat, NotARequest, Request, by_lines, has_only
+from cacheservice.tools.traces.request import (
+    Ignored,
+    LogFormat,
+    MalformedRecord,
+    Request,
+    all_lines_match,
+    by_lines,
+)
 
 _LINE = re.compile(r"(OK|skipped=\d+|ts=\d+\.\d+ gid=\d+ type=.*)$")
-_HELD = 1_000
-"""Number of requests after which a read counts as one.
+_LOOKAHEAD = 1_000
+"""Number of requests for which a read is buffered, in case it belongs to a later write.
 
-Each store looks the key up first, which is logged like a read. Lines of other threads may stand in between.
+memcached logs the lookup of each write as a read, and lines of other threads may come in between.
 """
 _NEGATIVE = 1 << 31
 """Times to live from here on are negative, and were written as unsigned numbers: the entry has expired."""
 
 
-class _HeldBack:
-    """The latest requests, as long as it is open whether the reads among them belong to stores."""
+class _RequestBuffer:
+    """Buffers recent requests, so that the lookup that memcached logs before each write can be dropped."""
 
     def __init__(self) -> None:
         self.requests: list[Request | None] = []
@@ -44,27 +51,27 @@ class _HeldBack:
 
 
 def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
-    held = _HeldBack()
+    buffered = _RequestBuffer()
     for line in lines:
         if not line.endswith("\n"):
-            break  # Whoever recorded the log has stopped in the middle of a line.
+            break  # The recording stopped in the middle of a line.
         fields = line.split()
         try:
             if len(fields) > 1:
-                _read(fields, held)
+                _read(fields, buffered)
             elif line.startswith("skipped="):
                 yield Ignored("requests that memcached had no time to log", int(line[len("skipped=") :]))
             elif fields != ["OK"]:
-                raise NotARequest(line)
+                raise MalformedRecord(line)
         except (IndexError, ValueError):
-            raise NotARequest(line) from None
-        if len(held.requests) >= 2 * _HELD:
-            yield from held.release(_HELD)
-    yield from held.release(len(held.requests))
+            raise MalformedRecord(line) from None
+        if len(buffered.requests) >= 2 * _LOOKAHEAD:
+            yield from buffered.release(_LOOKAHEAD)
+    yield from buffered.release(len(buffered.requests))
 
 
-def _read(fields: list[str], held: _HeldBack) -> None:
-    """Takes a line such as `ts=1.5 gid=2 type=item_get key=a status=found clsid=1 cfd=24 size=5`."""
+def _read(fields: list[str], buffered: _RequestBuffer) -> None:
+    """Buffers the request in a line such as `ts=1.5 gid=2 type=item_get key=a status=found size=5`."""
     kind = fields[2]
     if kind not in ("type=item_get", "type=item_store", "type=deleted"):
         return  # From other watchers.
@@ -76,23 +83,23 @@ def _read(fields: list[str], held: _HeldBack) -> None:
         key = unquote(key, errors="backslashreplace")
     size = int(fields[-1][len("size=") :]) if fields[-1].startswith("size=") else None
     if kind == "type=item_get":
-        held.add(Request(key, size or None, 0.0, "get", time))
+        buffered.add(Request(key, size or None, 0.0, "get", time))
     elif kind == "type=deleted":
-        held.forget_read(key)
-        held.add(Request(key, None, 0.0, "delete", time))
+        buffered.forget_read(key)
+        buffered.add(Request(key, None, 0.0, "delete", time))
     elif fields[4] == "status=stored":
-        held.forget_read(key)
+        buffered.forget_read(key)
         ttl = int(fields[6][len("ttl=") :])
         if ttl < _NEGATIVE:
-            held.add(Request(key, size, ttl, "set", time))
+            buffered.add(Request(key, size, ttl, "set", time))
         else:
-            held.add(Request(key, None, 0.0, "delete", time))
+            buffered.add(Request(key, None, 0.0, "delete", time))
 
 
 MEMCACHED = LogFormat(
     "memcached",
     "memcached, after watch fetchers mutations",
     "ts=time gid=number type=item_get key=key...",
-    has_only(_LINE),
+    all_lines_match(_LINE),
     by_lines(_requests),
 )

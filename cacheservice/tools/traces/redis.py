@@ -1,4 +1,4 @@
-"""What `redis-cli MONITOR` prints, of Redis and Valkey alike."""
+"""Parses the output of `redis-cli MONITOR`, for Redis and Valkey."""
 
 from __future__ import annotations
 
@@ -8,7 +8,14 @@ from collections.abc import Iterator, Sequence
 from zlib import crc32
 
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.tools.traces.request import Ignored, LogFormat, NotARequest, Request, by_lines, has_only
+from cacheservice.tools.traces.request import (
+    Ignored,
+    LogFormat,
+    MalformedRecord,
+    Request,
+    all_lines_match,
+    by_lines,
+)
 
 _LINE = re.compile(r'OK$|\d+\.\d{6} \[\d+ [^"]+\] "')
 _ARGUMENT = re.compile(r'"((?:[^"\\]+|\\.)*)"')
@@ -32,7 +39,7 @@ _CHANGES = _names("""
     JSON.SET LINSERT LPOP LPUSH LPUSHX LREM LSET LTRIM PFADD RPOP RPUSH RPUSHX SADD SETBIT SETRANGE SPOP SREM
     XADD XDEL XTRIM ZADD ZINCRBY ZPOPMAX ZPOPMIN ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE
 """)
-"""Writes that do not tell the size of the whole value."""
+"""Write commands whose arguments do not reveal the size of the resulting value."""
 _WITHOUT_EFFECT = _names("""
     ACL ASKING AUTH BGREWRITEAOF BGSAVE CLIENT CLUSTER COMMAND CONFIG DBSIZE DISCARD ECHO EVAL EVALSHA
     EVALSHA_RO EVAL_RO EXEC EXPIRETIME FCALL FCALL_RO FUNCTION HELLO INFO KEYS LASTSAVE LATENCY MEMORY MODULE
@@ -45,28 +52,28 @@ _CONDITIONS = _names("NX XX IFEQ IFNE IFDEQ IFDNE")
 _EXPIRIES = _names("EX PX EXAT PXAT")
 _COMPARISONS = _names("IFEQ IFNE IFDEQ IFDNE")
 _SET_OPTIONS = (_EXPIRIES | {"KEEPTTL"}, _COMPARISONS | {"NX", "XX"}, _names("GET"))
-"""Those in a group exclude each other."""
+"""Groups of mutually exclusive options of SET."""
 
 
 class _Rejected(Exception):
-    """The server has answered this command with an error. It logs commands whatever becomes of them."""
+    """The command has invalid arguments, so Redis rejected it. MONITOR logs it nevertheless."""
 
 
 class _Sizes:
-    """The last sizes that were written, for reads, which do not tell them.
+    """Remembers each key's last written size, because MONITOR does not log the size of reads.
 
-    Keys may share a place: among millions of keys, some get the size of another one.
+    It is a fixed-size hash table without collision handling, so a few keys get another key's size.
     """
 
     def __init__(self) -> None:
         self._sizes = array("I", bytes(4 * _SIZES))
-        """Each is one more than the size; 0 stands for an unknown one."""
+        """Size plus one per slot; 0 for unknown."""
 
     def of(self, key: str) -> int | None:
         size = self._sizes[crc32(key.encode()) % _SIZES]
         return size - 1 if size else None
 
-    def learn(self, key: str, size: int) -> int:
+    def record(self, key: str, size: int) -> int:
         self._sizes[crc32(key.encode()) % _SIZES] = size + 1
         return size
 
@@ -76,14 +83,14 @@ def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     first_database = None
     for line in lines:
         if not line.endswith("\n"):
-            break  # Whoever recorded the log has stopped in the middle of a line.
+            break  # The recording stopped in the middle of a line.
         time, _, rest = line.partition(" ")
         client, found, command = rest.rstrip("\n").partition('] "')
         if not (found and command.endswith('"')):
             if line == "OK\n":
                 continue
-            raise NotARequest(line)
-        # Quotes within an argument are escaped, but its last one may stand before a space.
+            raise MalformedRecord(line)
+        # Splitting is faster than the regex, but wrong if an argument has an escaped quote before a space.
         is_plain = '\\" "' not in command
         arguments = command[:-1].split('" "') if is_plain else _ARGUMENT.findall(f'"{command}')
         name = arguments[0].upper()
@@ -94,21 +101,21 @@ def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
         if database != first_database:
             yield Ignored("the database of commands in other databases than the first")
         try:
-            requests = _performed(name, arguments[1:], float(time), sizes)
-            yield from _ignored_parts(name, arguments[1:]) if requests else [Ignored(_shown(name))]
+            requests = _to_requests(name, arguments[1:], float(time), sizes)
+            yield from _ignored_parts(name, arguments[1:]) if requests else [Ignored(_command_label(name))]
             yield from requests
         except _Rejected:
             yield Ignored("commands that the server has rejected")
         except (IndexError, ValueError):
-            raise NotARequest(line) from None
+            raise MalformedRecord(line) from None
 
 
-def _shown(name: str) -> str:
+def _command_label(name: str) -> str:
     return name if re.fullmatch(r"[\w.-]{1,40}", name) else "others"
 
 
 def _ignored_parts(name: str, arguments: Sequence[str]) -> Iterator[Ignored]:
-    """Yields what the requests of a command lack of its effect."""
+    """Yields the effects of a command that the simulation ignores, such as the condition of SETNX."""
     options = {option.upper() for option in arguments[2:]} if name == "SET" else set()
     if name in ("SETNX", "MSETNX") or options & _CONDITIONS:
         yield Ignored(f"the condition of {name}")
@@ -118,7 +125,7 @@ def _ignored_parts(name: str, arguments: Sequence[str]) -> Iterator[Ignored]:
         yield Ignored(f"the read of {name}")
 
 
-def _performed(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) -> list[Request]:
+def _to_requests(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) -> list[Request]:
     """Returns the command's requests; none if it is not simulated. Raises _Rejected."""
     if not arguments:
         return []
@@ -144,13 +151,13 @@ def _performed(name: str, arguments: Sequence[str], time: float, sizes: _Sizes) 
             return []
     ttl = min(max(ttl, 0.0), MAX_TTL_SECONDS)
     return [
-        Request(key, sizes.learn(key, _size(value)), ttl, "set", time)
+        Request(key, sizes.record(key, _size(value)), ttl, "set", time)
         for key, value in ((_key(key), value) for key, value in written)
     ]
 
 
 def _pairs(arguments: Sequence[str]) -> list[tuple[str, str]]:
-    """Returns the keys with their values."""
+    """Groups alternating arguments into (key, value) pairs. Raises _Rejected for an odd number."""
     if len(arguments) % 2:
         raise _Rejected
     return list(zip(arguments[::2], arguments[1::2], strict=True))
@@ -172,7 +179,7 @@ def _ttl(options: Sequence[str], time: float) -> float:
 
 
 def _seconds(option: str, number: str, time: float) -> float:
-    """Returns the time to live that one of _EXPIRIES gives."""
+    """Converts the argument of EX, PX, EXAT or PXAT to a time to live in seconds."""
     if not _POSITIVE.fullmatch(number):
         raise _Rejected
     seconds = int(number) / (1_000 if option.startswith("P") else 1)
@@ -190,7 +197,7 @@ def _size(argument: str) -> int:
 
 
 def _unescaped(argument: str) -> str:
-    """Returns the argument with a character for each byte."""
+    """Decodes MONITOR's backslash escapes. The result has one character per byte."""
     return argument.encode().decode("unicode_escape")
 
 
@@ -198,6 +205,6 @@ REDIS = LogFormat(
     "redis",
     "redis-cli MONITOR, for Redis and Valkey",
     'time [database client] "command" "key"...',
-    has_only(_LINE),
+    all_lines_match(_LINE),
     by_lines(_requests),
 )

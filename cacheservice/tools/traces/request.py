@@ -1,4 +1,4 @@
-"""A request in an access log, and what is known of each format of such logs."""
+"""Types and helpers shared by the parsers of access logs."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ class Request(NamedTuple):
 
 
 class Ignored(NamedTuple):
-    """Something in a log that changes what a cache holds or answers, and for which there is no Request."""
+    """A logged command or option that affects the cache, but cannot be expressed as a Request."""
 
-    what: str
+    description: str
     times: int = 1
 
 
-class NotARequest(ValueError):
-    """What stands at this place of a log is not of its format."""
+class MalformedRecord(ValueError):
+    """A line or record does not match the format of its access log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,15 +43,15 @@ class LogFormat:
     name: str
     written_by: str
     form: str
-    """What stands for a request."""
+    """Syntax of one request, for error messages."""
     matches: Callable[[bytes], bool]
     """Whether a log that begins like this has this format."""
     read: Callable[[BinaryIO], Iterator[Request | Ignored]]
-    """Yields the requests of a log. Raises NotARequest with the place where it has something else."""
+    """Yields the requests of a log. Raises MalformedRecord with the location of an invalid record."""
 
 
-def shown_line(line: str) -> str:
-    """Returns the line for an error message."""
+def quote_line(line: str) -> str:
+    """Truncates and quotes a log line for an error message."""
     return repr(line.rstrip("\n")[:_SHOWN_CHARACTERS])
 
 
@@ -66,8 +66,8 @@ def lines_of(head: bytes) -> list[str]:
     return lines or [last]
 
 
-def has_only(line: re.Pattern[str]) -> Callable[[bytes], bool]:
-    """Returns a function for `LogFormat.matches`: whether all lines begin with what matches."""
+def all_lines_match(line: re.Pattern[str]) -> Callable[[bytes], bool]:
+    """Returns a format detector that checks every line at the start of a log against the pattern."""
 
     def matches(head: bytes) -> bool:
         lines = lines_of(head)
@@ -81,7 +81,7 @@ def by_lines(
 ) -> Callable[[BinaryIO], Iterator[Request | Ignored]]:
     """Makes a reader of logs from a reader of lines.
 
-    The lines end with "\\n", except for one that is cut off. `read` raises NotARequest with the line that is
+    The lines end with "\\n", unless cut off. `read` raises MalformedRecord for a line that is
     not of its format.
     """
 
@@ -91,7 +91,7 @@ def by_lines(
             try:
                 # `compress` takes a number for each line, which counts them faster than `enumerate`.
                 yield from read(compress(text, numbers))
-            except NotARequest as error:
-                raise NotARequest(f"line {next(numbers) - 1}: {shown_line(str(error))}") from None
+            except MalformedRecord as error:
+                raise MalformedRecord(f"line {next(numbers) - 1}: {quote_line(str(error))}") from None
 
     return read_file

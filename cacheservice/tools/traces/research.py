@@ -11,10 +11,10 @@ from typing import BinaryIO
 from cacheservice.tools.traces.request import (
     Ignored,
     LogFormat,
-    NotARequest,
+    MalformedRecord,
     Request,
+    all_lines_match,
     by_lines,
-    has_only,
     lines_of,
 )
 
@@ -28,7 +28,7 @@ def _read_arc(lines: Iterator[str]) -> Iterator[Request]:
     for line in lines:
         fields = line.split()
         if len(fields) != 4 or not (fields[0].isdecimal() and fields[1].isdecimal()):
-            raise NotARequest(line)
+            raise MalformedRecord(line)
         first = int(fields[0])
         for block in range(first, first + int(fields[1])):
             yield Request(str(block), None, 0.0, "get")
@@ -38,7 +38,7 @@ ARC = LogFormat(
     "arc",
     "the authors of ARC",
     "first-block blocks 0 line-number",
-    has_only(_ARC_LINE),
+    all_lines_match(_ARC_LINE),
     by_lines(_read_arc),
 )
 
@@ -56,19 +56,19 @@ def _read_lirs(lines: Iterator[str]) -> Iterator[Request]:
             yield Request(block, None, 0.0, "get")
         elif block not in ("*", ""):
             # "*" made their simulator print its state, which can be anywhere. Requests may follow it.
-            raise NotARequest(line)
+            raise MalformedRecord(line)
 
 
 LIRS = LogFormat(
     "lirs",
     "the authors of LIRS",
     "block-number",
-    has_only(_LIRS_LINE),
+    all_lines_match(_LIRS_LINE),
     by_lines(_read_lirs),
 )
 
 
-# The binary format of libCacheSim in which most public logs can be had.
+# oracleGeneral, the binary format of libCacheSim, in which most public logs are available.
 
 
 _RECORD = Struct("<IQIq")
@@ -78,7 +78,7 @@ _MAX_REQUESTS = 2**48
 
 
 def _is_oracle_general(head: bytes) -> bool:
-    """Whether times grow, and each object is requested again later or never."""
+    """Whether `head` parses as oracleGeneral records with ascending times and plausible next accesses."""
     records = list(_RECORD.iter_unpack(head[: len(head) // _RECORD.size * _RECORD.size]))
     times = [time for time, _, _, _ in records]
     return (
@@ -99,7 +99,7 @@ def _read_oracle_general(file: BinaryIO) -> Iterator[Request]:
             yield Request(str(key), size, 0.0, "get", float(time))
         number += whole
         if len(data) != whole * _RECORD.size:
-            raise NotARequest(f"record {number + 1} is cut off")
+            raise MalformedRecord(f"record {number + 1} is cut off")
 
 
 ORACLE_GENERAL = LogFormat(
@@ -134,14 +134,14 @@ def _read_twitter(lines: Iterator[str]) -> Iterator[Request | Ignored]:
             # A read that found nothing has the size 0.
             yield Request(key, int(size) or None, float(ttl), _TWITTER_OPERATIONS[operation], float(time))
         except (KeyError, ValueError):
-            raise NotARequest(line) from None
+            raise MalformedRecord(line) from None
 
 
 TWITTER = LogFormat(
     "twitter",
     "Twitter, for research",
     "time,key,key-size,size,client,op,ttl",
-    has_only(_TWITTER_LINE),
+    all_lines_match(_TWITTER_LINE),
     by_lines(_read_twitter),
 )
 
@@ -168,7 +168,7 @@ def _is_cachelib(head: bytes) -> bool:
 def _read_cachelib(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     names = next(lines, "").rstrip("\n").split(",")
     if not _NEEDED.issubset(names):
-        raise NotARequest(",".join(names))
+        raise MalformedRecord(",".join(names))
     for line in lines:
         try:
             row = dict(zip(names, line.rstrip("\n").split(","), strict=True))
@@ -178,7 +178,7 @@ def _read_cachelib(lines: Iterator[str]) -> Iterator[Request | Ignored]:
             size, ttl = int(row["size"]) or None, float(row.get("ttl") or 0)
             times = int(row.get("op_count", 1))
         except ValueError:
-            raise NotARequest(line) from None
+            raise MalformedRecord(line) from None
         if operation is None:  # CacheBench leaves these out, too.
             yield Ignored(row["op"][:40], times)
         else:

@@ -307,7 +307,7 @@ def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch:
         (["redis://127.0.0.1:1", "--database", "3"], 2, "redis://HOST:PORT/3"),
         (["memcached://localhost"], 2, "HOST:PORT"),
         (["/no/such/file"], 2, "No such file"),
-        ([__file__], 1, "no RDB file"),
+        ([__file__], 1, "not an RDB file"),
         ([str(SAMPLE), "--map", "a"], 2, "OLD=NEW"),
         ([str(SAMPLE), "--match", "**"], 2, "more than one"),
         ([str(SAMPLE), "--rate", "0"], 2, "--rate"),

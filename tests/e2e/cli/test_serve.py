@@ -16,10 +16,10 @@ from cacheservice.cli.serve import (
     KERNEL_FACTOR,
     MemoryTooSmall,
     container_limit,
-    fitting_memory,
+    max_memory_for_limit,
     process_bytes,
+    resolve_max_memory,
     unknown_variables,
-    with_memory,
 )
 from cacheservice.server.config import MiB, Settings
 
@@ -89,7 +89,7 @@ def test_a_misspelt_variable_stops_the_start_and_another_one_is_told_of() -> Non
     refused = serve(CACHESERVICE_MAX_MEMROY="1GiB")
     assert (refused.returncode, refused.stderr) == (
         2,
-        "error: CACHESERVICE_MAX_MEMROY is no setting, CACHESERVICE_MAX_MEMORY is\n",
+        "error: CACHESERVICE_MAX_MEMROY is not a setting; did you mean CACHESERVICE_MAX_MEMORY?\n",
     )
     with socket.create_server(("127.0.0.1", 0)) as taken:
         told = serve(
@@ -99,7 +99,7 @@ def test_a_misspelt_variable_stops_the_start_and_another_one_is_told_of() -> Non
             CACHESERVICE_NODE_ID="n1",
         )
     assert told.returncode == 1
-    assert " WARNING n1 cacheservice.cli.serve: CACHESERVICE_IMAGE is no setting, and" in told.stderr
+    assert " WARNING n1 cacheservice.cli.serve: CACHESERVICE_IMAGE is not a setting, and" in told.stderr
 
 
 @pytest.mark.parametrize(
@@ -138,20 +138,20 @@ def test_by_default_the_container_is_used_and_its_limit_holds(
     limit: int, buffers: int | None, workers: int
 ) -> None:
     asked = Settings(workers=workers, max_buffer_memory=buffers and ByteSize(buffers))
-    chosen, warning = with_memory(asked, limit, 64 * GiB)
+    chosen, warning = resolve_max_memory(asked, limit, 64 * GiB)
     assert warning == ""
     needed = process_bytes(chosen) * KERNEL_FACTOR
     assert limit - 3 * MiB < needed <= limit
 
 
 def test_without_a_limit_the_default_stays() -> None:
-    assert with_memory(Settings(), None, 64 * GiB) == (Settings(), "")
+    assert resolve_max_memory(Settings(), None, 64 * GiB) == (Settings(), "")
 
 
 def test_a_container_without_room_for_entries_is_refused() -> None:
     with pytest.raises(MemoryTooSmall, match=r"limit \(100 MiB\) must be at least 143 MiB"):
-        with_memory(Settings(), 100 * MiB, 64 * GiB)
-    chosen, _ = with_memory(Settings(), 143 * MiB, 64 * GiB)
+        resolve_max_memory(Settings(), 100 * MiB, 64 * GiB)
+    chosen, _ = resolve_max_memory(Settings(), 143 * MiB, 64 * GiB)
     assert chosen.max_memory >= MiB
 
 
@@ -160,15 +160,15 @@ def test_more_than_there_is_is_refused_and_hardly_enough_is_told_of() -> None:
     with pytest.raises(
         MemoryTooSmall, match=r"1,024 MiB\) must be less than the container's memory limit, which is 1,0"
     ):
-        with_memory(asked, GiB, 64 * GiB)
+        resolve_max_memory(asked, GiB, 64 * GiB)
     with pytest.raises(MemoryTooSmall, match="the machine's memory, which is 512 MiB"):
-        with_memory(asked, None, 512 * MiB)
-    same, warning = with_memory(asked, 1200 * MiB, 64 * GiB)
+        resolve_max_memory(asked, None, 512 * MiB)
+    same, warning = resolve_max_memory(asked, 1200 * MiB, 64 * GiB)
     assert same == asked
-    enough = fitting_memory(asked, 1200 * MiB)
+    enough = max_memory_for_limit(asked, 1200 * MiB)
     assert warning.endswith(f"is 1,200 MiB, which is enough for max_memory {enough // MiB} MiB")
-    assert with_memory(Settings(max_memory=ByteSize(enough)), 1200 * MiB, 64 * GiB)[1] == ""
-    assert with_memory(asked, 1536 * MiB, 64 * GiB) == (asked, "")
+    assert resolve_max_memory(Settings(max_memory=ByteSize(enough)), 1200 * MiB, 64 * GiB)[1] == ""
+    assert resolve_max_memory(asked, 1536 * MiB, 64 * GiB) == (asked, "")
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.cli.supervisor import HOPELESS, Program, Supervisor
+from cacheservice.cli.supervisor import EXIT_NO_RESTART, Program, Supervisor
 
 SECONDS = 20.0
 FIRST_PAUSE = 0.001
@@ -71,7 +71,7 @@ async def start() -> AsyncIterator[Start]:
 
 
 def supervisor_of(*programs: Program, stop_seconds: float = SECONDS, settled: float = 0) -> Supervisor:
-    return Supervisor(programs, stop_seconds, first_pause_seconds=FIRST_PAUSE, settled_seconds=settled)
+    return Supervisor(programs, stop_seconds, first_pause_seconds=FIRST_PAUSE, stable_seconds=settled)
 
 
 def pauses_of(log: pytest.LogCaptureFixture) -> Iterator[float]:
@@ -147,7 +147,8 @@ async def test_one_that_fails_at_its_first_start_ends_all(start: Start, runs: Ru
 
 async def test_one_that_is_hopeless_ends_all_at_any_time(start: Start, runs: Runs) -> None:
     again = (
-        f"os.kill(os.getpid(), 9) if len(open({str(runs.path)!r}).readlines()) < 3 else sys.exit({HOPELESS})"
+        f"os.kill(os.getpid(), 9) if len(open({str(runs.path)!r}).readlines()) < 3 else "
+        f"sys.exit({EXIT_NO_RESTART})"
     )
     task = start(supervisor_of(program(runs.noting(again)), program(OBEDIENT)))
     assert await ended(task) == 1

@@ -157,7 +157,7 @@ def test_a_node_that_cannot_be_reached_is_named_on_stderr(own_cluster: ProcessCl
     done = cli("invalidate", "--prefix", "cli:1", *target)
     assert done.exit_code == 1
     assert done.stdout.startswith("removed ")
-    assert done.stderr == "n1 could not be reached; it will be informed as soon as it answers\n"
+    assert done.stderr == "n1 could not be reached; it will be notified when it is back\n"
     flushed = cli("flush", "--cluster-id", "cacheservice", "--json", *target)
     assert flushed.exit_code == 1
     assert json.loads(flushed.stdout)["unreachable"] == ["n1"]

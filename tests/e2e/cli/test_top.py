@@ -58,16 +58,16 @@ def told(node_id: str, uptime: float, reads: int, **others: Any) -> StatsRespons
     )
 
 
-def report(at: float, *answers: StatsResponse, silent: Mapping[str, str] | None = None) -> ClusterReport:
-    silent = silent or {}
+def report(at: float, *answers: StatsResponse, failures: Mapping[str, str] | None = None) -> ClusterReport:
+    failures = failures or {}
     serving: dict[str, Any] = {"state": MEMBER_STATE_ALIVE, "phase": MEMBER_PHASE_SERVING, "weight": 1}
     members = [Member(node_id=answer.node_id, **serving) for answer in answers]
-    members += [Member(node_id=node_id, state=MEMBER_STATE_DEAD) for node_id in silent]
+    members += [Member(node_id=node_id, state=MEMBER_STATE_DEAD) for node_id in failures]
     hot = {
         answer.node_id: HotKeysResponse(keys=[HotKey(key="k", operations_per_second=3)]) for answer in answers
     }
     topology = Topology(cluster_id="shop", members=members, virtual_nodes=1_000, replication_factor=2)
-    return ClusterReport(at, topology, {answer.node_id: answer for answer in answers}, hot, silent)
+    return ClusterReport(at, topology, {answer.node_id: answer for answer in answers}, hot, failures)
 
 
 def lines(now: ClusterReport, before: ClusterReport | None = None) -> dict[str, list[str]]:
@@ -104,7 +104,7 @@ def test_later_ones_have_what_has_happened_in_between() -> None:
 def test_it_says_what_more_memory_would_bring_and_who_is_silent() -> None:
     estimates = [MemoryEstimate(factor=0.5, hit_ratio=0.3), MemoryEstimate(factor=2, hit_ratio=0.625)]
     part = StorePart(hits=50, misses=50, estimates=estimates)
-    shown = lines(report(1_000, told("n1", 10, 100, parts=[part]), silent={"n2": "it is dead"}))
+    shown = lines(report(1_000, told("n1", 10, 100, parts=[part]), failures={"n2": "it is dead"}))
     assert shown["n1"][6:8] == ["-20.0%", "+12.5%"]
     # Of the two lines that begin with its name, this is the later one.
     assert shown["n2"] == ["did", "not", "answer:", "it", "is", "dead"]
@@ -200,4 +200,4 @@ def test_it_goes_on_without_a_node_that_hangs(cluster: ProcessCluster) -> None:
     done = cli("top", "--count", "1", *target)
     second.resume()
     assert done.exit_code == 0
-    assert "n2 did not answer: " in done.stdout
+    assert "n2 did not respond: " in done.stdout

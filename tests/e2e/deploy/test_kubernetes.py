@@ -11,7 +11,7 @@ import kubernetes_validate
 import pytest
 
 from cacheservice.address import split_address
-from cacheservice.cli.serve import with_memory
+from cacheservice.cli.serve import resolve_max_memory
 from cacheservice.server.auth.rules import Rules
 from cacheservice.server.config import MiB, Settings
 from cacheservice.server.readiness import LIVENESS, READINESS
@@ -160,8 +160,8 @@ def test_the_container_has_memory_for_all_that_a_node_may_take(objects: list[Obj
     assert resources["requests"]["memory"] == resources["limits"]["memory"]
     limit = memory_limit(objects)
     chosen = settings(objects)
-    assert with_memory(chosen, limit, 1 << 50) == (chosen, "")
-    by_default, _ = with_memory(Settings(max_buffer_memory=chosen.max_buffer_memory), limit, 1 << 50)
+    assert resolve_max_memory(chosen, limit, 1 << 50) == (chosen, "")
+    by_default, _ = resolve_max_memory(Settings(max_buffer_memory=chosen.max_buffer_memory), limit, 1 << 50)
     assert chosen.max_memory <= by_default.max_memory <= chosen.max_memory + 64 * MiB
 
 

@@ -24,7 +24,7 @@ from cacheservice.tools.importers.packing import NAME_NOT_UTF8, NAME_SIZE, TOO_M
 from cacheservice.tools.importers.redis_files import FileSource
 from cacheservice.tools.importers.redis_server import RedisSource
 from cacheservice.tools.importers.source import Source
-from cacheservice.tools.importers.tally import KeyTally, Named
+from cacheservice.tools.importers.tally import KeyCount, KeyTally
 from cacheservice.tools.importers.writer import EntryWriter
 from tests.e2e.importers.contents import field_times, in_cluster, in_server, packed_in
 from tests.e2e.importers.servers import RedisProcess
@@ -159,10 +159,10 @@ def test_what_does_not_fit_is_left_out_as_a_whole(
     tally = imported()
     assert tally.left_out.pop(NAME_SIZE).count == 2
     left_out = {
-        NAME_NOT_UTF8: Named(1, "binary"),
-        "COLLECTION_TOO_LARGE": Named(1, "above the setting"),
-        TOO_MANY_BYTES: Named(1, "one huge field"),
-        TOO_MANY: Named(1, "many"),
+        NAME_NOT_UTF8: KeyCount(1, "binary"),
+        "COLLECTION_TOO_LARGE": KeyCount(1, "above the setting"),
+        TOO_MANY_BYTES: KeyCount(1, "one huge field"),
+        TOO_MANY: KeyCount(1, "many"),
     }
     assert tally == KeyTally(imported=1, left_out=left_out)
     assert in_cluster(cache) == {b"fits": {b"a"}}

@@ -22,8 +22,8 @@ from cacheservice.tools.importers import importer as module
 from cacheservice.tools.importers.importer import BEING_LOADED, NOT_UTF8, Importer
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
-from cacheservice.tools.importers.tally import KeyTally, Named
-from cacheservice.tools.importers.writer import ABOVE_MESSAGE, EntryWriter
+from cacheservice.tools.importers.tally import KeyCount, KeyTally
+from cacheservice.tools.importers.writer import EXCEEDS_MESSAGE_LIMIT, EntryWriter
 from tests.e2e.processes import short_leases
 
 MAX_VALUE_BYTES = 100_000
@@ -174,7 +174,7 @@ def test_a_load_that_does_not_end_is_left_to_the_service(
     monkeypatch.setattr(module, "GIVE_UP_SECONDS", 0.3)
 
     def load(_: str) -> bytes:
-        assert imported(node, Pairs(values_of("k"))) == KeyTally(left_out={BEING_LOADED: Named(1, "k")})
+        assert imported(node, Pairs(values_of("k"))) == KeyTally(left_out={BEING_LOADED: KeyCount(1, "k")})
         return b"fresh"
 
     assert cache.get_or_load("k", load) == b"fresh"
@@ -232,10 +232,12 @@ def test_what_the_cluster_does_not_take_is_counted_and_the_rest_comes(
     tally = imported(node, Pairs(values))
     assert tally.imported == 4
     assert tally.left_out == {
-        "key must be 1 to 1024 bytes of UTF-8": Named(2, "x" * 1_025),
-        NOT_UTF8: Named(1, "\\xff"),
-        f"value must be at most {MAX_VALUE_BYTES} bytes (max_value_bytes of the nodes)": Named(1, "larger"),
-        ABOVE_MESSAGE: Named(1, "huge"),
+        "key must be 1 to 1024 bytes of UTF-8": KeyCount(2, "x" * 1_025),
+        NOT_UTF8: KeyCount(1, "\\xff"),
+        f"value must be at most {MAX_VALUE_BYTES} bytes (max_value_bytes of the nodes)": KeyCount(
+            1, "larger"
+        ),
+        EXCEEDS_MESSAGE_LIMIT: KeyCount(1, "huge"),
     }
     assert tally.total == len(values)
     assert {entry.key for entry in cache.scan()} == {"a", "x" * 1_024, "b", "large"}

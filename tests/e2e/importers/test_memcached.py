@@ -129,7 +129,7 @@ def test_a_key_on_two_servers_comes_once_and_only_if_they_agree(servers: list[Me
         same = found.pop(b"same")
         assert same.value == b"v"
         assert 0 < same.expires_ms <= SystemClock().now_ms() + 1_000_000
-        assert found == dict.fromkeys((b"value", b"flags"), SourceValue(b"", 0, unfit=SERVERS_DISAGREE))
+        assert found == dict.fromkeys((b"value", b"flags"), SourceValue(b"", 0, skip_reason=SERVERS_DISAGREE))
 
 
 def test_a_server_that_is_done_still_has_a_say(servers: list[MemcachedProcess]) -> None:
@@ -137,7 +137,7 @@ def test_a_server_that_is_done_still_has_a_say(servers: list[MemcachedProcess]) 
     servers[1].send(b"set a 0 0 1\r\n2\r\n")
     _, _, batches = read(opened(*servers))
     rest, _, _ = read(opened(*servers), batches[0].position)
-    assert rest == {b"a": SourceValue(b"", 0, unfit=SERVERS_DISAGREE)}
+    assert rest == {b"a": SourceValue(b"", 0, skip_reason=SERVERS_DISAGREE)}
 
 
 def test_only_selected_keys_are_read(servers: list[MemcachedProcess]) -> None:
@@ -187,7 +187,7 @@ def test_the_listings_of_all_versions(first: bytes, last: bytes) -> None:
 
 
 def test_a_listing_that_is_not_understood() -> None:
-    with pytest.raises(SourceFailed, match="answers 'key=a exp=-1'"):
+    with pytest.raises(SourceFailed, match="responded with 'key=a exp=-1'"):
         keys_in(b"key=a exp=-1\nEND\r\n")
 
 

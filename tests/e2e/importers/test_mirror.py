@@ -43,7 +43,7 @@ class Followed:
 
     def __init__(self, url: str, client: Client, match: tuple[str, ...] = ()) -> None:
         self.said: list[str] = []
-        self.mirror = Mirror(url, client, KeyRules(match), tell=self.said.append)
+        self.mirror = Mirror(url, client, KeyRules(match), notify=self.said.append)
         self.running = asyncio.create_task(self.mirror.run())
 
     async def catch_up(self) -> None:
@@ -175,7 +175,7 @@ async def test_every_change_comes(node: NodeProcess, cache: SyncClient, server: 
         await asyncio.to_thread(writer.write, 30)
         await followed.catch_up()
         assert_same(cache, server)
-        assert any("everything is imported anew" in said for said in followed.said)
+        assert any("starting a full import" in said for said in followed.said)
 
 
 async def test_redis_wins(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
@@ -224,7 +224,7 @@ async def test_an_emptied_server(node: NodeProcess, cache: SyncClient, server: R
         server.client.execute_command("SWAPDB", 0, 1)
         server.client.set("swapped", "v")
         await followed.catch_up()
-        await followed.say("everything is imported anew")
+        await followed.say("starting a full import")
         await followed.catch_up()
     assert {entry.key for entry in cache.scan()} == {"own", "swapped"}
 
@@ -360,7 +360,7 @@ async def test_all_nodes_are_restarted(server: RedisProcess, tmp_path: Path) -> 
             await followed.catch_up()
             node.kill()
             node = NodeProcess(tmp_path, "n1", *flags, listen=listen)
-            await followed.say("restarted: everything is imported anew")
+            await followed.say("restarted: starting a full import")
             await followed.catch_up()
             with SyncClient(listen, timeout=10) as cache:
                 assert_same(cache, server)
@@ -438,7 +438,7 @@ async def test_renamed_commands_and_moves_are_followed(
                 other.move("back", 0)
             await followed.catch_up()
         assert in_cluster(cache) == {b"k": b"v", b"back": b"v"}
-        assert not any("anew" in said for said in followed.said)
+        assert not any("starting a full import" in said for said in followed.said)
         assert followed.mirror.other_databases == {3: 1}
         assert followed.mirror.tally.left_out.keys() == {"stream"}
     finally:
@@ -454,7 +454,7 @@ def test_a_command_without_known_keys_is_not_understood(server: RedisProcess) ->
         b"publish a b": "",
     }.items():
         commands.note(command.split(), changes := KeyChanges())
-        assert changes.not_understood == name
+        assert changes.unknown_command == name
     client.close()
 
 

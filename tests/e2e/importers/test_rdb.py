@@ -162,7 +162,7 @@ def test_without_a_checksum_damage_ends_with_an_error_or_other_entries(
 def test_other_files_are_refused(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "file"
     path.write_bytes(content)
-    with pytest.raises(UnreadableRdb, match="no RDB file"):
+    with pytest.raises(UnreadableRdb, match="not an RDB file"):
         read(opened(path))
 
 

@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.tools.importers.packing import TOO_MANY, TOO_MANY_BYTES, Unfit
-from cacheservice.tools.importers.rdb import COLLECTION_TYPES, UnreadableRdb, dumped_value
+from cacheservice.tools.importers.packing import TOO_MANY, TOO_MANY_BYTES, UnsupportedValue
+from cacheservice.tools.importers.rdb import COLLECTION_TYPES, UnreadableRdb, parse_dump
 from cacheservice.tools.importers.source import SourceValue
 from tests.e2e.importers.contents import Contents, unpacked
 
 
 def read(value: bytes) -> SourceValue | None:
-    return dumped_value(value + b"\x0c\x00" + bytes(8), 0, 1_000)
+    return parse_dump(value + b"\x0c\x00" + bytes(8), 0, 1_000)
 
 
 def string(data: bytes) -> bytes:
@@ -52,7 +52,7 @@ def test_a_hash_whose_fields_have_all_expired_is_gone() -> None:
 @pytest.mark.parametrize(
     ("value", "words"),
     [
-        (b"\x14" + string(b"short"), "has not the size"),
+        (b"\x14" + string(b"short"), "has the wrong size"),
         (b"\x0b" + string(bytes(8)), "intset"),
         (b"\x03\x01\x01a\xfd", "not a number"),
         (b"\x12\x01\x03\x01a", "unknown kind 3"),
@@ -68,7 +68,7 @@ def test_any_entries_give_an_error_or_a_collection_that_nodes_take(
     value_type: int, entries: bytes, count: int, is_ziplist: bool
 ) -> None:
     before = {14: b"\x01", 18: b"\x01\x02", 25: bytes(8)}.get(value_type, b"")
-    with suppress(UnreadableRdb, Unfit):
+    with suppress(UnreadableRdb, UnsupportedValue):
         if found := read(bytes([value_type]) + before + compact(entries, count, tail=bytes(4 * is_ziplist))):
             unpacked(found.value)
 
@@ -83,5 +83,5 @@ def test_any_entries_give_an_error_or_a_collection_that_nodes_take(
     ],
 )
 def test_what_cannot_come_is_not_read(value: bytes, reason: str) -> None:
-    with pytest.raises(Unfit, match=reason):
+    with pytest.raises(UnsupportedValue, match=reason):
         read(value)

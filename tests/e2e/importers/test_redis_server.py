@@ -133,7 +133,7 @@ def test_what_changes_between_listing_and_reading(server: RedisProcess) -> None:
         server.client.xadd("stream", {"a": 1})
         found = batch.read(batch.keys)
     assert unpacked(found.pop(b"replaced").value) == [b"x"]
-    assert found.pop(b"stream").unfit == "stream"
+    assert found.pop(b"stream").skip_reason == "stream"
     assert found == dict.fromkeys((b"changed", b"string"), SourceValue(b"new", 0))
 
 
@@ -225,7 +225,7 @@ def left_out(url: str) -> tuple[set[bytes], dict[bytes, str]]:
     """The keys that come, and why each other one does not, if there is one for each reason."""
     found, tally, _ = read(url)
     reasons = {named.example.encode(): reason for reason, named in tally.left_out.items()}
-    reasons |= {key: value.unfit for key, value in found.items() if value.unfit}
+    reasons |= {key: value.skip_reason for key, value in found.items() if value.skip_reason}
     return found.keys() - reasons.keys(), reasons
 
 

@@ -52,11 +52,11 @@ def test_they_are_told_everything_and_read_nothing_themselves(
     monkeypatch.delenv("CACHESERVICE_MAX_VALUE_BYTES")
     file.unlink()
     assert not [name for program in told for name in program.environment if name.startswith("CACHESERVICE_")]
-    orders = [WorkerConfig.model_validate_json(program.orders) for program in told]
-    assert [each.settings for each in orders] == settings_of_workers(settings)
-    assert orders[0].settings.max_value_bytes == MiB
-    assert orders[0].settings.seeds == ("a:1", "b:2")
-    assert orders[1].siblings == ("127.0.0.1:7700", "127.0.0.1:7701")
+    configs = [WorkerConfig.model_validate_json(program.stdin_data) for program in told]
+    assert [each.settings for each in configs] == settings_of_workers(settings)
+    assert configs[0].settings.max_value_bytes == MiB
+    assert configs[0].settings.seeds == ("a:1", "b:2")
+    assert configs[1].siblings == ("127.0.0.1:7700", "127.0.0.1:7701")
 
 
 @pytest.mark.parametrize("content", [b"half of", None])
@@ -67,7 +67,7 @@ def test_files_that_cannot_be_used_any_longer_are_named(tmp_path: Path, content:
     file.unlink()
     if content is not None:
         file.write_bytes(content)
-    done = subprocess.run(told.command, input=told.orders, capture_output=True, timeout=60)
+    done = subprocess.run(told.command, input=told.stdin_data, capture_output=True, timeout=60)
     assert done.returncode == 1
     said = done.stderr.decode()
     assert re.fullmatch(r"error: n1-w0: tls_cert: [^\n]+\n", said), said

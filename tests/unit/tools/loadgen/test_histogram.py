@@ -28,7 +28,7 @@ def histogram_of(microseconds: Counter[int]) -> Histogram:
     interval, histogram = Interval(), Histogram()
     for each in microseconds.elements():
         # Half a microsecond more, so that no binary fraction is one less.
-        interval.took("get", (each + 0.5) / 1e6)
+        interval.record_latency("get", (each + 0.5) / 1e6)
     histogram.add(interval.latencies["get"])
     return histogram
 

@@ -44,7 +44,7 @@ class Server:
         begins, ends = self._pause
         await asyncio.sleep((ends - now if begins <= now < ends else 0) + ANSWER_SECONDS)
         self.in_flight -= 1
-        self.interval.took(operation[0], self._clock.now() - since)
+        self.interval.record_latency(operation[0], self._clock.now() - since)
 
     @property
     def latencies(self) -> Histogram:
@@ -65,7 +65,13 @@ async def go(loop: Loop, seconds: float) -> int:
 
 def open_loop(server: Server, clock: VirtualClock, callers: int, interval: float) -> OpenLoop:
     return OpenLoop(
-        callers, interval, clock.now(), repeat(OPERATION), server.perform, clock, server.interval.began_late
+        callers,
+        interval,
+        clock.now(),
+        repeat(OPERATION),
+        server.perform,
+        clock,
+        server.interval.record_start_delay,
     )
 
 

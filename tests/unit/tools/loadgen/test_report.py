@@ -11,7 +11,7 @@ from cacheservice.tools.loadgen.report import Interval, Report
 def interval(latencies: list[float], seconds: float = 1.0, kind: str = "get") -> Interval:
     made = Interval(seconds=seconds)
     for latency in latencies:
-        made.took(kind, latency)
+        made.record_latency(kind, latency)
     return made
 
 
@@ -34,7 +34,7 @@ def test_failures_are_counted_by_kind_and_reason_and_are_no_throughput() -> None
     report = Report(1)
     made = interval([1.0] * 10)
     for number in range(4):
-        made.failed_with("get", DeadlineExceeded(f"late {number}"))
+        made.record_error("get", DeadlineExceeded(f"late {number}"))
     report.add(0, made)
     assert report.failed == {"get": 4}
     assert report.errors == {"DEADLINE_EXCEEDED": 4}

@@ -7,20 +7,20 @@ import asyncio
 from cacheservice.client import Client
 from cacheservice.tools.loadgen.loops import SystemPacingClock
 from cacheservice.tools.loadgen.report import Interval
-from cacheservice.tools.loadgen.worker import Performer
+from cacheservice.tools.loadgen.worker import RequestRunner
 
 
 async def test_a_failure_and_its_latency_are_in_the_same_interval() -> None:
     clock = SystemPacingClock()
     async with Client("127.0.0.1:1") as client:
-        performer = Performer(client, clock, 0)
-        intervals = [performer.interval]
+        runner = RequestRunner(client, clock, 0)
+        intervals = [runner.interval]
         # An empty key, which the client refuses.
-        operation = asyncio.create_task(performer.perform(("get", [""], 0, 0.0), clock.now()))
+        operation = asyncio.create_task(runner.perform(("get", [""], 0, 0.0), clock.now()))
         while not operation.done():
             await asyncio.sleep(0)
-            performer.interval = Interval()
-            intervals.append(performer.interval)
+            runner.interval = Interval()
+            intervals.append(runner.interval)
     clock.close()
     noted = [(each.failed["get"], sum(each.latencies["get"].values())) for each in intervals]
     assert sorted(noted)[-1] == (1, 1)
