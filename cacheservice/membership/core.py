@@ -51,6 +51,8 @@ from cacheservice.membership.messages import (
 from cacheservice.membership.state import GossipState, LocalHealth, Outbox
 from cacheservice.membership.view import MemberTable
 
+_MAX_PINGS_IN_FLIGHT = 100
+
 
 class Membership:
     """The membership protocol of one node, and its view of the other members."""
@@ -336,9 +338,6 @@ class Membership:
     def _unknown_seeds(self) -> list[str]:
         known = {self.local.address, *(member.address for member in self._view.peers())}
         return [address for address in self._seeds if address not in known]
-
-
-_MAX_PINGS_IN_FLIGHT = 100
 
 
 class Announcement:

@@ -1,1 +1,1 @@
-"""Snapshots of a node's entries in files; docs/snapshots.md describes their format."""
+"""Snapshots and journals, which let a cluster survive a restart of all nodes; see docs/snapshots.md."""

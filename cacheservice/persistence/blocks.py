@@ -1,7 +1,7 @@
-"""The blocks of snapshots and journals: rows of one kind, and their form as bytes.
+"""Blocks of rows, the unit in which snapshots and journals are written and restored.
 
-A row is a text with its data: a key with the packed entry, a key with the version at which it was removed, or
-the pattern of a fence with its kind and version.
+A row is a (text, bytes) pair: a key and its packed entry, a key and the version of its deletion, or a fence's
+pattern and its kind and version. This module is compiled, and has all per-row loops.
 """
 
 from __future__ import annotations
@@ -41,72 +41,80 @@ TOMBSTONES: Final = "tombstones"
 ENTRIES: Final = "entries"
 DROPPED: Final = "let go"
 KINDS: Final = (FENCES, DROPPED, TOMBSTONES, ENTRIES)
-"""In the order in which they are restored: an entry must not come back if its removal is known.
+"""Block kinds in restore order. Deletions come first, so that a deleted entry is never restored.
 
-Snapshots have no rows of the kind DROPPED.
+DROPPED blocks list keys that the node no longer owns, and occur only in journals.
 """
 JOURNALED: Final = 0
-"""Warmth of entries that are restored first, and in any case."""
+"""The `warmth` of entries in namespaces with a journal, which are always restored before serving."""
 LEVELS: Final = 8
-"""Number of parts into which the other entries are sorted by how warm they are."""
+"""Number of hotness levels into which a snapshot divides entries without a journal."""
 OLDER: Final = JOURNALED + 1 + LEVELS
-"""Least warmth of entries that may be restored while the node serves.
+"""Lowest `warmth` of blocks that may be restored in the background.
 
-The recent ones come before, in levels of their own. Another owner's snapshot may be from before they were
-written, and that node must hear of them when it asks.
+Recently written entries have lower levels and are restored before serving: another replica's snapshot may
+predate them, so read repair must find them here.
 """
 JOURNAL_BLOCK_ROWS: Final = 500
-"""Maximum number of rows in a block of a journal. While a thread packs them, the event loop has to wait."""
+"""Maximum number of rows in a journal block. Packing a block holds the GIL, and stalls the event loop."""
 BLOCK_BYTES: Final = 1024 * 1024
-"""Size of the entries from which a block of a snapshot is complete, in bytes.
+"""Target size of an uncompressed snapshot block, in bytes.
 
-From this size on, Python joins bytes without the interpreter's lock, so the event loop need not wait for it.
-Smaller blocks are slower, too: a thread needs that lock several times for each one.
+From this size on, `bytes.join` releases the GIL. Smaller blocks are also slower, because the writer thread
+acquires the GIL several times per block.
 """
 BLOCK_ROWS: Final = 1_500
-"""Number of entries from which a block is complete, however small they are."""
+"""Maximum number of entries in a snapshot block."""
 ENTRIES_PER_GROUP: Final = 30_000
-"""Least number of a snapshot's entries for each group of hashes in `Regrouping`: some thirty segments."""
+"""Minimum number of snapshot entries per hash range in `Regrouping`: about thirty store segments."""
 GROUP_ROWS: Final = 500
 GROUP_BYTES: Final = 256 * 1024
-"""Number of entries, and size of keys and entries in bytes, from which a group is a block."""
+"""`Regrouping` emits a block when a group reaches this many bytes, or GROUP_ROWS entries."""
 STORE_BYTES_PER_GROUP: Final = 64 * GROUP_BYTES
-"""Least size of the store in bytes for each group."""
+"""Store capacity in bytes required per `Regrouping` group. Bounds the memory of buffered rows."""
 
 _VERSION: Final = Struct(">Q")
 _FENCE: Final = Struct(">BQ")
 
 HeldRow: TypeAlias = "tuple[str, Packed | HeldEntry]"
-"""A key with its entry, which can be expanded even after the store has dropped its dictionary."""
+"""A key and its entry, which can be decompressed even after the store has dropped its dictionary."""
+
+ROUNDING_MS: Final = 2
+"""Clock offsets up to this many milliseconds are rounding errors, and are ignored."""
+NO_ROOM: Final = "there is no room for them in max_memory, or in the share of their namespace"
+TOO_LARGE: Final = "each is larger than max_memory, or than the share of its namespace"
+FUTURE_VERSION: Final = "they were written in the future, by this machine's clock"
+SUPERSEDED: Final = "other nodes may have had later values"
+UNCERTAIN: Final = "they may have been written or moved while the node served"
 
 
 class SnapshotBlock(NamedTuple):
-    """Some rows of a snapshot."""
+    """A batch of rows of one kind from a snapshot or journal."""
 
     kind: str
     """One of KINDS."""
     warmth: int
-    """JOURNALED if their namespace has a journal. Otherwise 1, or OLDER, for the hottest, and more
-    for colder ones."""
+    """Restore priority of a block of entries, lowest first: JOURNALED, then recent entries from hot to cold,
+    then (from OLDER on) older entries from hot to cold."""
     rows: Collection[SnapshotRow]
 
     @property
     def restore_order(self) -> tuple[int, int]:
-        """Blocks are restored in the order of their places."""
+        """Sort key that puts blocks into the order in which they must be restored."""
         return KINDS.index(self.kind), self.warmth
 
 
 class BlockBuilder:
-    """Entries that are about equally warm, until there are enough for a block."""
+    """Buffers the entries of one hotness level until they fill a snapshot block."""
 
     def __init__(self, warmth: int) -> None:
         self._warmth = warmth
         self._entries: dict[str, bytes] = {}
-        """Unlike a list of rows, it is nothing that the garbage collector spends milliseconds on."""
+        """Buffered entries. Unlike a list of tuples, this dict is not tracked by the garbage collector."""
         self._size = 0
 
     def add(self, found: list[HeldRow]) -> Iterator[SnapshotBlock]:
-        """Takes entries, and yields the blocks that they complete."""
+        """Decompresses and buffers entries, and yields each block that becomes full."""
         for key, held in found:
             packed = held.expanded() if isinstance(held, HeldEntry) else held
             self._entries[key] = packed
@@ -115,21 +123,22 @@ class BlockBuilder:
                 yield self.take()
 
     def take(self) -> SnapshotBlock:
-        """Removes the entries that are in no block yet, and returns theirs. It may be empty."""
+        """Returns the buffered entries as a block, which may be empty, and clears the buffer."""
         entries, self._entries, self._size = self._entries, {}, 0
         return SnapshotBlock(ENTRIES, self._warmth, entries.items())
 
 
 class Regrouping:
-    """Sorts the entries of a snapshot's blocks into new ones, each with keys whose hashes are close together.
+    """Regroups snapshot entries into blocks by key hash, so that restoring them causes fewer CPU cache
+    misses.
 
-    Hashes differ from process to process, so the rows of a file belong all over the store, and storing one
-    would mean waiting for a dozen places in memory. Those of a new block go into a few segments. Blocks
-    keep the order of their places. What waits here takes at most a sixty-fourth of the store's size.
+    Hashes differ between processes, so the rows of a stored block are scattered over the whole store; a
+    regrouped block touches only a few segments. The restore order is preserved. Buffered rows take at most
+    1/64 of the store's capacity.
     """
 
     def __init__(self, entries: int, store_bytes: int) -> None:
-        """`entries` is the number in the snapshot, `store_bytes` the size of the store in bytes."""
+        """Chooses the number of groups from the snapshot's entry count and the store's capacity in bytes."""
         groups = max(1, min(entries // ENTRIES_PER_GROUP, store_bytes // STORE_BYTES_PER_GROUP))
         self._bits: i64 = groups.bit_length() - 1
         """Number of leading bits that the hashes of a group have in common."""
@@ -138,12 +147,12 @@ class Regrouping:
         self._warmth = JOURNALED
 
     def add(self, block: SnapshotBlock) -> Iterator[SnapshotBlock]:
-        """Takes the next block, and yields those that are complete."""
+        """Distributes a block's entries over the groups, and yields each group that becomes full."""
         if block.kind != ENTRIES or not self._bits:
             yield block
             return
         if block.warmth != self._warmth:
-            yield from self.rest()
+            yield from self.flush()
             self._warmth = block.warmth
         groups, sizes = self._groups, self._sizes
         for row in block.rows:
@@ -155,8 +164,8 @@ class Regrouping:
             if len(groups[group]) >= GROUP_ROWS or sizes[group] >= GROUP_BYTES:
                 yield self._take(group)
 
-    def rest(self) -> Iterator[SnapshotBlock]:
-        """Yields the entries that are in no new block yet."""
+    def flush(self) -> Iterator[SnapshotBlock]:
+        """Yields all buffered entries as blocks."""
         for group in range(len(self._groups)):
             if self._groups[group]:
                 yield self._take(group)
@@ -167,20 +176,20 @@ class Regrouping:
 
 
 def held_rows(store: Store, compression: Compression, keys: list[str], now: int) -> list[HeldRow]:
-    """Returns the keys with their entries, without those that are dead or gone."""
+    """Looks up keys in the store, and returns a (key, entry) row for each that exists and has not expired."""
     found = [store.peek(key, now) for key in keys]
     return [(keys[index], compression.expand_later(held)) for index, held in enumerate(found) if held]
 
 
 def collect_dictionaries(rows: list[HeldRow], by_namespace: dict[str, Dictionary]) -> None:
-    """Adds the dictionaries of the entries, unless there is one with a higher rank."""
+    """Updates `by_namespace` with the highest-ranked compression dictionary that the rows use."""
     for dictionary in {held.dictionary for _, held in rows if isinstance(held, HeldEntry)}:
         if by_namespace.get(dictionary.namespace, dictionary).rank <= dictionary.rank:
             by_namespace[dictionary.namespace] = dictionary
 
 
 def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[HeldRow]]:
-    """Returns the rows of entries whose version is at least `since`, and the others."""
+    """Splits rows into (recent, older). An entry is recent if its version is at least `since`."""
     recent: list[HeldRow] = []
     older: list[HeldRow] = []
     for row in rows:
@@ -190,13 +199,13 @@ def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[H
     return recent, older
 
 
-def blocks_of(notes: PendingRecords) -> Iterator[SnapshotBlock]:
-    """Yields what has to be written down of a journal's notes."""
+def blocks_of(records: PendingRecords) -> Iterator[SnapshotBlock]:
+    """Converts pending journal records into blocks, in restore order."""
     of_kinds: tuple[tuple[str, Iterator[SnapshotRow]], ...] = (
-        (FENCES, map(fence_row, notes.fences)),
-        (DROPPED, starmap(tombstone_row, notes.let_go.items())),
-        (TOMBSTONES, starmap(tombstone_row, notes.removals.items())),
-        (ENTRIES, iter(notes.entries.items())),
+        (FENCES, map(fence_row, records.fences)),
+        (DROPPED, starmap(tombstone_row, records.let_go.items())),
+        (TOMBSTONES, starmap(tombstone_row, records.removals.items())),
+        (ENTRIES, iter(records.entries.items())),
     )
     for kind, rows in of_kinds:
         while batch := list(islice(rows, JOURNAL_BLOCK_ROWS)):
@@ -204,7 +213,7 @@ def blocks_of(notes: PendingRecords) -> Iterator[SnapshotBlock]:
 
 
 def changes_from(kind: str, rows: list[SnapshotRow], shift: int) -> list[Change]:
-    """Returns the entries or deletions that the rows stand for, with all times moved by `shift`."""
+    """Decodes rows into writes or deletions, and adds `shift` milliseconds to the entries' timestamps."""
     if kind in (DROPPED, TOMBSTONES):
         return list(map(deletion_from, rows))
     if not shift:
@@ -214,7 +223,7 @@ def changes_from(kind: str, rows: list[SnapshotRow], shift: int) -> list[Change]
 
 
 def without_expired(changes: list[Change], now: int) -> list[Change]:
-    """Leaves out entries that are dead."""
+    """Filters out writes of entries that have expired at `now`. Deletions are kept."""
     dead = dead_before(now + 1)
     return [change for change in changes if (packed := change.packed) is None or packed >= dead]
 
@@ -224,7 +233,7 @@ def tombstone_row(key: str, version: int) -> SnapshotRow:
 
 
 def deletion_from(row: SnapshotRow) -> Change:
-    """Returns the deletion that the row stands for."""
+    """Decodes a tombstone row into a deletion."""
     key, data = row
     return Change(key, _VERSION.unpack(data)[0], None)
 
@@ -234,19 +243,15 @@ def fence_row(fence: Fence) -> SnapshotRow:
 
 
 def fence_from(row: SnapshotRow) -> Fence:
-    """Returns what `fence_row` was given."""
+    """Decodes a row that `fence_row` encoded."""
     pattern, data = row
     kind, version = _FENCE.unpack(data)
     return Fence(FenceKind(kind), pattern, version)
 
 
-ROUNDING_MS: Final = 2
-"""By how much two clocks may seem to differ because their readings are whole milliseconds."""
-
-
 @dataclass(frozen=True, slots=True)
 class SnapshotTime:
-    """When a snapshot was begun, by both clocks of its node, in milliseconds."""
+    """Start time of a snapshot or journal on the writer's wall clock and monotonic clock, in milliseconds."""
 
     wall_ms: int
     now_ms: int
@@ -256,30 +261,23 @@ class SnapshotTime:
         return SnapshotTime(clock.wall_ms(), clock.now_ms())
 
     def shift_to(self, clock: Clock) -> int:
-        """Returns what to add to times in the snapshot to get readings of `clock.now_ms`.
+        """Returns the offset in milliseconds that converts the file's timestamps to `clock.now_ms` readings.
 
-        The time in between is that of the wall clock. If that went back, no time has passed.
+        The downtime is measured on the wall clock, and counts as zero if that clock went backwards.
         """
         shift = clock.now_ms() - self.now_ms - max(0, clock.wall_ms() - self.wall_ms)
         return shift if abs(shift) > ROUNDING_MS else 0
 
 
 JournalBlock: TypeAlias = "tuple[SnapshotTime, SnapshotBlock]"
-"""A block of a journal, with the time to which those of its entries refer."""
-
-
-NO_ROOM: Final = "there is no room for them in max_memory, or in the share of their namespace"
-TOO_LARGE: Final = "each is larger than max_memory, or than the share of its namespace"
-FUTURE_VERSION: Final = "they were written in the future, by this machine's clock"
-SUPERSEDED: Final = "other nodes may have had later values"
-UNCERTAIN: Final = "they may have been written or moved while the node served"
+"""A journal block and the start time of its file, which is needed to convert its timestamps."""
 
 
 class SkippedEntries:
-    """Entries that have expired, or were deleted or invalidated, do not count."""
+    """Counts the entries that a restore skipped, by reason. Expired and deleted entries are not counted."""
 
     def __init__(self, max_value_bytes: int = 0) -> None:
-        """Without `max_value_bytes`, no value counts as `oversized`."""
+        """With `max_value_bytes` above 0, also counts larger restored values as `oversized`."""
         self.oversized = 0
         """Number of restored values that are larger than `max_value_bytes`."""
         self._max_value_bytes = max_value_bytes
@@ -299,11 +297,12 @@ class SkippedEntries:
             self.by_reason[reason] = self.by_reason.get(reason, 0) + count
 
     def add_unread(self, reason: str, entries: int) -> None:
-        """Counts the rest of a snapshot with that many entries."""
+        """Counts the unread remainder of a snapshot that has `entries` entries in total."""
         self.add(reason, entries - self.read - self.by_reason.get(SUPERSEDED, 0))
 
     def add_refused(self, shard: Shard, changes: Sequence[Change], versions: Sequence[int]) -> None:
-        """Counts the changes for which the shard has returned the version 0, and oversized ones."""
+        """Counts the entries that the shard rejected (their item in `versions` is 0), and oversized
+        values."""
         limit = self._max_value_bytes
         for index, change in enumerate(changes):
             key, packed = change.key, change.packed

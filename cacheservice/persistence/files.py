@@ -60,7 +60,7 @@ _RECEIPT: Final = re.compile(r"receipt-[0-9]+-[0-9a-f]{16}-[0-9a-f]{16}|oldest-[
 """Names of receipts, and of the marker that earlier versions had instead, which matches no file."""
 _TEMPORARY: Final = (f"{PEERS_FILE}{UNFINISHED}", f"{OUTLIVED_FILE}{UNFINISHED}", PROBE)
 _LOST_AND_FOUND: Final = "lost+found"
-"""Is at the top of each ext4 volume, and belongs to root."""
+"""A root-owned folder at the top of every ext4 volume."""
 _MAX_LISTED: Final = 20
 _NO_RECEIPT: Final = "this node has no receipt for it (docs/snapshots.md#files-that-a-node-cannot-use)"
 _Content = TypeVar("_Content")
@@ -70,11 +70,11 @@ _EPOCHS: Final = TypeAdapter(dict[str, int])
 _PROCESSES: Final = TypeAdapter(tuple[Annotated[int, Field(ge=0, lt=2**64)], ...])
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 JOURNAL_RESERVE_BYTES: Final = 16 << 20
-"""Number of free bytes without which no journal is begun. Earlier snapshots are removed for them."""
+"""Free bytes required to start a journal file. Old snapshots are deleted to provide them."""
 
 
 class UnusableFiles(OSError):
-    """The node must not start, because of its folder or of files in it. The message says what to do."""
+    """The node cannot start because its data folder or a file in it is unusable. The message has the fix."""
 
 
 class _Origin(NamedTuple):
@@ -83,7 +83,7 @@ class _Origin(NamedTuple):
     node_id: str
     taken: SnapshotTime
     modified: int = 0
-    """For a snapshot, its modification time as set by `_round_mtime`. Tells the original from a copy."""
+    """A snapshot's modification time, set by `_round_mtime`. Distinguishes the original from a copy."""
 
 
 class Inventory:
@@ -99,10 +99,10 @@ class Inventory:
     def __init__(
         self, path: Path, cluster_id: str, node_id: str, memory_layout: str, *, skips_unusable: bool
     ) -> None:
-        """Reads the beginning and end of each file, and changes nothing.
+        """Scans the folder, reading only headers and footers. Changes nothing.
 
-        Raises UnusableFiles for files that cannot be used and that no later snapshot has replaced, unless it
-        `skips_unusable`; and OSError if the folder cannot be listed.
+        Raises UnusableFiles if a file that is needed for recovery is unusable, unless `skips_unusable` is
+        set. Raises OSError if the folder cannot be listed.
         """
         self.passed_over: dict[Path, str] = {}
         """Files that are never removed, with the reason."""
@@ -126,11 +126,11 @@ class Inventory:
         return _ordered(self._restorable, suffix)
 
     def removable(self, suffix: str) -> list[Path]:
-        """Returns the node's own snapshots or journals, the earliest first."""
+        """Returns the snapshots or journals (by `suffix`) that have a receipt, oldest first."""
         return _ordered(self._receipts, suffix)
 
     def next_number(self) -> int:
-        """Returns the lowest number for a new file. Raises OSError."""
+        """Returns a file number above all numbers in the folder. Raises OSError."""
         numbers = [number_of(path) + 1 for path in self._path.iterdir() if _NUMBERED.fullmatch(path.name)]
         return max(numbers, default=0)
 
@@ -139,8 +139,8 @@ class Inventory:
         found = (path for path in self._path.iterdir() if path.suffix == GAP)
         return [path for path in found if _NUMBERED.fullmatch(path.name) and _is_empty(path)]
 
-    def take_over(self) -> None:
-        """Removes unfinished files, makes the others private, and logs the files that are passed over."""
+    def clean_up(self) -> None:
+        """Deletes leftovers of a killed process, restricts permissions, and logs the files that are kept."""
         for path in self._leftovers:
             path.unlink(missing_ok=True)
         for path in (self._path, *self._receipts):
@@ -152,7 +152,7 @@ class Inventory:
             is_needed = path in self._restorable and number_of(path) >= since
             is_replaced = path in self._restorable and not is_needed
             why = f"{reason}, and {restored[0].name} is later (docs/backup.md)" if is_replaced else reason
-            by_reason.setdefault(("reading" if is_needed else "passing over", why), []).append(path)
+            by_reason.setdefault(("reading" if is_needed else "ignoring", why), []).append(path)
         for (action, reason), paths in by_reason.items():
             _log.warning("%s %s, which will not be removed: %s", action, format_list(paths), reason)
         if earlier := [path for path in self.removable(SNAPSHOT) if path not in restored]:
@@ -188,17 +188,19 @@ class Inventory:
         return path in self._receipts and not self._receipts[path].name.endswith(self._layout)
 
     def verified(self, path: Path) -> None:
-        """Records that the whole file has been read, and is sound."""
+        """Records that all checksums of a file were verified, so that deleting it needs no second pass."""
         self._verified.add(path)
 
     def keep(self, path: Path, reason: str) -> None:
-        """Makes sure that the file is not removed, and logs why."""
+        """Protects a file from deletion, also by later processes, by destroying its receipt. Logs
+        `reason`."""
         self._destroy_receipt(path)
         self.passed_over[path] = reason
         _log.warning("%s will not be removed: %s", path, reason)
 
     def reject(self, path: Path, error: Exception, *, is_partly_valid: bool = False) -> None:
-        """Keeps a file that the node needs and cannot use, if it may go on. Else raises UnusableFiles."""
+        """Handles a needed but unusable file: raises UnusableFiles, or with `skips_unusable` keeps the
+        file."""
         if not self._skips_unusable:
             raise startup_error({path: reason_of(error)}) from None
         if not is_partly_valid:
@@ -207,11 +209,11 @@ class Inventory:
         self.keep(path, f"{reason_of(error)}; the node starts without {lacking}")
 
     def remove_before(self, number: int, suffixes: Collection[str] = (SNAPSHOT, JOURNAL)) -> None:
-        """Removes the node's own files with lower numbers, if it can read them. Raises OSError."""
+        """Deletes the files numbered below `number` that still match their receipts. Raises OSError."""
         with self._removing:
             old = [path for each in suffixes for path in self.removable(each) if number_of(path) < number]
             if old:
-                # The name of the snapshot that replaces them must be on the disk first.
+                # The directory entry of the snapshot that replaces these files must be durable first.
                 sync_folder(self._path)
             for path in old:
                 if self._may_remove(path):
@@ -253,7 +255,7 @@ class Inventory:
         own = [number_of(path) for path, origin in origins.items() if origin.node_id == self._node_id]
         for path, origin in origins.items():
             if origin.node_id != self._node_id:
-                reason = f"it is of the node {origin.node_id!r}"
+                reason = f"it belongs to node {origin.node_id!r}"
                 if own and number_of(path) >= min(own):
                     unusable[path] = reason
                     continue
@@ -281,7 +283,7 @@ class Inventory:
                     snapshot.verify()
         if metadata.cluster_id != self._cluster_id:
             raise InvalidFile(
-                f"it is of the cluster {metadata.cluster_id!r}, but cluster_id is {self._cluster_id!r}"
+                f"it belongs to cluster {metadata.cluster_id!r}, but cluster_id is {self._cluster_id!r}"
             )
         return _Origin(metadata.node_id, metadata.taken, modified)
 
@@ -354,21 +356,21 @@ def startup_error(reasons: Mapping[Path, str] | Mapping[str, str]) -> UnusableFi
     return UnusableFiles(
         "the node does not start, because it would lack the contents of "
         f"{format_list(f'{path}: {reason}' for path, reason in reasons.items())}. These files are unchanged. "
-        f"Correct the cause (such as the rights of user {os.geteuid()}, cluster_id, or the version of "
+        f"Correct the cause (such as file access for user {os.geteuid()}, cluster_id, or the version of "
         "cacheservice). To do without these files, move them out of the folder, or start once with "
         "--skip-unusable-files true (docs/snapshots.md#files-that-a-node-cannot-use)"
     )
 
 
 def format_list(items: Iterable[object]) -> str:
-    """Lists the first items, and counts the others."""
+    """Joins up to 20 items for a log message, followed by the number of omitted items."""
     names = [str(item) for item in items]
     more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
     return "; ".join(names[:_MAX_LISTED]) + more
 
 
 def warn_of_other_folders(data_dir: Path, in_use: Collection[str]) -> int:
-    """Logs the snapshots and journals in `data_dir` that are not of the nodes `in_use`.
+    """Warns about snapshots and journals in `data_dir` that belong to none of the node ids in `in_use`.
 
     Returns the number of such files and folders.
     """
@@ -380,7 +382,7 @@ def warn_of_other_folders(data_dir: Path, in_use: Collection[str]) -> int:
     found = [path for path in others if _may_have_entries(path)]
     if found:
         _log.warning(
-            "passing over %s: a node restores only the folder that is named after its node_id. If node_id, "
+            "ignoring %s: a node restores only the folder that is named after its node_id. If node_id, "
             "the address or the number of workers has changed, docs/backup.md says how to get these entries",
             format_list(found),
         )
@@ -397,12 +399,12 @@ def _may_have_entries(path: Path) -> bool:
 
 
 def _ordered(paths: Collection[Path], suffix: str) -> list[Path]:
-    # Another thread may change the set meanwhile.
+    # Iterates over a copy, because another thread may change `paths`.
     return sorted((path for path in list(paths) if path.suffix == suffix), key=number_of)
 
 
 def _is_missing(path: Path) -> bool:
-    """Unlike `exists`, it raises OSError if that is not known."""
+    """Whether a path does not exist. Unlike `Path.exists`, raises OSError if the check fails."""
     try:
         path.lstat()
     except FileNotFoundError:
@@ -419,7 +421,7 @@ def _is_empty(path: Path) -> bool:
 
 
 def _is_leftover(path: Path) -> bool:
-    """Whether a process was killed while it wrote the file, so that nobody relies on its contents."""
+    """Whether a file is a temporary or empty file left by a killed process, and can safely be deleted."""
     is_numbered = _NUMBERED.fullmatch(path.name) is not None
     with suppress(OSError):
         if not stat.S_ISREG(path.lstat().st_mode):
@@ -433,9 +435,9 @@ def _is_leftover(path: Path) -> bool:
 
 
 def _make_private(path: Path) -> None:
-    """Takes all rights from the group and from others.
+    """Removes the group and world permissions of a path.
 
-    Earlier versions gave them some, and so does Kubernetes when it mounts a volume with fsGroup.
+    Earlier versions granted some, and so does Kubernetes when it mounts a volume with fsGroup.
     """
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & 0o077:
@@ -446,10 +448,10 @@ def _make_private(path: Path) -> None:
 
 
 class VolumeFull(OSError):
-    """What is left of the volume is for the next snapshot."""
+    """The journal cannot grow, because the volume's remaining space is reserved for the next snapshot."""
 
     def __init__(self) -> None:
-        super().__init__(errno.ENOSPC, "no space left beside that for the next snapshot")
+        super().__init__(errno.ENOSPC, "no space left except the reserve for the next snapshot")
 
 
 def lock_folder(path: Path) -> int:
@@ -475,9 +477,10 @@ def lock_folder(path: Path) -> int:
 
 
 class DataFolder:
-    """Snapshots and journals of one node. Their names are numbers that grow: the time when each was begun.
+    """Creates, opens and rotates the snapshots and journals of one node.
 
-    The journal with the number of a snapshot has what was written since that was begun.
+    File names are increasing numbers, normally the start time in milliseconds since 1970. The journal with a
+    snapshot's number has the changes since that snapshot started.
     """
 
     def __init__(
@@ -491,7 +494,8 @@ class DataFolder:
         memory_layout: str = "",
         skips_unusable: bool = False,
     ) -> None:
-        """Keeps `kept` snapshots, in at most `share` of the volume. The folder must be locked.
+        """Opens a locked folder that retains up to `kept` snapshots, within the fraction `share` of the
+        volume.
 
         Raises UnusableFiles (see Inventory), and OSError if the folder cannot be listed or written.
         """
@@ -501,7 +505,7 @@ class DataFolder:
         self._kept = kept
         self._share = share
         self._freeing_space = Lock()
-        """Whoever finds no room must not do so while another thread is still removing files."""
+        """Prevents a thread from reporting a full volume while another is still deleting files."""
         self._checked_size = 0
         """Size in bytes up to which the snapshot that is being written is known to stay within the share."""
         self._unfinished: Path | None = None
@@ -509,8 +513,8 @@ class DataFolder:
         self.peers = LastKnownPeers(
             self._load_json(PEERS_FILE, _EPOCHS, {}), self._load_json(OUTLIVED_FILE, _PROCESSES, ())
         )
-        """As the last process has noted them."""
-        self.inventory.take_over()
+        """The last known peers, as saved by the node's previous process."""
+        self.inventory.clean_up()
         self._check_writable()
 
     def latest(self) -> SnapshotReader | None:
@@ -523,7 +527,7 @@ class DataFolder:
         return None
 
     def save_peers(self, peers: LastKnownPeers) -> None:
-        """Remembers them for the next process, also if this one is killed. Raises OSError."""
+        """Durably saves the last known peers for the node's next process. Raises OSError."""
         for name, content in ((PEERS_FILE, peers.epochs), (OUTLIVED_FILE, peers.outlived)):
             path = self._path / f"{name}{UNFINISHED}"
             path.unlink(missing_ok=True)
@@ -567,7 +571,7 @@ class DataFolder:
         return writer
 
     def mark_gap(self, taken: SnapshotTime) -> None:
-        """Remembers, if it can, that the journal lacks changes up to that time. That takes no space."""
+        """Creates an empty marker file: the journal lacks changes up to `taken`. Ignores disk errors."""
         with suppress(OSError):
             path = self._path / f"{self._next_name(taken)}{GAP}"
             create_private(path).close()
@@ -575,14 +579,14 @@ class DataFolder:
             sync_folder(self._path)
 
     def has_gap(self) -> bool:
-        """Whether the journal has lacked changes since the latest snapshot was begun."""
+        """Whether the journal has lost changes since the latest snapshot started."""
         return bool(self.inventory.gaps())
 
     def reserve_space(self, size: int) -> None:
-        """Makes sure that a snapshot of that size fits, or the rest of the one that is being written.
+        """Ensures that the volume has room for a snapshot of `size` bytes, deleting old snapshots if needed.
 
-        Must be called before a journal grows: nothing could replace the journals that fill a whole volume.
-        Removes earlier snapshots if necessary. Raises VolumeFull if that is not enough.
+        Call it before a journal grows: journals that fill the volume could never be compacted. An unfinished
+        snapshot counts towards `size`. Raises VolumeFull if there is not enough room.
         """
         size += JOURNAL_RESERVE_BYTES
         if shutil.disk_usage(self._path).free >= size:
@@ -593,9 +597,9 @@ class DataFolder:
             raise VolumeFull
 
     def journals(self, snapshot: SnapshotReader | None) -> list[JournalReader]:
-        """Opens the journals that continue the snapshot, or all if there is none, the earliest first.
+        """Opens the journals to replay after `snapshot` (all journals if it is None), oldest first.
 
-        Those before one that starts over are left out. Raises UnusableFiles.
+        A journal with `starts_over` voids all earlier journals. Raises UnusableFiles.
         """
         found: list[JournalReader] = []
         for path in self.inventory.restorable(JOURNAL):
@@ -612,7 +616,8 @@ class DataFolder:
         return found
 
     def add(self, writer: SnapshotWriter, block: SnapshotBlock) -> None:
-        """Writes the block. Raises OSError, also if the snapshots would exceed their share of the volume."""
+        """Appends a block to a snapshot. Raises OSError, also if snapshots exceed their share of the
+        volume."""
         writer.add(block)
         if writer.size <= self._checked_size:
             return
@@ -628,15 +633,15 @@ class DataFolder:
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
     ) -> tuple[Path, Footer]:
-        """Finishes the snapshot, which then replaces the oldest one. Raises OSError."""
-        record = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries)
+        """Finishes a snapshot, gives it its final name, and rotates out old files. Raises OSError."""
+        footer = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries)
         path = writer.path.with_suffix(SNAPSHOT)
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):
             _rename(writer.path, path)
         sync_folder(self._path)
         self.inventory.remove_before(number_of(self._snapshots()[-self._kept :][0]))
         self._remove_gaps(path)
-        return path, record
+        return path, footer
 
     def discard(self, writer: SnapshotWriter) -> None:
         """Removes the file of a snapshot that could not be finished."""
@@ -644,23 +649,26 @@ class DataFolder:
         writer.path.unlink(missing_ok=True)
 
     def clear(self) -> None:
-        """Makes sure that no snapshot is restored again, also after a power cut. Raises OSError.
+        """Durably deletes all snapshots, so that none is restored again. Raises OSError.
 
-        Snapshots that the node may not remove get another name.
+        Snapshots without a receipt are renamed instead.
         """
         self.inventory.remove_before(self.inventory.next_number(), (SNAPSHOT,))
         for path in self.inventory.restorable(SNAPSHOT):
             self._set_aside(path, "it would be out of date after a crash, as snapshot_seconds is 0")
         sync_folder(self._path)
 
-    def _load_json(self, name: str, form: TypeAdapter[_Content], default: _Content) -> _Content:
-        """Reads a file of `save_peers`. Raises UnusableFiles, and OSError."""
+    def _load_json(self, name: str, schema: TypeAdapter[_Content], default: _Content) -> _Content:
+        """Reads a file that `save_peers` wrote; returns `default` if it is missing or skipped.
+
+        Raises UnusableFiles and OSError.
+        """
         path = self._path / name
         try:
             if not stat.S_ISREG(path.lstat().st_mode):
                 raise InvalidFile("it is not a regular file")
             try:
-                return form.validate_json(path.read_bytes())
+                return schema.validate_json(path.read_bytes())
             except ValidationError:
                 raise InvalidFile("it is damaged, or of another version") from None
         except FileNotFoundError:
@@ -676,7 +684,8 @@ class DataFolder:
         _log.warning("%s is renamed to %s: %s", path, renamed.name, reason)
 
     def _check_writable(self) -> None:
-        """A full volume passes: the node can make room only if it runs."""
+        """Raises OSError if no file can be created, unless the volume is full: a running node can free
+        space."""
         try:
             create_private(self._path / PROBE).close()
             (self._path / PROBE).unlink()
@@ -685,7 +694,7 @@ class DataFolder:
                 raise
 
     def _snapshots(self) -> list[Path]:
-        """Returns the node's own snapshots in the order in which they were begun."""
+        """Returns the snapshots that have a receipt, oldest first."""
         return self.inventory.removable(SNAPSHOT)
 
     def _next_name(self, taken: SnapshotTime) -> str:
@@ -697,9 +706,9 @@ class DataFolder:
                 path.unlink(missing_ok=True)
 
     def _used(self) -> int:
-        """Returns the size of the node's own snapshots.
+        """Returns the total size of the node's own snapshots in bytes.
 
-        Journals do not count: a snapshot that they leave no share for could never replace them.
+        Journals are not counted, or they could block the snapshot that would replace them.
         """
         return _size_of([*self._snapshots(), self._unfinished])
 
@@ -707,7 +716,7 @@ class DataFolder:
         return int(shutil.disk_usage(self._path).total * self._share)
 
     def _free_space(self, size: int) -> None:
-        """Removes the oldest snapshots, but never the last one, until `size` more bytes fit."""
+        """Deletes the oldest snapshots, but never the newest, until `size` more bytes fit."""
         with self._freeing_space:
             for following in self._snapshots()[1:]:
                 left = self._allowed() - self._used()
@@ -721,7 +730,7 @@ def _size_of(paths: Iterable[Path | None]) -> int:
 
 
 def _rename(path: Path, name: Path) -> Path:
-    """Raises FileExistsError instead of replacing a file."""
+    """Renames a file. Raises FileExistsError instead of replacing an existing one."""
     if os.path.lexists(name):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(name))
     return path.rename(name)

@@ -1,4 +1,8 @@
-"""File formats of snapshots and journals."""
+"""Readers and writers for the file formats of snapshots and journals; docs/snapshots.md specifies them.
+
+A snapshot is a version line, compressed blocks and a footer. A journal is a version line and appended
+records, each with a checksum that reveals a torn write. All functions block, and must run in a worker thread.
+"""
 
 from __future__ import annotations
 
@@ -36,18 +40,18 @@ FORMAT: Final = 1
 FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
 COMPRESSION_LEVEL: Final = 1
 STEP_BYTES: Final = 64 * 1024
-"""Number of bytes that are compressed without a pause: one of zstandard's blocks, in 0.3 ms."""
+"""Bytes to compress before yielding the CPU: one zstandard block, about 0.3 ms of work."""
 
 _TRAILER: Final = Struct("<QQ8s")
 _TRAILER_MARK: Final = b"complete"
 
 
 class InvalidFile(Exception):
-    """The file is damaged, incomplete, of another version, or no snapshot at all."""
+    """A snapshot or journal is damaged, incomplete, in an unsupported format, or from another cluster."""
 
 
 class BlockInfo(BaseModel):
-    """Where a block is in the file."""
+    """Location and checksum of a block in a snapshot file."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -56,9 +60,9 @@ class BlockInfo(BaseModel):
     rows: NonNegativeInt
     offset: NonNegativeInt
     size: NonNegativeInt
-    """Number of bytes in the file."""
+    """Compressed size in bytes."""
     checksum: NonNegativeInt
-    """XXH3 (64 bits) of these bytes."""
+    """XXH3 (64 bits) of the compressed bytes."""
 
 
 class StoredHour(BaseModel):
@@ -67,13 +71,13 @@ class StoredHour(BaseModel):
     model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64")
 
     began_ms: int
-    """When it began, by the clock of Footer.now_ms."""
+    """Start of the hour, on the same clock as `Footer.now_ms`."""
     keys: bytes
-    """The keys and how often each was read, in the form of a block."""
+    """The keys and their read counts, encoded as a compressed block."""
 
 
 class StoredDictionary(BaseModel):
-    """What the values of a namespace were compressed with in memory. Those in the file are not."""
+    """A namespace's in-memory compression dictionary. The values in the snapshot do not depend on it."""
 
     model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64")
 
@@ -83,27 +87,27 @@ class StoredDictionary(BaseModel):
 
 
 class Footer(BaseModel):
-    """What is known once everything has been written. Times are in milliseconds."""
+    """Metadata and block index at the end of a snapshot file, stored as JSON."""
 
     model_config = ConfigDict(frozen=True)
 
     cluster_id: str
     node_id: str
     wall_ms: NonNegativeInt
-    """When the snapshot was begun, since 1970."""
+    """Start time of the snapshot, in milliseconds since 1970."""
     now_ms: NonNegativeInt
-    """The same moment by the clock that the times in packed entries refer to."""
+    """Start time of the snapshot on the monotonic clock that the entries' timestamps use."""
     entries: NonNegativeInt
     blocks: tuple[BlockInfo, ...]
-    """In the order in which they are restored."""
+    """Index of all blocks, in restore order."""
     hours: tuple[StoredHour, ...] = ()
-    """The latest hours in which anything was read, the latest first.
+    """Hourly statistics of the most read keys, newest first.
 
-    They are here and not among the blocks because earlier versions read only the kinds of blocks they know.
+    They are not stored as blocks because earlier versions reject unknown block kinds.
     """
     dictionaries: tuple[StoredDictionary, ...] = ()
     name: str = ""
-    """The name that the node gave the file, without its suffix; "" in files of earlier versions."""
+    """The file's original name without suffix, or "". Only earlier versions read it."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -111,10 +115,10 @@ class Footer(BaseModel):
 
 
 class SnapshotWriter:
-    """Writes a new file. Every method may raise OSError."""
+    """Writes a new snapshot file. Every method may raise OSError."""
 
     def __init__(self, path: Path) -> None:
-        """Raises FileExistsError if there is such a file."""
+        """Creates the snapshot file. Raises FileExistsError if `path` exists."""
         self.path = path
         self.size = 0
         """Number of bytes written so far."""
@@ -153,7 +157,7 @@ class SnapshotWriter:
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
     ) -> Footer:
-        """Writes the closing record, and waits until everything is on the disk."""
+        """Writes the footer, syncs the file to disk, and closes it."""
         blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
         record = Footer(
             cluster_id=cluster_id,
@@ -181,7 +185,7 @@ class SnapshotWriter:
         self._file.close()
 
     def _compressed(self, data: bytes) -> bytes:
-        """Returns one frame, and leaves the processor to others between the steps."""
+        """Compresses data into one zstandard frame, yielding the CPU after every STEP_BYTES."""
         frame, view = self._compressor.compressobj(size=len(data)), memoryview(data)
         parts: list[bytes] = []
         with batch_scheduling():
@@ -200,18 +204,18 @@ class SnapshotWriter:
 
 
 def write_all(file: FileIO, data: bytes) -> None:
-    """Writes everything to a file without a buffer. Raises OSError."""
-    left = memoryview(data)
-    while left:
-        # On a full disk, the last write that succeeds may be a part of what was asked for.
-        left = left[file.write(left) :]
+    """Writes all of `data` to an unbuffered file. Raises OSError."""
+    remaining = memoryview(data)
+    while remaining:
+        # A nearly full disk may accept only part of the data.
+        remaining = remaining[file.write(remaining) :]
 
 
 class _PackedRows(Collection[SnapshotRow]):
-    """Rows that are unpacked by whoever uses them first.
+    """The rows of a block, unpacked on first access.
 
-    That needs the interpreter's lock. Reading and decompressing do not, so a thread that does nothing else
-    works side by side with the event loop.
+    Unpacking holds the GIL; reading and decompressing do not. Deferring it lets the reader thread run in
+    parallel with the event loop.
     """
 
     def __init__(self, block: bytes) -> None:
@@ -232,7 +236,7 @@ class _PackedRows(Collection[SnapshotRow]):
 
 
 class SnapshotReader:
-    """Reads a file that is complete. Methods raise InvalidFile if it is not sound, and OSError."""
+    """Reads a snapshot file. Every method may raise InvalidFile or OSError."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -244,13 +248,13 @@ class SnapshotReader:
             self._file.close()
             raise
         self._buffer = bytearray()
-        """For the latest block. New memory for each would cost more than to read it."""
+        """Read buffer, reused because allocating memory for a block costs more than reading it."""
 
     def close(self) -> None:
         self._file.close()
 
     def verify(self) -> None:
-        """Reads the whole file, and compares it with the checksums."""
+        """Verifies the checksum of every block. Raises InvalidFile on a mismatch."""
         for block in self.footer.blocks:
             self._read_block(block)
 
@@ -262,12 +266,12 @@ class SnapshotReader:
             yield SnapshotBlock(block.kind, block.warmth, rows)
 
     def hours(self) -> list[HourOfReads]:
-        """Returns the hours that the writer was given; none if that was an earlier version."""
+        """Returns the snapshot's hourly statistics of the most read keys, if it has any."""
         decompressor = ZstdDecompressor()
         return [HourOfReads(hour.began_ms, decompressor.decompress(hour.keys)) for hour in self.footer.hours]
 
     def dictionaries(self) -> list[Dictionary]:
-        """Returns the dictionaries that the writer was given; none if that was an earlier version."""
+        """Returns the compression dictionaries stored in the snapshot, if any."""
         return [
             Dictionary(each.data, 0, each.namespace, each.generation) for each in self.footer.dictionaries
         ]
@@ -286,21 +290,21 @@ class SnapshotReader:
             raise InvalidFile("it is incomplete")
         text = self._read(end - size, size)
         if xxh3_64_intdigest(text) != checksum:
-            raise InvalidFile("its closing record is damaged")
+            raise InvalidFile("its footer is damaged")
         try:
             record = Footer.model_validate_json(text)
         except ValidationError:
-            raise InvalidFile("its closing record is not of this version") from None
+            raise InvalidFile("its footer has an unsupported format") from None
         blocks = sorted(record.blocks, key=attrgetter("offset"))
         ends = [len(FIRST_LINE), *(block.offset + block.size for block in blocks)]
         if [*(block.offset for block in blocks), end - size] != ends or not all(
             block.kind in KINDS for block in blocks
         ):
-            raise InvalidFile("its closing record does not fit the file")
+            raise InvalidFile("its footer does not fit the file")
         return record
 
     def _read_block(self, block: BlockInfo) -> memoryview:
-        """Valid until the next call."""
+        """Reads a compressed block and verifies its checksum. The result is valid until the next call."""
         if len(self._buffer) < block.size:
             self._buffer = bytearray(block.size)
         data = memoryview(self._buffer)[: block.size]
@@ -314,12 +318,12 @@ class SnapshotReader:
         self._read_into(memoryview(data), offset)
         return bytes(data)
 
-    def _read_into(self, left: memoryview, offset: int) -> None:
-        while left:
-            size = os.preadv(self._file.fileno(), [left], offset)
+    def _read_into(self, remaining: memoryview, offset: int) -> None:
+        while remaining:
+            size = os.preadv(self._file.fileno(), [remaining], offset)
             if not size:
                 raise InvalidFile("it is incomplete")
-            left, offset = left[size:], offset + size
+            remaining, offset = remaining[size:], offset + size
 
 
 JOURNAL_MAGIC: Final = b"cacheservice journal "
@@ -327,16 +331,16 @@ JOURNAL_FORMAT: Final = 1
 JOURNAL_FIRST_LINE: Final = JOURNAL_MAGIC + b"%d\n" % JOURNAL_FORMAT
 
 _RECORD_PREFIX: Final = Struct("<IBQ")
-"""Size of the data, kind, and checksum of both: XXH3 (64 bits) of the data, with the kind as its seed."""
+"""Prefix of a journal record: data size, kind, and XXH3 (64 bits) of the data, seeded with the kind."""
 _HEADER_KIND: Final = len(KINDS)
-"""Kind of the first record."""
+"""Record kind of the journal header."""
 _MAX_HEADER_BYTES: Final = 1_024
-"""More than the first line and the first record take together."""
+"""Upper bound on the size of a journal's version line and header record together."""
 _SEARCH_BYTES: Final = 1 << 20
 
 
 class EmptyJournal(InvalidFile):
-    """A crash came before the first record was on the disk, so the file has no changes."""
+    """A journal has no changes, because the node crashed before its header reached the disk."""
 
 
 class JournalHeader(BaseModel):
@@ -347,11 +351,11 @@ class JournalHeader(BaseModel):
     cluster_id: str
     node_id: str
     wall_ms: NonNegativeInt
-    """When the file was begun, since 1970."""
+    """Creation time of the journal file, in milliseconds since 1970."""
     now_ms: NonNegativeInt
-    """The same moment by the clock that the times in packed entries refer to."""
+    """Creation time of the journal file on the monotonic clock that the entries' timestamps use."""
     starts_over: bool
-    """Whether the node had not restored its earlier files, so that they do not count any longer."""
+    """Whether the node started without restoring its earlier files, which voids their journaled entries."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -359,10 +363,10 @@ class JournalHeader(BaseModel):
 
 
 class JournalWriter:
-    """Writes a new file. Every method may raise OSError; the file must not be written any further then."""
+    """Appends to a new journal file. Every method may raise OSError, after which no more may be appended."""
 
     def __init__(self, path: Path, header: JournalHeader) -> None:
-        """Raises FileExistsError if there is such a file."""
+        """Creates the journal file and syncs its header. Raises FileExistsError if `path` exists."""
         self.path = path
         self.size = 0
         """Number of bytes that are on the disk."""
@@ -377,7 +381,7 @@ class JournalWriter:
         self._empty_size = 0 if header.starts_over else self.size
 
     def append(self, blocks: Iterable[SnapshotBlock]) -> None:
-        """Adds the blocks, and waits until they are on the disk."""
+        """Appends one record per block, and syncs the file to disk."""
         self._append(
             b"".join(
                 _record(KINDS.index(block.kind), self._compressor.compress(pack_rows(block.rows)))
@@ -389,9 +393,9 @@ class JournalWriter:
         self._file.close()
 
     def end(self) -> None:
-        """Closes the file, and removes it if nothing was added to it.
+        """Closes the journal, and deletes it if it has no changes and does not start over.
 
-        Otherwise a disk that fails again and again would leave thousands of them.
+        A disk that fails repeatedly would otherwise leave thousands of empty journals.
         """
         with closing(self), suppress(FileNotFoundError):
             if self.size == self._empty_size == self.path.lstat().st_size:
@@ -402,7 +406,7 @@ class JournalWriter:
             write_all(self._file, data)
             os.fsync(self._file.fileno())
         except OSError:
-            # Whoever waited for it is told that it is not on the disk, and needs the room.
+            # The write is reported as failed, so reclaim its space.
             with suppress(OSError):
                 os.ftruncate(self._file.fileno(), self.size)
             raise
@@ -414,21 +418,21 @@ def _record(kind: int, data: bytes) -> bytes:
 
 
 class JournalReader:
-    """Reads all sound records of a file. If the node was killed, the last one may be torn."""
+    """Reads all valid records of a file. If the node was killed, the last one may be torn."""
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError, and InvalidFile if the file does not even have its first record."""
+        """Reads the journal's header. Raises InvalidFile if it is missing or damaged, and OSError."""
         self.path = path
         self.torn_bytes = 0
-        """Number of bytes at the end that belong to no sound record, once everything has been read."""
+        """Number of bytes at the end that belong to no valid record, once everything has been read."""
         self.damaged_bytes = 0
-        """Number of such bytes before the last sound record: they had been on the disk."""
+        """Number of invalid bytes before the last valid record. A crash cannot cause these."""
         self._valid_bytes = 0
-        """Offset of the end of the last sound record."""
+        """Offset of the end of the last valid record."""
         self.header = self._read_header()
 
     def damage(self) -> str:
-        """Reads the whole file. Describes damage that has sound records after it; "" if there is none.
+        """Scans the journal, and describes any corruption before its last valid record; "" if there is none.
 
         A crash can tear only the end of a file. Raises OSError, and InvalidFile for unknown records.
         """
@@ -441,7 +445,10 @@ class JournalReader:
         return f"{self.damaged_bytes:,} bytes in its middle are damaged" if self.damaged_bytes else ""
 
     def damaged_end(self) -> str:
-        """After `damage`: describes an end that is neither cut short nor filled with zeros, or returns ""."""
+        """Describes corruption at the journal's end; "" if the end is valid, truncated or zero-filled.
+
+        Call `damage` first.
+        """
         if self.torn_bytes < _RECORD_PREFIX.size:
             return ""
         with self.path.open("rb") as file:
@@ -452,11 +459,11 @@ class JournalReader:
         return "" if is_torn else f"its last {self.torn_bytes:,} bytes are damaged"
 
     def fences(self) -> Iterator[SnapshotBlock]:
-        """Yields what was invalidated."""
+        """Yields the journal's blocks of tag and prefix invalidations."""
         return (block for block in self._blocks() if block.kind == FENCES)
 
     def changes(self) -> Iterator[JournalBlock]:
-        """Yields what was written and removed, in the order in which that happened."""
+        """Yields the journal's blocks of writes and deletions, oldest first."""
         return ((self.header.taken, block) for block in self._blocks() if block.kind != FENCES)
 
     def _read_header(self) -> JournalHeader:
@@ -475,10 +482,10 @@ class JournalReader:
         try:
             return JournalHeader.model_validate_json(text)
         except ValidationError:
-            raise InvalidFile("its first record is not of this version") from None
+            raise InvalidFile("its first record has an unsupported format") from None
 
     def _has_record_after(self, offset: int) -> bool:
-        """Searches for a sound record, by the first bytes of its zstandard frame."""
+        """Whether a valid record follows `offset`. Finds candidates by zstandard's magic number."""
         with self.path.open("rb") as file:
             end = os.fstat(file.fileno()).st_size
             for start in range(offset + _RECORD_PREFIX.size, end, _SEARCH_BYTES):
@@ -498,17 +505,17 @@ class JournalReader:
                 yield SnapshotBlock(KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data)))
 
     def _records(self) -> Generator[tuple[int, bytes]]:
-        """Yields the kind and data of all sound records.
+        """Yields the kind and data of all valid records.
 
-        The file is open only meanwhile: there may be more journals than a process may have open files.
+        The file is open only during iteration, because journals may outnumber the limit on open files.
         """
         self.torn_bytes = self.damaged_bytes = 0
         with self.path.open("rb") as file:
             self._valid_bytes = file.seek(len(JOURNAL_FIRST_LINE))
-            left = os.fstat(file.fileno()).st_size - len(JOURNAL_FIRST_LINE)
-            while (record := _read_record(file, left)) is not None:
+            remaining = os.fstat(file.fileno()).st_size - len(JOURNAL_FIRST_LINE)
+            while (record := _read_record(file, remaining)) is not None:
                 kind, data, is_valid = record
-                left -= _RECORD_PREFIX.size + len(data)
+                remaining -= _RECORD_PREFIX.size + len(data)
                 if not is_valid:
                     self.torn_bytes += _RECORD_PREFIX.size + len(data)
                     continue
@@ -518,30 +525,30 @@ class JournalReader:
                 self.damaged_bytes += self.torn_bytes
                 self.torn_bytes = 0
                 yield kind, data
-        self.torn_bytes += max(0, left)
+        self.torn_bytes += max(0, remaining)
 
 
-def _read_record(file: BinaryIO, left: int) -> tuple[int, bytes, bool] | None:
-    """Returns kind, data and whether the checksum is right; None if the record exceeds the `left` bytes."""
-    if left < _RECORD_PREFIX.size:
+def _read_record(file: BinaryIO, remaining: int) -> tuple[int, bytes, bool] | None:
+    """Reads a journal record as (kind, data, is_valid). Returns None if it exceeds the `remaining` bytes."""
+    if remaining < _RECORD_PREFIX.size:
         return None
     prefix = file.read(_RECORD_PREFIX.size)
     if len(prefix) < _RECORD_PREFIX.size:
         raise InvalidFile("it was cut short while it was read")
     size, kind, checksum = _RECORD_PREFIX.unpack(prefix)
-    if size > left - _RECORD_PREFIX.size:
+    if size > remaining - _RECORD_PREFIX.size:
         return None
     data = file.read(size)
     return kind, data, xxh3_64_intdigest(data, kind) == checksum
 
 
-def _is_truncated(file: BinaryIO, left: int) -> bool:
-    """Whether the last `left` bytes of the file, at least a header, are the beginning of one record.
+def _is_truncated(file: BinaryIO, remaining: int) -> bool:
+    """Whether the file's last `remaining` bytes, at least a record prefix, are one truncated journal record.
 
-    A size that exceeds the file does not prove it: the header may be damaged or overwritten.
+    A size that exceeds the file is not proof: the prefix itself may be damaged.
     """
     size, kind, checksum = _RECORD_PREFIX.unpack(file.read(_RECORD_PREFIX.size))
-    if size <= left - _RECORD_PREFIX.size or kind >= _HEADER_KIND:
+    if size <= remaining - _RECORD_PREFIX.size or kind >= _HEADER_KIND:
         return False
     start = file.read(len(FRAME_HEADER))
     digest = xxh3_64(start, kind)
@@ -551,7 +558,7 @@ def _is_truncated(file: BinaryIO, left: int) -> bool:
 
 
 def _is_torn_header(content: bytes) -> bool:
-    """Whether a file ends before the end of its first record, apart from zeros."""
+    """Whether a journal's content ends within its header, ignoring trailing zeros."""
     content = content.rstrip(b"\0")
     line, record = content[: len(JOURNAL_FIRST_LINE)], content[len(JOURNAL_FIRST_LINE) :]
     if not JOURNAL_FIRST_LINE.startswith(line):

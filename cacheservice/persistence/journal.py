@@ -1,4 +1,4 @@
-"""Puts what a node notes in its journal on the disk: together what waits together, in a thread."""
+"""Writes the journal with group commit, in a background thread."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ from cacheservice.persistence.threads import run_in
 _log = logging.getLogger(__name__)
 
 FLUSH_SECONDS = 0.5
-"""Interval at which notes are put on the disk for which no caller waits."""
+"""Interval at which pending records are flushed if no caller waits for them."""
 STUCK_SECONDS = 5.0
-"""Time after which a disk that does not answer counts as failed."""
+"""Time after which a hanging disk write counts as failed."""
 RETRY_SECONDS = 1.0
 
 
 @dataclass(slots=True)
 class JournalStats:
-    """The state of a node's journal."""
+    """Counters and status of a node's journal, for metrics."""
 
     size: int = 0
-    """Bytes written since the last snapshot was begun."""
+    """Bytes written since the last snapshot started."""
     lost: int = 0
-    """Number of changes that could not be put on the disk."""
+    """Number of changes that could not be written to disk."""
     failed: int = 0
-    """Number of writes to the disk that failed, even if the next file took their changes."""
+    """Number of failed disk writes, including those that were retried successfully in a new file."""
     is_failing: bool = False
 
 
 class JournalFlusher:
-    """Writes a file for each interval between two snapshots. If one fails, it goes on in another.
+    """Flushes pending journal records to disk, starting a new file at each snapshot and after each error.
 
-    Once the disk can be used again after a failure, a snapshot is needed: it has what is missing here.
+    When the disk recovers from a failure, it requests a snapshot to cover the lost changes.
     """
 
     def __init__(
@@ -55,9 +55,10 @@ class JournalFlusher:
         needs_snapshot: asyncio.Event,
         held_bytes: Callable[[], int],
     ) -> None:
-        """Sets `needs_snapshot` also after each `snapshot_bytes`, so that the volume does not fill up.
+        """Creates a flusher that sets `needs_snapshot` whenever the journal has grown by `snapshot_bytes`.
 
-        `held_bytes` returns the size of all entries, and so the most that the next snapshot can need.
+        `held_bytes` returns the total size of the node's entries; that much disk space is kept free for the
+        next snapshot.
         """
         self._journal = journal
         self._folder = folder
@@ -71,12 +72,12 @@ class JournalFlusher:
         self._retry_at = 0.0
         self._starts_over = False
         self._first_number = 0
-        """Number of the file that starts over, if there is one."""
-        # Others may occupy the threads of the event loop, such as searches for the addresses of seeds.
+        """Number of the journal file that was created with `starts_over`, or 0."""
+        # A dedicated thread, because DNS lookups and other work may occupy the default executor.
         self._thread = ThreadPoolExecutor(1, "journal")
 
     async def begin(self, *, starts_over: bool) -> None:
-        """Begins the first file. With `starts_over`, those of earlier processes do not count any longer."""
+        """Creates the process's first journal file. `starts_over` voids the journals of earlier processes."""
         self._starts_over = starts_over
         try:
             async with self._lock:
@@ -85,10 +86,9 @@ class JournalFlusher:
             self._failed(error)
 
     async def begin_next(self, snapshot: SnapshotWriter) -> None:
-        """Begins the file that continues the snapshot, which must be captured after that.
+        """Rotates to the journal file that continues `snapshot`. Call it before capturing the entries.
 
-        Raises OSError, also if the first file could not be begun yet. That one may start over; this one must
-        not, because the snapshot counts.
+        Raises OSError, also if a journal with `starts_over` would follow the snapshot and void it.
         """
         async with self._lock:
             if self._starts_over:
@@ -99,7 +99,7 @@ class JournalFlusher:
             self._stats.size = 0
 
     async def run(self) -> None:
-        """Puts notes on the disk as soon as a caller waits for that; never returns."""
+        """Flushes whenever a caller waits for durability, and every FLUSH_SECONDS. Never returns."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_SECONDS):
@@ -107,7 +107,7 @@ class JournalFlusher:
             await self._flush()
 
     async def close(self) -> None:
-        """Puts the last notes on the disk, unless that takes too long."""
+        """Flushes the pending records, waiting at most STUCK_SECONDS, and closes the journal file."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STUCK_SECONDS):
                 await self._flush()
@@ -116,32 +116,32 @@ class JournalFlusher:
         self._thread.shutdown(wait=False)
 
     async def _flush(self) -> None:
-        notes = self._journal.take()
+        records = self._journal.take()
         is_due = self._journal.failure and asyncio.get_running_loop().time() >= self._retry_at
         if self._journal.failure and not is_due:
-            self._drop(notes)
-        elif not notes.size and not is_due:
-            notes.settle()
+            self._drop(records)
+        elif not records.size and not is_due:
+            records.settle()
         else:
-            committing = asyncio.create_task(self._commit(notes))
+            committing = asyncio.create_task(self._commit(records))
             done, _ = await asyncio.wait((committing,), timeout=STUCK_SECONDS)
             while not done:
-                self._failed(TimeoutError(f"no answer within {STUCK_SECONDS:g} s"))
-                self._drop(notes)
+                self._failed(TimeoutError(f"no response within {STUCK_SECONDS:g} s"))
+                self._drop(records)
                 done, _ = await asyncio.wait((committing,), timeout=FLUSH_SECONDS)
-                notes = PendingRecords() if done else self._journal.take()
+                records = PendingRecords() if done else self._journal.take()
             committing.result()
 
-    async def _commit(self, notes: PendingRecords) -> None:
+    async def _commit(self, records: PendingRecords) -> None:
         try:
             async with self._lock:
-                await self._append(notes)
+                await self._append(records)
         except OSError as error:
             self._failed(error)
-            self._drop(notes)
+            self._drop(records)
             await self._mark_gap()
             return
-        notes.settle()
+        records.settle()
         if self._journal.failure:
             self._journal.failure = ""
             self._stats.is_failing = False
@@ -152,15 +152,15 @@ class JournalFlusher:
     async def _mark_gap(self) -> None:
         await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
 
-    async def _append(self, notes: PendingRecords) -> None:
+    async def _append(self, records: PendingRecords) -> None:
         if self._writer is not None:
             try:
-                await self._write(self._writer, notes)
+                await self._write(self._writer, records)
             except VolumeFull:
                 raise
             except OSError as error:
-                # After a failed fsync, the next one may succeed although something is missing.
-                _log.warning("the journal goes on in another file: %s: %s", self._writer.path, error)
+                # After a failed fsync, a second one may succeed although data was lost.
+                _log.warning("the journal continues in a new file: %s: %s", self._writer.path, error)
                 self._stats.failed += 1
                 failed, self._writer = self._writer, None
                 await run_in(self._thread, failed.end)
@@ -168,15 +168,15 @@ class JournalFlusher:
                 return
         await self._open(None)
         if self._writer is not None:
-            await self._write(self._writer, notes)
+            await self._write(self._writer, records)
 
-    async def _write(self, writer: JournalWriter, notes: PendingRecords) -> None:
+    async def _write(self, writer: JournalWriter, records: PendingRecords) -> None:
         before = writer.size
-        needed = self._held_bytes() + notes.size
+        needed = self._held_bytes() + records.size
 
         def append() -> None:
             self._folder.reserve_space(needed)
-            writer.append(blocks_of(notes))
+            writer.append(blocks_of(records))
 
         await run_in(self._thread, append)
         self._stats.size += writer.size - before
@@ -184,11 +184,11 @@ class JournalFlusher:
             self._needs_snapshot.set()
 
     async def _open(self, snapshot: SnapshotWriter | None) -> None:
-        """Replaces the file by a new one. If that fails, the old one is kept."""
+        """Switches to a new journal file. If creating it fails, the current file stays in use."""
         taken = SnapshotTime.of(self._clock)
 
         def replace() -> None:
-            # All in the thread, which goes on if a stopping node cancels the snapshot.
+            # Runs entirely in the thread, so that cancelling the snapshot cannot interrupt the switch.
             begun = self._folder.begin_journal(taken, snapshot, starts_over=self._starts_over)
             before, self._writer = self._writer, begun
             if self._starts_over:
@@ -201,7 +201,7 @@ class JournalFlusher:
     def _failed(self, error: OSError) -> None:
         reason = error.strerror or str(error)
         if not self._journal.failure:
-            _log.error("the journal cannot be written; writes that have to be in it are refused: %s", reason)
+            _log.error("the journal cannot be written; writes that must be durable are refused: %s", reason)
             if isinstance(error, VolumeFull):
                 self._needs_snapshot.set()
         self._journal.failure = reason
@@ -209,6 +209,6 @@ class JournalFlusher:
         self._stats.is_failing = True
         self._retry_at = asyncio.get_running_loop().time() + RETRY_SECONDS
 
-    def _drop(self, notes: PendingRecords) -> None:
-        self._stats.lost += len(notes.entries) + len(notes.removals) + len(notes.fences)
-        notes.settle(self._journal.failure)
+    def _drop(self, records: PendingRecords) -> None:
+        self._stats.lost += len(records.entries) + len(records.removals) + len(records.fences)
+        records.settle(self._journal.failure)

@@ -1,10 +1,9 @@
-"""Decides whether a snapshot and the journal since then may be restored, and restores them.
+"""Recovery rules, without I/O: decides whether a snapshot and journal may be restored, and applies them.
 
-A snapshot is for the case that all nodes were gone at once. While the cluster lives on, its nodes know what
-was written, removed and evicted since, and hand over what a returning node owns; a snapshot could only add
-what is out of date. After the loss of all nodes, each restores its own snapshot: the first part before it
-enters the ring, and the rest while it serves. The usual rules apply: the nodes compare versions,
-and until they have compared everything, each asks the other owners before it answers.
+Snapshots are for restarts of the whole cluster. While any part of the cluster keeps running, a returning node
+gets its entries by handoff, and its snapshot could only add stale values. After a full restart, each node
+restores its own snapshot, partly before it enters the ring and partly in the background. Reads then use read
+repair until anti-entropy has reconciled the replicas.
 """
 
 from __future__ import annotations
@@ -58,59 +57,73 @@ from cacheservice.ring import Ring
 from cacheservice.store import tags_of, version_of
 
 LONG_ABSENCE_MS = 30_000
-"""Time after which the cluster has gone on without a node, and is not just being stopped with it. Before
-that, a node without room for all that it has taken over does not outlive another."""
+"""Time after which a peer's absence is no longer assumed to be part of a shutdown of the whole cluster."""
 FULL_FRACTION = 0.9
-"""Fraction of its memory from which a store may have refused or evicted what it was to take over."""
+"""Memory usage above which a store may have rejected or evicted entries that were handed off to it."""
 
 _UNRESPONSIVE = (State.SUSPECT, State.DEAD)
 
+NEWER_SNAPSHOT_WAIT_SECONDS = 120.0
+"""Maximum time that a starting node waits for peers with newer snapshots to enter the ring."""
+POLL_SECONDS = 0.02
+JOURNAL_GAP_MS = 1
+"""Snapshot time that a node announces if its journal has a gap, so that it enters the ring last."""
+BACKGROUND_STEP_ROWS = 128
+"""Number of entries that a background restore stores per event loop iteration, in about a millisecond."""
+MAX_BACKGROUND_MS = TOMBSTONE_MS // 2
+"""Time limit of a background restore, so that anti-entropy can run before tombstones expire."""
+TRAINING_SECONDS = 0.1
+"""Pause of a restore while the first compression dictionary is trained; usually enough to finish it."""
+
 
 def process_id(node_id: str, epoch: int) -> int:
-    """Returns a number of 64 bits for the process of a node that was started at that time."""
+    """Returns a 64-bit id for one run of a node, from its node id and start time (`epoch`)."""
     return xxh3_64_intdigest(f"{node_id} {epoch}".encode())
 
 
 @dataclass(frozen=True, slots=True)
 class LastKnownPeers:
-    """What a process leaves for the next one of its node."""
+    """A node's last known peers, saved on disk to detect stale snapshots after a full restart."""
 
     epochs: dict[str, int] = field(default_factory=dict)
-    """By id: the start times of the processes that served when it last had all that it owns. Its own is
-    among them unless it may have been cut off."""
+    """Start time, by node id, of each member that served when this node last held all its entries. Includes
+    this node, unless it may have been partitioned from the others."""
     outlived: tuple[int, ...] = ()
-    """The latest MAX_OUTLIVED processes that went, after which there were writes, and whose keys were taken
-    over before the last snapshot; see `process_id`."""
+    """The `process_id` of up to MAX_OUTLIVED departed peers whose files this node's snapshot supersedes."""
 
 
 @dataclass(slots=True)
 class _DepartedPeer:
-    """A process whose keys others have taken over."""
+    """A peer process that has left the ring, and whose keys the remaining nodes have taken over."""
 
     node_id: str
     version: int
-    """Its files have no write above this version."""
+    """Any write above this version makes the peer's files stale."""
     since_ms: int
     is_superseded: bool = False
     is_urgent: bool = False
 
 
 class PeerTracker:
-    """Keeps the LastKnownPeers of a node that is in the cluster."""
+    """Keeps a node's LastKnownPeers up to date as members join and leave.
+
+    Tombstones cannot show that a departed node's snapshot is stale: a newer value may have expired or been
+    evicted since. So when nodes stop one by one, the remaining nodes record which peers they outlived.
+    """
 
     def __init__(self, node: Node, clock: Clock, before: LastKnownPeers) -> None:
         self.peers = before
         self._node = node
         self._clock = clock
         self._seen: dict[tuple[str, int], int] = {}
-        """By id and start time of each process: a version of the time when it was last seen in the ring."""
+        """The current version when each process, as (node id, start time), was last seen in the ring."""
         self._departed: dict[int, _DepartedPeer] = {}
-        """By `process_id`, until a snapshot has what was taken over, or the node is back."""
+        """Departed peers by `process_id`, until a snapshot covers their keys or they return."""
 
     def update(self, members: Collection[Member]) -> bool:
-        """Must be called when the node has received all that it owns, each second, and before a snapshot.
+        """Updates the last known peers from the member list. Returns True if a snapshot is urgently needed.
 
-        Returns True if the next snapshot should not wait for its time.
+        Call it when a handoff to this node completes, every second, and before each snapshot.
         """
         node, own = self._node, self._node.node_id
         in_ring = {(member.node_id, member.epoch) for member in members if member.is_in_ring}
@@ -128,26 +141,30 @@ class PeerTracker:
                 self._record_departures(self._seen.keys() - in_ring, members)
         if self._may_be_partitioned(epochs, members):
             epochs = {node_id: epoch for node_id, epoch in epochs.items() if node_id != own}
-        back = {process_id(*process) for process in in_ring}
+        returned = {process_id(*process) for process in in_ring}
         self._departed = {
             process: departed
             for process, departed in list(self._departed.items())[-MAX_OUTLIVED:]
-            if process not in back and departed.node_id not in epochs
+            if process not in returned and departed.node_id not in epochs
         }
-        self.peers = LastKnownPeers(epochs, tuple(each for each in self.peers.outlived if each not in back))
+        self.peers = LastKnownPeers(
+            epochs, tuple(each for each in self.peers.outlived if each not in returned)
+        )
         return any([self._update_departed(departed, serves) for departed in self._departed.values()])  # noqa: C419
 
     def outlived(self) -> list[int]:
-        """Returns the processes whose files a snapshot makes needless that is begun now."""
+        """Returns the process ids of departed peers whose files a snapshot started now would supersede."""
         return [process for process, departed in self._departed.items() if departed.is_superseded]
 
     def snapshot_written(self, outlived: Collection[int]) -> None:
-        """Must be called when a snapshot is complete, with what `superseder` returned when it was begun."""
-        still = [process for process in outlived if self._departed.pop(process, None)]
-        self.peers = replace(self.peers, outlived=(*self.peers.outlived, *still)[-MAX_OUTLIVED:])
+        """Records a completed snapshot. `outlived` is the result of `outlived()` when the snapshot
+        started."""
+        confirmed = [process for process in outlived if self._departed.pop(process, None)]
+        self.peers = replace(self.peers, outlived=(*self.peers.outlived, *confirmed)[-MAX_OUTLIVED:])
 
     def _update_departed(self, departed: _DepartedPeer, serves: bool) -> bool:
-        """Returns True once, when the process is outlived and has been away for long."""
+        """Updates whether a departed peer's files are stale. Returns True the first time that they are stale
+        and the peer has been absent for LONG_ABSENCE_MS."""
         is_long = serves and self._clock.now_ms() - departed.since_ms >= LONG_ABSENCE_MS
         has_room = all(
             part.bytes < part.limit * FULL_FRACTION for part in self._node.shard.store.parts.values()
@@ -158,12 +175,14 @@ class PeerTracker:
         return departed.is_urgent and not was_urgent
 
     def _may_be_partitioned(self, epochs: dict[str, int], members: Collection[Member]) -> bool:
-        """Whether most companions are silent. They may go on without this node, and not get its writes."""
+        """Whether most last known peers are suspect or dead, so that they may be serving without this
+        node."""
         silent = sum(member.state in _UNRESPONSIVE and member.node_id in epochs for member in members)
         return silent > len(epochs.keys() - {self._node.node_id}) / 2
 
     def _record_departures(self, departed: Collection[tuple[str, int]], members: Collection[Member]) -> None:
-        """If so many have crashed that entries were lost with them, their files are all there is of those."""
+        """Records peers that left the ring, unless so many crashed that their files may hold the only
+        copies."""
         graceful = {
             (member.node_id, member.epoch)
             for member in members
@@ -171,39 +190,33 @@ class PeerTracker:
         }
         domains = {member.node_id: member.failure_domain for member in members}
         crashed = {domains.get(process[0]) or process[0] for process in departed if process not in graceful}
-        has_all = len(crashed) < self._node.ring.replication_factor
+        has_all_entries = len(crashed) < self._node.ring.replication_factor
         for process in sorted(departed):
             seen = self._seen.pop(process)
-            if has_all:
-                # Nobody knows how old the snapshot of a crashed process is.
+            if has_all_entries:
+                # The age of a crashed process's snapshot is unknown.
                 version = seen if process in graceful else 0
                 self._departed[process_id(*process)] = _DepartedPeer(
                     process[0], version, self._clock.now_ms()
                 )
 
 
-NEWER_SNAPSHOT_WAIT_SECONDS = 120.0
-"""Maximum time that a node waits for others to restore their later snapshots."""
-POLL_SECONDS = 0.02
-JOURNAL_GAP_MS = 1
-"""The time that a node tells for files whose journal lacks changes, so that it lets all others ahead."""
-
-
 def superseded_by(
     node_id: str, taken: SnapshotTime, before: LastKnownPeers, members: Iterable[Member], wall_ms: int
 ) -> str:
-    """Returns the id of a member that knows better than the node's snapshot; "" if there is none.
+    """Returns the id of a member whose data supersedes the node's snapshot, or "" if there is none.
 
-    `before` is of the node's last process. If one of its companions is still there, the cluster has lived on
-    in the meantime. So it has for a while if the next process of one says so. Otherwise, a member knows
-    better if it knows of a time so long after the snapshot that removals from in between may be forgotten:
-    because it has run for long, or has found a later snapshot.
+    `before` has the peers of the node's previous process. A member supersedes the snapshot if:
+
+    - it is one of those peers and is still in the ring, without a restart;
+    - it is one of those peers, has restarted, and reports that it outlived the previous process; or
+    - its data is more than TOMBSTONE_MS newer, so that deletions in between may be forgotten.
     """
     last = process_id(node_id, before.epochs.get(node_id, 0))
     for member in members:
         if not member.is_reachable or member.node_id == node_id:
             continue
-        # Across a partition, each side has outlived the other. They are no companions then.
+        # Only last known peers count: across a partition, each side claims to have outlived the other.
         epoch = before.epochs.get(member.node_id)
         if epoch is not None and (member.is_in_ring if epoch == member.epoch else last in member.outlived):
             return member.node_id
@@ -215,7 +228,7 @@ def superseded_by(
 
 
 def joining_with_newer_snapshot(own_ms: int, members: Iterable[Member]) -> list[str]:
-    """Returns the members that have yet to enter the ring with a later snapshot than that of `own_ms`."""
+    """Returns the ids of joining members whose snapshot time is later than `own_ms`."""
     return [
         member.node_id
         for member in members
@@ -224,20 +237,20 @@ def joining_with_newer_snapshot(own_ms: int, members: Iterable[Member]) -> list[
 
 
 def missing_peers(node_id: str, before: LastKnownPeers, members: Iterable[Member]) -> list[str]:
-    """Returns the companions of the node's last process that are not back, if it cannot do without them.
+    """Returns the ids of last known peers that a restarting node must still wait for.
 
-    They may have outlived it, or have later snapshots. One of them, and one owner of each key, are enough,
-    unless the node's journal has a gap: any of them may be the only one that has a change.
+    They may have newer data. It suffices that one peer and one owner of each key are back, unless the node's
+    journal has a gap: any peer may then hold the only copy of a change.
     """
     present = {member.node_id: member for member in members if member.is_reachable}
-    # Nodes in one failure domain come and go together, and share no keys.
-    beside = {
+    # Nodes in one failure domain fail together, and hold no replicas for each other.
+    same_domain = {
         node_id,
         *(other for other, member in present.items() if member.shares_failure_domain(present[node_id])),
     }
-    peers = before.epochs.keys() - beside
+    peers = before.epochs.keys() - same_domain
     missing = sorted(peers - present.keys())
-    spare = (max(member.replication_factor for member in present.values()) - 1) * len(beside)
+    spare = (max(member.replication_factor for member in present.values()) - 1) * len(same_domain)
     has_gap = present[node_id].snapshot == JOURNAL_GAP_MS
     return missing if has_gap or len(missing) > spare or len(missing) == len(peers) else []
 
@@ -245,11 +258,10 @@ def missing_peers(node_id: str, before: LastKnownPeers, members: Iterable[Member
 async def wait_for(
     awaited: Callable[[], list[str]], superseder: Callable[[], str], seconds: float
 ) -> list[str]:
-    """Waits until nobody is `awaited`, or the node is `superseder`; returns those that took too long.
+    """Polls for up to `seconds` until `awaited` returns no node ids, or `superseder` returns one.
 
-    That is for `missing_peers`, and then for `joining_with_newer_snapshot`.
-    Before they are in the ring, this node could not ask
-    them, and would serve what they know to be out of date.
+    Returns the ids that are still awaited after a timeout. A restarting node waits for peers with newer data
+    because read repair can reach them only once they are in the ring.
     """
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -259,10 +271,10 @@ async def wait_for(
 
 
 def should_skip(block: SnapshotBlock, *, is_superseded: bool, starts_over: bool) -> bool:
-    """Whether a block of a snapshot must not be restored beside a later journal.
+    """Whether a snapshot block is stale, and must be skipped when a later journal is restored.
 
-    Entries without a journal are left out if the snapshot `is_superseded`, and those with one if the journal
-    starts over: it then has what the node received from others, after it had started without its files.
+    Entries without a journal are stale if the snapshot `is_superseded`. Journaled entries are stale if the
+    journal `starts_over`: the node has since started empty and received them by handoff.
     """
     return block.kind == ENTRIES and (starts_over if block.warmth == JOURNALED else is_superseded)
 
@@ -278,16 +290,14 @@ async def restore(
     wait_for_peers: Callable[[], Awaitable[object]] | None = None,
     left_out: SkippedEntries | None = None,
 ) -> BackgroundRestore | None:
-    """Stores what the blocks contain, in steps of a millisecond.
+    """Loads snapshot blocks into a node that is not in the ring yet, then replays the journal.
 
-    The blocks of the snapshot must come in the order of their places. What has a journal, and what is recent
-    (see OLDER), is restored however long it takes. The other entries that are left after `timeout_ms` more,
-    the coldest, are for the result to restore, which must be run or stopped.
+    `blocks` must be in restore order, and start with the journal's fences, so that invalidated entries are
+    never stored. Journaled and recent entries are always loaded; older entries get `timeout_ms`. If some
+    remain, returns a BackgroundRestore for them, which the caller must run or stop.
 
-    The fences of the journal must be among the first of these blocks: what they cover is then left out, which
-    is faster than to remove it. The node must not have entered the ring. If `superseder` names a member
-    meanwhile, or while `wait_for_peers` waits (see `wait_for`), everything is dropped again.
-    Entries that the node cannot take are counted in `left_out`.
+    `superseder` returns the id of a member with newer data, or "". If it names one during the load or during
+    `wait_for_peers`, all entries are dropped again. Rejected entries are counted in `left_out`.
     """
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
@@ -320,7 +330,7 @@ async def _store(
     timeout_ms: float,
     left_out: SkippedEntries,
 ) -> SnapshotBlock | None:
-    """Returns the first block for which there was no time."""
+    """Loads snapshot blocks into the node. Returns the first unloaded block if `timeout_ms` runs out."""
     ends_at = inf
     async for block in blocks:
         if superseder():
@@ -347,9 +357,9 @@ async def _replay(
     superseder: Callable[[], str],
     left_out: SkippedEntries,
 ) -> bool:
-    """Stores what was written since the snapshot; returns False if that is nothing.
+    """Replays the journal's writes and deletions. Returns False if there are none.
 
-    That includes entries that have died since: each replaces an earlier one, which may live longer.
+    Expired entries are replayed too, because each may replace an older entry with a longer time to live.
     """
     has_any = False
     async for taken, block in journal:
@@ -379,25 +389,24 @@ async def _drop_all(node: Node) -> None:
         await asyncio.sleep(0)
 
 
-BACKGROUND_STEP_ROWS = 128
-"""Number of entries that are stored in one step, of about a millisecond."""
-MAX_BACKGROUND_MS = TOMBSTONE_MS // 2
-"""Time after which the restore stops, so that the nodes compare their entries while removals are known."""
-
-
 class RemainingBlocks(NamedTuple):
-    """The entries of a snapshot for which there was no time before the node served."""
+    """The snapshot blocks that are left for the background restore."""
 
     first: SnapshotBlock
     following: AsyncIterator[SnapshotBlock]
     shift: int
-    """What to add to their times."""
+    """Offset in milliseconds to add to the entries' timestamps."""
     has_replayed: bool
     """Whether changes from a journal were restored."""
 
 
 class BackgroundRestore:
-    """Must be created before the node enters the ring. It hands nothing over until this has ended."""
+    """Restores the rest of a snapshot while the node serves. Create it before the node enters the ring.
+
+    Meanwhile the node hands off nothing, every write leaves a tombstone for older versions, and no tombstone
+    expires. If these cannot prove that an entry is current, it is skipped or the restore stops: a missing
+    entry can be loaded again, but a stale one would go unnoticed.
+    """
 
     def __init__(
         self,
@@ -419,9 +428,10 @@ class BackgroundRestore:
         self._left_out = left_out
         self._ends_at = clock.now_ms() + MAX_BACKGROUND_MS
         self._start_version = node.shard.reading()
-        """All that this node does from now on has a higher version."""
+        """Every write that this node applies from now on has a higher version."""
         self._rings: list[Ring] = []
-        """The node has seen all writes of the keys that it owns in each of them."""
+        """Rings since the restore started. The node has seen all writes to keys that it owns in all of them.
+        """
         self._generation: int | None = None
         self._may_begin = asyncio.Event()
         tombstones = node.shard.tombstones
@@ -435,7 +445,7 @@ class BackgroundRestore:
         return self._generation is not None
 
     async def run(self) -> None:
-        """Waits until the node is in the ring, and restores the entries. Raises what the blocks raise."""
+        """Waits until the node is in the ring, then restores the remaining blocks. Propagates read errors."""
         try:
             await self._may_begin.wait()
             block: SnapshotBlock | None = self._unread.first
@@ -445,7 +455,7 @@ class BackgroundRestore:
             self.stop("")
 
     def stop(self, reason: str) -> None:
-        """Leaves out what is unread."""
+        """Ends the background restore, and skips the unread entries. `reason` is for the log."""
         if not self.is_over:
             self.is_over, self.stop_reason = True, reason
             self._may_begin.set()
@@ -453,7 +463,7 @@ class BackgroundRestore:
             self._node.end_restoring()
 
     async def _restore(self, block: SnapshotBlock) -> bool:
-        """Returns False if the restore has stopped."""
+        """Restores one block in short steps. Returns False if the restore has stopped."""
         async for rows in slices(block.rows, BACKGROUND_STEP_ROWS, self._node.shard):
             if reason := self._abort_reason():
                 self.stop(reason)
@@ -464,21 +474,21 @@ class BackgroundRestore:
             )
             store = self._node.shard.store
             before = len(store)
-            certain = self._owned(self._provably_current(changes))
+            current = self._owned(self._provably_current(changes))
             self._left_out.read += len(rows)
-            self._left_out.add(UNCERTAIN, len(changes) - len(certain))
-            self._left_out.add_refused(self._node.shard, certain, self._node.replica.restore_if_room(certain))
+            self._left_out.add(UNCERTAIN, len(changes) - len(current))
+            self._left_out.add_refused(self._node.shard, current, self._node.replica.restore_if_room(current))
             self.count += max(0, len(store) - before)
         return True
 
     def _abort_reason(self) -> str:
-        """Returns why it is no longer certain what has happened since the node began to serve, or ""."""
+        """Returns why continuing could restore stale entries, or "" if it is safe to continue."""
         if not self._node.shard.tombstones.has_kept_all:
             return "too many keys were written meanwhile"
         if self._clock.now_ms() >= self._ends_at:
-            return f"it may take {MAX_BACKGROUND_MS // 1_000} s at most"
+            return f"the time limit of {MAX_BACKGROUND_MS // 1_000} s was reached"
         member_id = self._superseder()
-        return member_id and f"{member_id} has later entries"
+        return member_id and f"{member_id} has newer data"
 
     def _view_changed(self, view: ClusterView) -> None:
         generation = view.stays.get(self._node.node_id)
@@ -490,16 +500,16 @@ class BackgroundRestore:
         is_any_dead = any(member.node_id in view.dead for ring in self._rings for member in ring.members)
         if is_any_dead or generation != self._generation:
             self.stop("this node may have missed writes")
-        # Nodes that enter a ring give no keys to those that are in it.
+        # Adding nodes gives existing members no new keys, so a larger ring makes its subsets redundant.
         members = set(view.ring.members)
         self._rings = [*(ring for ring in self._rings if not members.issuperset(ring.members)), view.ring]
         if len(self._rings) > MAX_RINGS:
             self.stop("too many nodes have left")
 
     def _provably_current(self, changes: list[Change]) -> list[Change]:
-        """Leaves out entries of which tombstones and fences do not tell whether they are out of date."""
+        """Filters out entries that might be stale without a tombstone or fence showing it."""
         shard = self._node.shard
-        # A version may be above those of later writes, if a clock was ahead.
+        # If a clock was ahead, a stored version may exceed the versions of later writes.
         changes = [change for change in changes if change.version < self._start_version]
         fences = shard.fences
         changes = [
@@ -509,15 +519,15 @@ class BackgroundRestore:
             or change.version > fences.forgotten_for(change.key, _tags_in(change))
         ]
         if shard.leases.may_exist:
-            # The entry would end the lease, and what is being loaded would be refused.
+            # Restoring the entry would end the lease, and the freshly loaded value would be rejected.
             changes = [change for change in changes if not shard.leases.is_held(change.key)]
         if self._unread.has_replayed:
-            # Their journal was begun after the snapshot, and what it had of them may be gone.
+            # These namespaces got a journal after the snapshot; newer, replayed values may have been evicted.
             changes = [change for change in changes if not shard.namespaces.of(change.key).journal]
         return changes
 
     def _owned(self, changes: list[Change]) -> list[Change]:
-        """Leaves out entries whose writes go to other nodes."""
+        """Keeps only entries whose keys this node has owned throughout the restore."""
         if self._has_owned([change.key for change in changes]):
             return changes
         return [change for change in changes if self._has_owned([change.key])]
@@ -531,30 +541,27 @@ def _tags_in(change: Change) -> tuple[str, ...]:
     return () if packed is None else tags_of(packed)
 
 
-TRAINING_SECONDS = 0.1
-"""Time that it usually takes at most to learn a dictionary."""
-
-
 async def regrouped(
     blocks: AsyncIterable[SnapshotBlock], entries: int, store_bytes: int
 ) -> AsyncGenerator[SnapshotBlock]:
-    """Yields the rows of a snapshot in blocks that take less time to store; see `Regrouping`."""
+    """Yields a snapshot's blocks regrouped by key hash, which makes them faster to store; see
+    `Regrouping`."""
     regrouping = Regrouping(entries, store_bytes)
     async for block in blocks:
         for complete in regrouping.add(block):
             yield complete
         await asyncio.sleep(0)
-    for complete in regrouping.rest():
+    for complete in regrouping.flush():
         yield complete
 
 
 async def slices(rows: Collection[SnapshotRow], size: int, shard: Shard) -> AsyncIterator[list[SnapshotRow]]:
-    """Yields the rows that are to be stored together, and lets other tasks run in between."""
+    """Yields rows in lists of at most `size`, and lets the event loop run before each list."""
     left = iter(rows)
     for _ in range(0, len(rows), size):
-        # Also before the first ones, or the next block would be read only after these were stored.
+        # Also before the first list, so that reading the next block overlaps with storing this one.
         await asyncio.sleep(0)
         yield list(islice(left, size))
         if shard.compression.is_learning_first:
-            # Entries that fitted into memory compressed do not fit as they were written.
+            # Without the dictionary, entries that used to fit compressed may not fit into memory.
             await asyncio.sleep(TRAINING_SECONDS)

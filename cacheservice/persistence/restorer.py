@@ -1,4 +1,4 @@
-"""Reads the files of a node's earlier processes. What comes back of them is decided in node/snapshots."""
+"""Reads a node's snapshot and journals at startup, and feeds them to the rules in recovery.py."""
 
 from __future__ import annotations
 
@@ -45,12 +45,18 @@ from cacheservice.persistence.threads import in_thread, prefaulting_heap
 
 _log = logging.getLogger(__name__)
 
+_Item = TypeVar("_Item")
+READ_AHEAD = 4
+"""Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
+TYPICAL_COMPRESSION_RATIO = 4
+"""Typical ratio of the entries' size in memory to their size in a snapshot."""
+
 
 class RecoveryFiles:
-    """The latest usable files of the folder. There may be journals alone, or nothing at all."""
+    """The files to recover from: the latest usable snapshot, if any, and the journals that follow it."""
 
     def __init__(self, folder: DataFolder) -> None:
-        """Raises UnusableFiles."""
+        """Opens the folder's latest snapshot and its journals. Raises UnusableFiles."""
         self._folder = folder
         self.snapshot = folder.latest()
         try:
@@ -60,18 +66,18 @@ class RecoveryFiles:
             raise
 
     @property
-    def began(self) -> SnapshotTime | None:
-        """When the latest of the files was begun; None if there is none."""
+    def latest_time(self) -> SnapshotTime | None:
+        """Start time of the newest snapshot or journal; None if there are no files."""
         times = [] if self.snapshot is None else [self.snapshot.footer.taken]
         times += [journal.header.taken for journal in self.journals]
         return max(times, key=lambda time: time.wall_ms, default=None)
 
     @property
     def base_time(self) -> SnapshotTime | None:
-        """When the file was begun that the others continue; None if there is none.
+        """Start time of the snapshot or journal on which recovery builds; None if there are no files.
 
-        They cannot show that a snapshot is out of date, although the last of them may be much later: the node
-        was away in between.
+        Later journals do not prove that this node's data is newer than a peer's, because the node may have
+        been down between them.
         """
         if self.journals and (self.snapshot is None or self.journals[0].header.starts_over):
             return self.journals[0].header.taken
@@ -90,9 +96,9 @@ class RecoveryFiles:
         return format_list(self.paths)
 
     def verify(self) -> bool:
-        """Reads all files, and compares them with their checksums. Raises UnusableFiles if one is not sound.
+        """Verifies the checksums of the snapshot and journals. Raises UnusableFiles if a file is damaged.
 
-        If the node skips unusable files instead, returns False for one of which nothing can be restored.
+        With skip_unusable_files, returns False instead if a file must be skipped entirely.
         """
         inventory = self._folder.inventory
         files: list[SnapshotReader | JournalReader] = [] if self.snapshot is None else [self.snapshot]
@@ -110,7 +116,7 @@ class RecoveryFiles:
             if damage:
                 inventory.reject(file.path, InvalidFile(damage), is_partly_valid=True)
             elif end:
-                # A power cut can do that to changes which nobody was promised, so the node starts.
+                # A power cut can garble unacknowledged writes, so this does not prevent the start.
                 inventory.keep(file.path, end)
             else:
                 inventory.verified(file.path)
@@ -131,7 +137,7 @@ class RecoveryFiles:
                 inventory.keep(path, "the memory settings have changed, and not all entries may fit")
 
     def keep_snapshot(self, reason: str) -> None:
-        """Makes sure that the snapshot is not removed."""
+        """Protects the snapshot from deletion, and logs `reason`."""
         if self.snapshot is not None:
             self._folder.inventory.keep(self.snapshot.path, reason)
 
@@ -142,7 +148,7 @@ class RecoveryFiles:
     def blocks(
         self, superseder: Callable[[SnapshotTime], str], left_out: SkippedEntries
     ) -> Iterator[SnapshotBlock]:
-        """Yields the fences of the journals, and the blocks of the snapshot; see `should_skip`."""
+        """Yields the journals' fences, then the snapshot's blocks except stale ones (see `should_skip`)."""
         for journal in self.journals:
             yield from journal.fences()
         if self.snapshot is None:
@@ -156,7 +162,7 @@ class RecoveryFiles:
                 left_out.add(SUPERSEDED, len(block.rows))
 
     def changes(self) -> Iterator[JournalBlock]:
-        """Yields what was written and removed since the snapshot was begun."""
+        """Yields the writes and deletions of all journals, oldest first, and logs any damage."""
         for journal in self.journals:
             yield from journal.changes()
             if journal.damaged_bytes:
@@ -167,18 +173,9 @@ class RecoveryFiles:
                 _log.warning("%s: the last %d bytes %s", journal.path, journal.torn_bytes, lost)
 
 
-_Item = TypeVar("_Item")
-
-
-READ_AHEAD = 4
-"""Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
-TYPICAL_COMPRESSION_RATIO = 4
-"""Size of entries in memory relative to that in a file."""
-
-
 @dataclass(slots=True)
 class RestoreStats:
-    """What this process has restored."""
+    """Counts of the data that this process restored at startup, for metrics."""
 
     entries: int = 0
     journal_size: int = 0
@@ -187,14 +184,14 @@ class RestoreStats:
 
 
 class _FileSkipped(Exception):
-    """A file has turned out to be unusable, and the node goes on with the others."""
+    """An unusable file was skipped, so recovery must start again with the remaining files."""
 
 
 class Restorer:
-    """Restores the latest snapshot and its journals: some before the node serves, the rest meanwhile."""
+    """Restores the latest snapshot and its journals, partly before serving and partly in the background."""
 
     def __init__(self, folder: DataFolder | None, clock: Clock, config: PersistenceConfig) -> None:
-        """Raises OSError."""
+        """Opens the latest files in `folder`, which is None if persistence is off. Raises OSError."""
         self.stats = RestoreStats(left_out=SkippedEntries(config.max_value_bytes))
         self._clock = clock
         self._timeout_ms = config.restore_timeout_seconds * 1_000
@@ -206,14 +203,14 @@ class Restorer:
         """The latest snapshot of earlier processes, whether it is restored or not."""
         since = None if self._found is None else self._found.base_time
         self.snapshot_ms = 0 if since is None else since.wall_ms
-        """When the snapshot was begun that this process found, in milliseconds since 1970; 0 for none."""
+        """Snapshot time to announce in gossip, in milliseconds since 1970; 0 if no files were found."""
         if since is not None and has_gap:
             self.snapshot_ms = JOURNAL_GAP_MS
         self.last_peers = folder.peers if folder else LastKnownPeers()
-        """The companions of the last process."""
+        """The last known peers of the node's previous process."""
         self._background: BackgroundRestore | None = None
         self._reading: asyncio.Task[None] | None = None
-        """Runs `_background`, and closes the files."""
+        """Task that runs the background restore and then closes the files."""
 
     @property
     def is_serving_early(self) -> bool:
@@ -222,7 +219,7 @@ class Restorer:
 
     @property
     def has_not_served(self) -> bool:
-        """Whether the rest of the snapshot was left for when the node serves, which it has not done yet."""
+        """Whether a background restore is pending because the node has not entered the ring yet."""
         return self._background is not None and not self._background.has_begun
 
     @property
@@ -230,11 +227,10 @@ class Restorer:
         return self._background is not None and not self._background.is_over
 
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> bool:
-        """Restores the latest usable files. Returns False if there are none, or if a member knows better; see
-        `superseded_by`.
+        """Restores the latest usable files. Returns False if there are none, or a member has newer data.
 
-        Must be called before the node enters the ring. What there is no time for is restored after that.
-        Raises UnusableFiles if a file cannot be read, or is damaged.
+        Call it before the node enters the ring. Entries that remain after restore_timeout_seconds are
+        restored in the background. Raises UnusableFiles if a file is unreadable or damaged.
         """
         if self._found is not None:
             node.invalidations.expect_returns()
@@ -253,23 +249,23 @@ class Restorer:
             except (InvalidFile, OSError) as error:
                 raise startup_error({str(found): reason_of(error)}) from None
         if not is_restored:
-            # Alone in the ring, it would take their keys for missing.
+            # Alone in the ring, this node would report misses for keys that its peers are still restoring.
             await self._wait_for_newer_snapshots(members, lambda: "")
         return is_restored
 
     async def end(self, seconds: float) -> None:
-        """Goes on for `seconds` at most if the node serves, and then stops."""
+        """Gives a running background restore up to `seconds` to finish, then stops it."""
         if self._reading is not None and self.is_serving_early:
             await asyncio.wait((self._reading,), timeout=seconds)
         self.stop()
 
     def stop(self) -> None:
-        """Leaves out what is still unread, because the node has no more time."""
+        """Stops the background restore, if any, and skips the unread entries."""
         if self._background is not None:
             self._background.stop("the node stops")
 
     async def close(self, seconds: float) -> None:
-        """Closes the files, and waits for that for `seconds` at most."""
+        """Cancels the background restore, and waits up to `seconds` for its files to close."""
         if self._found is not None:
             self._found.close()
         if self._reading is not None:
@@ -283,13 +279,16 @@ class Restorer:
         members: Callable[[], Collection[Member]],
         files: AsyncExitStack,
     ) -> bool:
-        """Takes `files` over if it goes on reading. Returns False if they are not restored."""
+        """Restores the files in `found`. Returns False if there are none, or they are superseded.
+
+        If a background restore is needed, it takes over the cleanup callbacks in `files`.
+        """
         if found.snapshot is not None:
-            # What was read is of use even if others have later entries.
+            # Statistics of the most read keys are useful even if the entries are stale.
             hours = await in_thread(found.snapshot.hours)
             shift = found.snapshot.footer.taken.shift_to(self._clock)
             node.shard.hourly_reads().put_back(hours, shift)
-        latest = found.began
+        latest = found.latest_time
         if latest is None:
             return False
 
@@ -326,7 +325,7 @@ class Restorer:
             )
         if background is None and (member_id := superseder()):
             left_out.clear()
-            _log.warning("starting without %s, because %s has later entries", found, member_id)
+            _log.warning("starting without %s, because %s has newer data", found, member_id)
             return False
         self.stats.entries = len(node.shard.store)
         self.stats.journal_size = journal_size
@@ -335,7 +334,9 @@ class Restorer:
         if background is None:
             self._log_restored(found, began)
             return True
-        _log.info("serving with %d entries of %s; the others follow", self.stats.entries, found)
+        _log.info(
+            "serving with %d entries of %s; restoring the rest in the background", self.stats.entries, found
+        )
         self._reading = asyncio.create_task(
             self._restore_in_background(background, found, began, files.pop_all())
         )
@@ -382,15 +383,15 @@ class Restorer:
 async def _wait(
     awaited: Callable[[], list[str]], superseder: Callable[[], str], seconds: float, action: str
 ) -> None:
-    """Same as `wait_for`, and logs it."""
+    """Waits for peers as `recovery.wait_for` does, and logs the wait and any timeout."""
     if awaited() and not superseder():
         _log.info("waiting for %s to %s, for %g s at most", ", ".join(awaited()), action, seconds)
         if others := await wait_for(awaited, superseder, seconds):
-            _log.warning("serving without %s, which may have later entries", ", ".join(others))
+            _log.warning("serving without %s, which may have newer data", ", ".join(others))
 
 
 async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
-    """Yields what the iterator does, which reads a file. A thread reads on meanwhile."""
+    """Yields the items of a blocking iterator, reading ahead in a worker thread."""
 
     async def batches() -> AsyncGenerator[list[_Item]]:
         while batch := await in_thread(lambda: list(islice(items, READ_AHEAD))):

@@ -1,4 +1,4 @@
-"""Writes snapshots while the node serves."""
+"""Schedules and writes snapshots while the node serves. `Snapshots` is the entry point of this package."""
 
 from __future__ import annotations
 
@@ -47,29 +47,34 @@ _log = logging.getLogger(__name__)
 
 
 FINAL_SNAPSHOT_SECONDS = 20.0
-"""Time that a stopping node has for its last snapshot, beside what is left of drain_seconds."""
+"""Minimum time that a stopping node gets for its final snapshot, even if drain_seconds has run out."""
 CANCEL_SECONDS = 1.0
-"""Time that a snapshot has to end after it was cancelled for lack of time."""
+"""Time to wait for a cancelled snapshot or restore to end."""
 UNSETTLED_PAUSE_SECONDS = 1.0
 PEER_CHECK_SECONDS = 1.0
-"""Time between two looks at who serves beside the node."""
+"""Interval at which the last known peers are updated."""
+
+RECENT_MS = TOMBSTONE_MS
+"""Entries younger than this are restored before serving, because a replica's snapshot may lack them."""
+DELETIONS_PER_BLOCK = 1_000
+"""Number of tombstones or fences in a block."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """A snapshot in a file."""
+    """Path, size and time of a completed snapshot."""
 
     path: Path
     entries: int
     size: int
     """Size of the file in bytes."""
     wall_ms: int
-    """When it was begun, in milliseconds since 1970."""
+    """Start time of the snapshot, in milliseconds since 1970."""
 
 
 @dataclass(slots=True)
 class SnapshotStats:
-    """What has become of this process's snapshots."""
+    """Counters and status of a node's snapshots, journal and restore, for metrics."""
 
     restored: RestoreStats
     written: int = 0
@@ -84,10 +89,10 @@ class SnapshotStats:
 
 
 class Snapshots:
-    """The snapshots of one node. Without the setting data_dir there are none."""
+    """A node's persistence: restores at startup, and writes snapshots and journals. Idle without data_dir."""
 
     def __init__(self, config: PersistenceConfig, clock: Clock, workers: int = 0) -> None:
-        """`workers` is the number of workers of the parent process, if this node is one of them.
+        """Locks and opens the node's folder. For a worker, `workers` is its parent's number of workers.
 
         Raises UnusableFiles if the folder or a file in it cannot be used, or another process uses it.
         """
@@ -102,23 +107,23 @@ class Snapshots:
         self.stats = SnapshotStats(self.restorer.stats)
         self._update_latest()
         self._tracker: PeerTracker | None = None
-        """Exists once the node has restored its files."""
+        """Tracks the last known peers; None until the node has restored its files."""
         self._is_member = False
-        """Whether the node takes part in the cluster, and knows what happens."""
+        """True from the end of the initial restore until the final snapshot."""
         self._members: Callable[[], Collection[Member]] = tuple
         self._peers = self.restorer.last_peers
         self._peers_changed = asyncio.Event()
         self._peers_saved = asyncio.Event()
-        """Set unless the companions have changed since the last attempt to write them."""
+        """Cleared while the last known peers have changes that no save has been attempted for."""
         self._peers_saved.set()
         self._is_complete = False
-        """Whether the node has held everything that it owns, so that a snapshot may replace earlier ones."""
+        """Whether the node has held all entries that it owns, so that a snapshot may replace earlier ones."""
         self._writing: asyncio.Task[SnapshotInfo] | None = None
         self._snapshot_requested = asyncio.Event()
-        """Set if the next snapshot must not wait for its time."""
+        """Set to write a snapshot ahead of schedule."""
         self._max_journal_bytes = config.max_memory
         self._journal: JournalFlusher | None = None
-        """Exists once the node has restored its files, if any namespace has a journal."""
+        """Writes the journal; None until the files are restored, or if no namespace has a journal."""
         self._has_journal = asyncio.Event()
 
     def _open(self, config: PersistenceConfig) -> Restorer:
@@ -143,7 +148,7 @@ class Snapshots:
                 raise
             raise UnusableFiles(
                 f"the node does not start, because it cannot use {path}: {error}. It must be a folder that "
-                f"user {os.geteuid()} can list and write; correct its rights or its volume, or data_dir"
+                f"user {os.geteuid()} can list and write; correct its permissions or its volume, or data_dir"
             ) from None
 
     def _unlock(self) -> None:
@@ -160,10 +165,10 @@ class Snapshots:
             )
 
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> None:
-        """Same as Restorer.restore. Then begins the journal, if any namespace has one.
+        """Restores the node's files, then starts the journal if any namespace has one. Raises UnusableFiles.
 
-        Without a schedule, the snapshot of the last stop is removed; what is unread comes from the open file.
-        After a crash, it would bring back values from the time of that stop.
+        With snapshot_seconds = 0 it also deletes the snapshot, which would be stale after a crash. A
+        background restore continues from the open file.
         """
         self._is_complete = await self.restorer.restore(node, members)
         self._update_latest()
@@ -199,34 +204,35 @@ class Snapshots:
             self._has_journal.set()
 
     async def run_journal(self) -> None:
-        """Puts what is in the journal on the disk; never returns."""
+        """Flushes the journal to disk once it has been started. Never returns."""
         await self._has_journal.wait()
         if self._journal is not None:
             await self._journal.run()
 
     async def end_restoring(self, seconds: float) -> None:
-        """Must be called before the node leaves the ring. Restores for `seconds` what is still unread, so
-        that it is handed over and in the last snapshot."""
+        """Gives a background restore up to `seconds` to finish. Call it before the node leaves the ring, so
+        that the handoff and the final snapshot include the remaining entries."""
         if self.restorer.has_not_served:
-            # So its snapshot lacks nothing.
+            # The node took no writes, so its existing snapshot is still complete.
             self._is_complete = False
         await self.restorer.end(seconds)
 
     async def close(self) -> None:
-        """Must be called when the node has stopped."""
+        """Flushes the journal, closes all files, and unlocks the folder. Call it after the node has
+        stopped."""
         await self.restorer.close(CANCEL_SECONDS)
         if self._journal is not None:
             await self._journal.close()
         self._unlock()
 
     def settled(self) -> None:
-        """Must be called when the node has received everything that it owns, after each ring change."""
+        """Records that the node has received all entries that it owns. Call it after each rebalancing."""
         if self._is_member:
             self._is_complete = True
             self._update_peers()
 
     async def save_peers(self) -> None:
-        """Keeps the files with the companions up to date; never returns."""
+        """Saves the last known peers to disk whenever they change. Never returns."""
         has_failed = False
         while self._folder is not None:
             with suppress(TimeoutError):
@@ -240,7 +246,7 @@ class Snapshots:
                     has_failed = False
                 except OSError as error:
                     if not has_failed:
-                        _log.error("cannot note which nodes serve beside this one: %s", error)
+                        _log.error("cannot save the last known peers: %s", error)
                     has_failed = True
                 if not self._peers_changed.is_set():
                     self._peers_saved.set()
@@ -261,7 +267,7 @@ class Snapshots:
         await asyncio.Event().wait()
 
     async def write(self, node: Node) -> SnapshotInfo:
-        """Writes a snapshot that has all earlier writes: one that is being written already has to end first.
+        """Writes a snapshot that includes all earlier writes, after waiting for any snapshot in progress.
 
         Raises FailedPrecondition without data_dir, NotReady if the node has yet to receive entries, and
         ResourceExhausted if the file cannot be written.
@@ -281,7 +287,10 @@ class Snapshots:
             raise ResourceExhausted(f"the snapshot could not be written: {error}") from error
 
     async def write_final(self, node: Node, until: float) -> None:
-        """Writes a snapshot of a node that is about to stop, until that time of the loop or a bit longer."""
+        """Writes the final snapshot of a stopping node, and logs any failure.
+
+        The deadline is the event loop time `until`, but at least FINAL_SNAPSHOT_SECONDS from now.
+        """
         self._update_peers()
         self._is_member = False
         if self._folder is None or not self._is_complete:
@@ -289,13 +298,13 @@ class Snapshots:
         until = max(until, asyncio.get_running_loop().time() + FINAL_SNAPSHOT_SECONDS)
         try:
             async with asyncio.timeout_at(until):
-                # One that is being written lacks what was written since it was begun.
+                # A snapshot in progress lacks the latest writes.
                 await self._cancel_write()
                 await self._write_or_log(node)
                 await self._peers_saved.wait()
         except TimeoutError:
-            _log.error("there was not enough time for a last snapshot; the one before is kept")
-            # If the volume hangs, this one never ends.
+            _log.error("there was no time for a final snapshot; the previous one is kept")
+            # If the volume hangs, the cancellation never completes.
             with suppress(TimeoutError):
                 async with asyncio.timeout(CANCEL_SECONDS):
                     await self._cancel_write()
@@ -312,10 +321,10 @@ class Snapshots:
             self._peers_changed.set()
 
     async def _cancel_write(self) -> None:
-        """Ends the snapshot that is being written, if any."""
+        """Cancels the snapshot in progress, if any, and waits for it to end."""
         if self._writing is not None:
             if not self._writing.cancelling():
-                # Cancelled again, it would not wait for its thread, but close the file in this one.
+                # A second cancellation would close the file while the worker thread still uses it.
                 self._writing.cancel()
             await asyncio.wait((self._writing,))
 
@@ -334,7 +343,7 @@ class Snapshots:
         dictionaries: dict[str, Dictionary] = {}
         try:
             try:
-                # The thread goes on if a stopping node cancels this. What it has opened must be closed, too.
+                # The thread finishes even if this task is cancelled, and its file must then be discarded.
                 await in_thread(lambda: begun.append(folder.begin(taken)))
                 [writer] = begun
                 if self._journal is not None:
@@ -365,25 +374,20 @@ class Snapshots:
         return self.stats.latest
 
 
-RECENT_MS = TOMBSTONE_MS
-"""Age up to which an entry is recent. Snapshots that are further apart are not restored together."""
-DELETIONS_PER_BLOCK = 1_000
-"""Number of tombstones or fences in a block."""
-
-
 async def capture(
     shard: Shard,
     clock: Clock,
     dictionaries: dict[str, Dictionary] | None = None,
     pause: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[SnapshotBlock]:
-    """Yields the entries, then the tombstones and fences. Notes in `dictionaries`, by namespace, the one with
-    the highest rank that any of these entries was compressed with. Calls `pause` after every second step.
+    """Yields a shard's entries, tombstones and fences as snapshot blocks, in steps of about 0.1 ms.
 
-    The keys of each segment are listed once, so that every entry that exists all the time is in exactly one
-    block. Removals come last: of an entry that is removed meanwhile, at least the tombstone is found.
-    Not more than a block of each level waits for its remaining rows, and only the keys of one segment are
-    referred to besides.
+    The node keeps serving. Every entry that exists throughout is in exactly one block. Deletions come last,
+    so an entry that is deleted meanwhile has its tombstone in the snapshot. At most one block per hotness
+    level and the keys of one segment are buffered.
+
+    Fills `dictionaries` with each namespace's highest-ranked compression dictionary in use, and calls `pause`
+    after every second step.
     """
     levels = [BlockBuilder(warmth) for warmth in range(OLDER + LEVELS)]
     since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS

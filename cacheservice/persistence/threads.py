@@ -1,4 +1,4 @@
-"""Runs what blocks in a thread, and keeps long work out of the way of requests."""
+"""Worker thread helpers that keep file I/O, compression and page faults from delaying requests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _DEFAULT_TOP_PAD = 128 << 10
 _MAX_PREFAULT_BYTES = 64 << 20
 _MADV_POPULATE_WRITE = 23
 _PREFAULT_STEP_BYTES = 2 << 20
-"""Meanwhile, no other thread can map memory."""
+"""Bytes to prefault per system call. No other thread can map memory during the call."""
 _HEAP_POLL_SECONDS = 0.005
 _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 
@@ -32,13 +32,13 @@ _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 async def in_thread(
     work: Callable[_Arguments, _Result], *args: _Arguments.args, **kwargs: _Arguments.kwargs
 ) -> _Result:
-    """As asyncio.to_thread. If the caller is cancelled, it first waits for the end of the work, which may use
-    a file that the caller is about to close."""
+    """Like `asyncio.to_thread`, but on cancellation waits for `work` to finish, because it may be using a
+    file that the caller is about to close."""
     return await run_in(None, partial(work, *args, **kwargs))
 
 
 async def run_in(executor: Executor | None, work: Callable[[], _Result]) -> _Result:
-    """The same with a thread of the executor."""
+    """Runs `work` in the executor (None: the default one). On cancellation, waits for it to finish."""
     future = asyncio.get_running_loop().run_in_executor(executor, work)
     try:
         return await asyncio.shield(future)
@@ -48,17 +48,17 @@ async def run_in(executor: Executor | None, work: Callable[[], _Result]) -> _Res
 
 
 def yield_cpu() -> None:
-    """Leaves the processor to others for the shortest time that the system allows, about 0.1 ms.
+    """Sleeps as briefly as possible, about 0.1 ms, so that other threads and processes can run.
 
-    If the event loop or a client wakes up on the core of a thread that computes, Linux lets the thread finish
-    its time slice first, which takes milliseconds. To yield instead does not help.
+    Otherwise Linux lets a computing thread finish its time slice, which delays the event loop by
+    milliseconds. `sched_yield` does not help.
     """
     time.sleep(PAUSE_SECONDS)
 
 
 @contextmanager
 def batch_scheduling() -> Iterator[None]:
-    """Meanwhile this thread interrupts no other when it wakes up. Its share of the time stays the same."""
+    """Runs the thread under Linux's SCHED_BATCH: it keeps its CPU share, but preempts nobody on wakeup."""
     with ExitStack() as stack:
         with suppress(OSError):
             if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
@@ -69,12 +69,10 @@ def batch_scheduling() -> Iterator[None]:
 
 @contextmanager
 def prefaulting_heap(size: int) -> Iterator[None]:
-    """For a time in which the heap grows by about `size` bytes: a thread has the system provide the pages
-    that are used next.
+    """Prefaults new heap pages in a thread while the heap grows by about `size` bytes.
 
-    The system clears each new page when it is first written to, which is a third of the time of a restore.
-    The process is larger by a sixty-fourth of `size` meanwhile, and by 64 MiB at most. Large values go into
-    that room, too, and are not mapped separately. Without glibc, or before Linux 5.14, nothing is provided.
+    Page faults otherwise take a third of a restore's time. The heap is padded by 1/64 of `size`, at most 64
+    MiB; large values also use this padding instead of separate mappings. Needs glibc and Linux 5.14.
     """
     libc = ctypes.CDLL(None)
     ahead = min(size >> 6, _MAX_PREFAULT_BYTES) // _PAGE_BYTES * _PAGE_BYTES
@@ -85,7 +83,7 @@ def prefaulting_heap(size: int) -> Iterator[None]:
     libc.sbrk.argtypes = (ctypes.c_ssize_t,)
     libc.madvise.argtypes = (ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int)
     is_over = Event()
-    # The heap may well have grown before the thread first runs, so it is told where to begin.
+    # The start address is read here, because the heap may grow before the thread first runs.
     thread = Thread(target=_prefault_pages, args=(libc, _heap_end(libc), is_over), name="pages", daemon=True)
     thread.start()
     libc.mallopt(_M_TOP_PAD, ahead)
@@ -102,7 +100,7 @@ def _heap_end(libc: ctypes.CDLL) -> int:
 
 
 def _prefault_pages(libc: ctypes.CDLL, prefaulted: int, is_over: Event) -> None:
-    """Has the system provide the pages by which the heap grows beyond an address, until the event is set."""
+    """Prefaults heap pages above the address `prefaulted` as the heap grows, until `is_over` is set."""
     while not is_over.is_set():
         end = min(prefaulted + _PREFAULT_STEP_BYTES, _heap_end(libc))
         if end > prefaulted:

@@ -125,7 +125,7 @@ def test_a_file_that_may_not_grow_leaves_the_last_snapshot(tmp_path: Path, most:
     assert latest(folder_at(tmp_path)) == 1
 
 
-def write_for_ever(path: Path, wall_ms: int, reports: Connection) -> None:
+def write_forever(path: Path, wall_ms: int, reports: Connection) -> None:
     folder = folder_at(path)
     while True:
         wall_ms += 1
@@ -149,7 +149,7 @@ def kill_often(path: Path, times: int) -> None:
     finished = 0
     for _ in range(times):
         reports, sender = processes.Pipe(duplex=False)
-        writer = processes.Process(target=write_for_ever, args=(path, finished, sender))
+        writer = processes.Process(target=write_forever, args=(path, finished, sender))
         writer.start()
         sender.close()
         first = reports.recv()

@@ -24,7 +24,7 @@ from tests.unit.persistence.lives import KEYS, contents, fill, life
 from tests.waiting import until
 
 OWN_FILES = 5
-"""Two snapshots, the journal of the last one, and the two files of the companions."""
+"""Two snapshots, the journal of the last one, and the two files of the last known peers."""
 
 
 @pytest.fixture
@@ -210,7 +210,7 @@ async def test_a_renamed_folder_is_restored_but_not_a_later_file_of_another_node
     assert await go_on(renamed) == KEYS
     assert contents(renamed).items() >= before.items()
     shutil.copy(min(renamed.glob("*.snapshot")), renamed / "900000000000000.snapshot")
-    with pytest.raises(UnusableFiles, match="it is of the node 'n1'"):
+    with pytest.raises(UnusableFiles, match="it belongs to node 'n1'"):
         await go_on(renamed)
 
 
@@ -230,7 +230,7 @@ async def test_folders_of_other_nodes_are_named(folder: Path, caplog: pytest.Log
     folder.with_name("empty").mkdir()
     async with life(folder.parent, node_id="n1-w0", workers=2) as node:
         assert node.snapshots.stats.passed_over == 2
-    assert f"passing over {folder}; {folder}-w2: " in warnings(caplog)
+    assert f"ignoring {folder}; {folder}-w2: " in warnings(caplog)
 
 
 async def test_files_are_private_and_the_volume_keeps_its_mode(folder: Path) -> None:

@@ -193,7 +193,7 @@ async def test_whoever_has_mistyped_the_cluster_only_has_to_correct_it(folder: P
         copy = folder.with_name("copy")
         shutil.copytree(folder, copy)
     async with AsyncExitStack() as stack:
-        with pytest.raises(UnusableFiles, match="of the cluster 'cacheservice', but cluster_id is 'typo'"):
+        with pytest.raises(UnusableFiles, match="to cluster 'cacheservice', but cluster_id is 'typo'"):
             await serving(stack, copy, cluster_id="typo")
     assert await left_by(copy) == {"cart:1": b"2", "cart:2": b"1"}
 

@@ -143,7 +143,7 @@ async def regrouped_from(
     return [block async for block in regrouped(read(), entries, room)]
 
 
-async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_within_their_place() -> None:
+async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_in_restore_order() -> None:
     places = [(TOMBSTONES, 0), *[(ENTRIES_KIND, warmth) for warmth in (0, 1, 1, 1, 4)]]
     written = [
         SnapshotBlock(kind, warmth, [(f"{first}:{row}", b"%d" % row) for row in range(1_500)])
@@ -172,7 +172,7 @@ def test_what_waits_to_be_regrouped_is_a_small_part_of_the_store_however_large_t
         assert all(len(block.rows) * size < GROUP_BYTES + size for block in blocks)
         waiting += 1 - sum(len(block.rows) for block in blocks)
         assert waiting * size <= room / 64
-    assert sum(len(block.rows) for block in regrouping.rest()) == waiting
+    assert sum(len(block.rows) for block in regrouping.flush()) == waiting
 
 
 async def test_the_hottest_come_first_and_every_entry_once() -> None:
@@ -213,7 +213,7 @@ OTHER = Member("n2", "h:1", epoch=START)
 
 
 @pytest.mark.parametrize(
-    ("other", "later_ms", "knows_better"),
+    ("other", "later_ms", "has_newer_data"),
     [
         (OTHER, 0, False),
         (replace(OTHER, epoch=5), 0, True),
@@ -229,20 +229,18 @@ OTHER = Member("n2", "h:1", epoch=START)
         (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS + 1, phase=Phase.JOINING), 0, True),
     ],
 )
-def test_who_knows_better_than_a_snapshot(other: Member, later_ms: int, knows_better: bool) -> None:
+def test_who_has_newer_data_than_a_snapshot(other: Member, later_ms: int, has_newer_data: bool) -> None:
     """The process of n2 that had started at 5 served beside that of n1 that had started at 4."""
     own = Member("n1", "h:2", phase=Phase.JOINING, epoch=START)
     found = superseded_by("n1", TAKEN, LastKnownPeers({"n1": 4, "n2": 5}), [own, other], START + later_ms)
-    assert found == ("n2" if knows_better else "")
+    assert found == ("n2" if has_newer_data else "")
 
 
 @pytest.mark.parametrize(
     ("before", "back", "awaited"),
     [("", "", ""), ("b", "", "b"), ("b", "x", "b"), ("b", "b", ""), ("bcd", "b", "cd"), ("bcd", "bd", "")],
 )
-def test_a_node_waits_for_a_companion_and_for_one_owner_of_each_key(
-    before: str, back: str, awaited: str
-) -> None:
+def test_a_node_waits_for_a_peer_and_for_one_owner_of_each_key(before: str, back: str, awaited: str) -> None:
     members = [Member(node_id, "h:1", replication_factor=2) for node_id in f"a{back}"]
     assert missing_peers("a", LastKnownPeers(dict.fromkeys(f"a{before}", 1)), members) == list(awaited)
 
