@@ -17,9 +17,9 @@ from typing import Final
 MAX_DICTIONARIES: Final = 64
 """Maximum number of dictionaries of a node, including earlier ones that entries still need."""
 DICTIONARY_BYTES: Final = 16 * 1024
-LEAST_PRESSED_BYTES: Final = 64
+MIN_COMPRESSIBLE_BYTES: Final = 64
 """Minimum size of a value that is compressed."""
-MAX_PRESSED_BYTES: Final = 16 * 1024
+MAX_COMPRESSIBLE_BYTES: Final = 16 * 1024
 """Maximum size of a value that is compressed. It takes 100 us; larger values need no dictionary, and their
 writers can compress them."""
 
@@ -47,14 +47,14 @@ def dictionary_number(data: bytes, start: int = 0) -> int:
     return data[start]
 
 
-def expanded_size(data: bytes, start: int = 0) -> int:
+def decompressed_size(data: bytes, start: int = 0) -> int:
     """Returns the size that the compressed value which begins at `start` had before."""
     size: int = _ABOUT.unpack_from(data, start)[1]
     return size
 
 
 def has_zstandard() -> bool:
-    """Whether zstandard is installed, in a build that has all that `Compressor` and `Expander` need."""
+    """Whether zstandard is installed, in a build that has all that `Compressor` and `Decompressor` need."""
     try:
         features = set(getattr(import_module("zstandard"), "backend_features", ()))
     except ImportError:
@@ -63,7 +63,8 @@ def has_zstandard() -> bool:
 
 
 class Compressor:
-    """Compresses values of 1 to MAX_PRESSED_BYTES with a dictionary. Not to be used by two threads at a time.
+    """Compresses values of 1 to MAX_COMPRESSIBLE_BYTES with a dictionary. Not to be used by two threads at a
+    time.
 
     Raises ZstdError if the dictionary is damaged.
     """
@@ -73,7 +74,7 @@ class Compressor:
 
         parameters = ZstdCompressionParameters.from_level(
             _LEVEL,
-            source_size=MAX_PRESSED_BYTES,
+            source_size=MAX_COMPRESSIBLE_BYTES,
             dict_size=len(dictionary),
             search_log=_SEARCH_LOG,
             min_match=_MATCH_BYTES,
@@ -97,10 +98,11 @@ class Compressor:
         return _ABOUT.pack(self._number, size) + frame[_BARE_HEADER_BYTES:]
 
 
-class Expander:
+class Decompressor:
     """Expands the values of one dictionary. Not to be used by two threads at a time.
 
-    For what is no such value, `expand_checked` raises ValueError; the others also struct.error or ZstdError.
+    For what is no such value, `decompress_checked` raises ValueError; the others also struct.error or
+    ZstdError.
     """
 
     def __init__(self, dictionary: bytes) -> None:
@@ -109,11 +111,11 @@ class Expander:
         self._decompressor = ZstdDecompressor(dict_data=ZstdCompressionDict(dictionary))
         self._errors: tuple[type[Exception], ...] = StructError, ZstdError
 
-    def expand(self, data: bytes, start: int = 0) -> bytes:
+    def decompress(self, data: bytes, start: int = 0) -> bytes:
         """Expands the value that begins at `start`."""
         return self._decompressor.decompress(_frame(data, start))
 
-    def expand_checked(self, data: bytes) -> bytes:
+    def decompress_checked(self, data: bytes) -> bytes:
         """Expands a value that others have compressed. If that succeeds, it does for every reader, and the
         value is larger than `data`."""
         try:
@@ -124,19 +126,19 @@ class Expander:
             raise ValueError(f"a value of {len(value)} bytes must not be compressed to {len(data)}")
         return value
 
-    def expand_all(self, values: Sequence[bytes]) -> list[bytes]:
-        """Same as `expand` for each of at least one value, but gives up Python's lock only once.
+    def decompress_all(self, values: Sequence[bytes]) -> list[bytes]:
+        """Same as `decompress` for each of at least one value, but gives up Python's lock only once.
 
         Beside a thread that computes, it takes 5 ms to get the lock back: half a second for 100 values.
         """
         if len(values) == 1:
-            return [self.expand(values[0])]
-        expanded = self._decompressor.multi_decompress_to_buffer([_frame(value, 0) for value in values])
-        return [expanded[place].tobytes() for place in range(len(values))]
+            return [self.decompress(values[0])]
+        decompressed = self._decompressor.multi_decompress_to_buffer([_frame(value, 0) for value in values])
+        return [decompressed[place].tobytes() for place in range(len(values))]
 
 
 def _frame(data: bytes, start: int) -> bytes:
-    size = expanded_size(data, start)
-    if not 0 < size <= MAX_PRESSED_BYTES:
-        raise ValueError(f"the size of a compressed value must be 1 to {MAX_PRESSED_BYTES}, not {size}")
+    size = decompressed_size(data, start)
+    if not 0 < size <= MAX_COMPRESSIBLE_BYTES:
+        raise ValueError(f"the size of a compressed value must be 1 to {MAX_COMPRESSIBLE_BYTES}, not {size}")
     return _HEADER.pack(_SINGLE_SEGMENT, size) + data[start + _ABOUT_BYTES :]

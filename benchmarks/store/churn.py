@@ -106,7 +106,7 @@ def measure(mix: str, max_memory: int, policy: str) -> None:
         resident = resident_bytes()
         largest = max(largest, resident)
         keeper.check(resident_bytes)
-        while store.upkeep(0) or keeper.compact():
+        while store.maintain(0) or keeper.compact():
             pass
         least = min(least, keeper.share)
     print(largest, least, keeper.share, store.bytes, len(store))

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness.records import LEAST_BYTES, MOST_BYTES, Record, cities, values
 from cacheservice import Client, JsonCodec
-from cacheservice.store import Dictionary, Entry, is_compressed, learned, pack
+from cacheservice.store import Dictionary, Entry, is_compressed, pack, train
 from cacheservice.testing import ProcessCluster
 
 SPEED_GOALS = {"get": 0.7, "get_many of 100": 0.7, "set": 0.6}
@@ -169,14 +169,17 @@ def copies() -> None:
 
 def steps() -> None:
     """What it takes to compress an entry and to expand it. A node expands what others send, to check it."""
-    print(f"{'records':18}{'value':>8}{'compress us':>13}{'expand us':>11}")
+    print(f"{'records':18}{'value':>8}{'compress us':>13}{'decompress us':>11}")
     for source in ("cities", "pages"):
         written = values(source, "JsonCodec")[:5_000]
-        dictionary = Dictionary(learned(written[:2_000], None) or b"")
+        dictionary = Dictionary(train(written[:2_000], None) or b"")
         entries = [pack(Entry(value, 1, 0)) for value in written[2_000:]]
-        held = list(filter(is_compressed, map(dictionary.press, entries)))
-        press, expand = _microseconds(dictionary.press, entries), _microseconds(dictionary.expand, held)
-        print(f"{source:18}{mean(map(len, written)):8.0f}{press:13.1f}{expand:11.1f}")
+        held = list(filter(is_compressed, map(dictionary.compress, entries)))
+        compress, decompress = (
+            _microseconds(dictionary.compress, entries),
+            _microseconds(dictionary.decompress, held),
+        )
+        print(f"{source:18}{mean(map(len, written)):8.0f}{compress:13.1f}{decompress:11.1f}")
 
 
 def _microseconds(step: Callable[[Any], object], items: Sequence[bytes]) -> float:

@@ -73,7 +73,7 @@ def serve(compressed: str, max_bytes: int) -> None:
     before = resident_bytes()
     for number, (key, value) in enumerate(streamed_entries()):
         if number % CALLS_PER_UPKEEP == 0:
-            shard.compression.upkeep()
+            shard.compression.maintain()
         answer = shard.get(Get(key))
         if answer.outcome == GetOutcome.HIT:
             assert answer.value == value

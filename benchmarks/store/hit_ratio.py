@@ -122,7 +122,7 @@ def misses_in_bytes(workload: Workload, policy: str, max_bytes: int) -> float:
     for number, (key, size, ttl, write) in enumerate(workload.rows()):
         now += workload.ms_per_request
         if number % UPKEEP_REQUESTS == 0 or store.bytes > max_bytes:
-            while store.upkeep(now):
+            while store.maintain(now):
                 pass
         if not write and store.get(key, now) is not None:
             continue

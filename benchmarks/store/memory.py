@@ -147,7 +147,7 @@ def measure_shard(compressed: str) -> None:
     for number, (key, value) in enumerate(streamed_entries()):
         shard.set_many([(key, value, 0, 0)], with_changes=False)
         if number % CALLS_PER_UPKEEP == 0:
-            shard.compression.upkeep()
+            shard.compression.maintain()
     gc.collect()
     print((resident_bytes() - before) / len(shard.store))
 

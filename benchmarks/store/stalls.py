@@ -76,9 +76,9 @@ def run(name: str, steps: Iterable[Callable[[], object]]) -> None:
     longest.report()
 
 
-def upkeep(name: str, store: Store, now: int) -> None:
+def maintain(name: str, store: Store, now: int) -> None:
     longest = Longest(name, SLICE_BOUND_MS)
-    while longest.timed(lambda: store.upkeep(now)):
+    while longest.timed(lambda: store.maintain(now)):
         pass
     longest.report()
 
@@ -118,7 +118,7 @@ def measure(policy: str, entries: int) -> None:
 
     run("set of 8 MiB among small entries", (put_large(number) for number in range(8)))
     print(f"    {refused[0]} of these 8 were refused until there is room")
-    upkeep("upkeep after that", store, due - 100_000)
+    maintain("upkeep after that", store, due - 100_000)
     longest = Longest("invalidate a tag of 10,000 entries")
     longest.steps_of(store.invalidate_tag("t3", ANY_VERSION))
     longest.report()
@@ -129,7 +129,7 @@ def measure(policy: str, entries: int) -> None:
     longest.steps_of(store.usage())
     longest.report()
     now = due + MS_OF_EXPIRY + 5_000
-    upkeep(f"all {len(store):,} entries expire in 10 seconds", store, now)
+    maintain(f"all {len(store):,} entries expire in 10 seconds", store, now)
     assert len(store) == 0
 
 

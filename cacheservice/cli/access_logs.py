@@ -185,7 +185,7 @@ def run_trace(store: Store, requests: Iterable[Request], value_size: int = 0) ->
         version += 1
         if now >= maintenance_at:
             maintenance_at = now + MAINTENANCE_MS
-            while store.upkeep(now):
+            while store.maintain(now):
                 pass
         if op == "delete":
             store.delete(key)
@@ -208,7 +208,7 @@ def _store_entry(store: Store, key: str, packed: bytes, now: int) -> None:
     except EntryTooLarge:
         store.delete(key)
     except Overloaded:
-        while store.upkeep(now):
+        while store.maintain(now):
             pass
         store.set(key, packed)
 

@@ -118,22 +118,24 @@ class Coordinator:
         nearest: bool = False,
         lease: bool = False,
         wait_ms: int = 0,
-        as_held: bool = False,
+        keep_compressed: bool = False,
     ) -> MaybeDeferred[Reads]:
         """Reads the keys like `Get` operations, but returns columns instead of an object per key.
 
         `values_only` omits versions and times to live. `nearest` lets a replica respond. With `lease`, a miss
-        asks for the lease, and waits up to `wait_ms` while another caller holds it. With `as_held`,
+        asks for the lease, and waits up to `wait_ms` while another caller holds it. With `keep_compressed`,
         values that are read on this node are not decompressed.
         """
         if not (lease and (wait_ms or self._ownership.refusal())):
-            reads = self._primary.get_many(keys, values_only=values_only, lease=lease, as_held=as_held)
+            reads = self._primary.get_many(
+                keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
+            )
             if reads is not None:
                 return reads
         if not (nearest or lease):
             return self._spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
         if not lease and self._router.can_read_locally(keys):
-            reads = self._shard.get_many(keys, values_only=values_only, as_held=as_held)
+            reads = self._shard.get_many(keys, values_only=values_only, keep_compressed=keep_compressed)
             if not values_only:
                 reads.from_replica = [not self._router.is_primary(key) for key in keys]
             return reads

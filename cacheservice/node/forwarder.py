@@ -24,12 +24,12 @@ from cacheservice.node.routing import MAX_HOPS, Router, result_after_failure, re
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
-    answer_bytes,
     end_of_part,
+    fit_results,
     is_pop,
     response_limit,
+    result_bytes,
     too_large,
-    within,
 )
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -77,7 +77,7 @@ class Forwarder:
         # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
         # parts, each with as many pops as would fit into the response if they emptied the largest lists.
         results: list[Result] = []
-        room = response_limit(operations, self._shard.max_answer_bytes) - ROW_BYTES * len(operations)
+        room = response_limit(operations, self._shard.max_response_bytes) - ROW_BYTES * len(operations)
         while (start := len(results)) < len(operations):
             max_pops = max(0 if start else 1, room // self._shard.max_collection_bytes)
             part = operations[start : end_of_part(operations, start, max_pops)]
@@ -85,9 +85,9 @@ class Forwarder:
                 results += [too_large() for _ in operations[start:]]
                 break
             done = await self._execute_with_retries(budget, part, unreachable)
-            room -= sum(answer_bytes(*each) for each in zip(part, done, strict=True) if is_pop(each[0]))
+            room -= sum(result_bytes(*each) for each in zip(part, done, strict=True) if is_pop(each[0]))
             results += done
-        return within(operations, results, self._shard.max_answer_bytes)
+        return fit_results(operations, results, self._shard.max_response_bytes)
 
     async def _execute_with_retries(
         self, budget: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
@@ -232,7 +232,7 @@ class Forwarder:
             left_ms = max(1, deadline - self._clock.now_ms())
             operations = [Get(keys[row]) for row in remaining]
             reads.put(remaining, await self.get_each(operations, left_ms, values_only=values_only))
-        return reads.within(self._shard.max_answer_bytes)
+        return reads.fit(self._shard.max_response_bytes)
 
     async def set_many(self, rows: Sequence[Row], timeout_ms: int) -> Writes:
         """Writes the rows as columns, with one request per primary."""

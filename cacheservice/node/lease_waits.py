@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from cacheservice.clock import Clock
 from cacheservice.latency import LOAD, WaitingFor
 from cacheservice.node.operations import Get, GetResult, Result
-from cacheservice.node.shard.response_size import within
+from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
 
 WAITER_BYTES = 8 * 1024
@@ -69,7 +69,9 @@ class LeaseWaits:
 
         if not wait_ms:
             return list(results)
-        return within(reads, await asyncio.gather(*map(final, reads, results)), self._shard.max_answer_bytes)
+        return fit_results(
+            reads, await asyncio.gather(*map(final, reads, results)), self._shard.max_response_bytes
+        )
 
     async def wait(self, read: Get, wait_ms: int, timeout_ms: int) -> Result | None:
         """Repeats a read that wants the lease, until the value, the lease or a failure is returned.

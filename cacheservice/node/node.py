@@ -21,8 +21,8 @@ from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.rebalancing.ownership import Ownership, Warmup
-from cacheservice.node.rebalancing.spare_replicas import SpareCopies
-from cacheservice.node.rebalancing.transfer import HotCopies, Transfer
+from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
+from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
 from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.replication.repair import Repair
 from cacheservice.node.replication.replica import Replica
@@ -107,7 +107,7 @@ class Node:
         """Called with each new view."""
         self._restored_until = 0
         """Version up to which the restored snapshot has the writes; 0 unless the node has restored one."""
-        self.hot_copies = HotCopies(shard, self.peers, transfer)
+        self.hot_replicas = HotReplicas(shard, self.peers, transfer)
         self.replicator = Replicator(transport, self.peers)
         self.invalidations = Invalidations(
             config.node_id,
@@ -146,14 +146,14 @@ class Node:
         self.coordinator = Coordinator(
             shard, self.ownership, self.router, transport, self.primary, self.forwarder
         )
-        self._spare_copies = SpareCopies(shard, self.handoff.is_spare)
+        self._spare_replicas = SpareReplicas(shard, self.handoff.is_spare)
         self.replica = Replica(
             config.node_id,
             shard,
             self.peers,
             self.replicator.hints,
-            self.handoff.stray_came,
-            self._spare_copies,
+            self.handoff.unowned_entry_stored,
+            self._spare_replicas,
             self._warmup,
         )
         shard.leases.is_primary = self.router.is_primary
@@ -205,11 +205,13 @@ class Node:
     def set_view(self, view: ClusterView) -> None:
         """Routes by `view` from now on. Requests in progress use it for their next attempts."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
-        self._spare_copies.view_changed(is_moving=view.before is not None)
-        self.settled_rings.note(view, self.handoff.let_go)
+        self._spare_replicas.view_changed(is_moving=view.before is not None)
+        self.settled_rings.note(view, self.handoff.dropped_unowned)
         self.peers.set_view(view)
         # A node that returns gets what it missed from the handoff.
-        self.replicator.hints.retain({*view.stays, *(member.node_id for member in view.ring.members)})
+        self.replicator.hints.retain(
+            {*view.membership_generations, *(member.node_id for member in view.ring.members)}
+        )
         self.router.ring_changed(view.ring)
         self._warmup.view_changed(view)
         self.handoff.view_changed(view)
@@ -223,11 +225,11 @@ class Node:
         For as long as removals are remembered, others may return with later snapshots.
         """
         self._warmup.needs_read_repair = True
-        self.handoff.is_held = True
+        self.handoff.is_paused = True
         self.shard.fences.keeps_all = True
         self._restored_until = 0
         self._see_what_to_keep()
-        asyncio.get_running_loop().call_later(TOMBSTONE_MS / 1_000, self._warmup.trust)
+        asyncio.get_running_loop().call_later(TOMBSTONE_MS / 1_000, self._warmup.end_read_repair)
 
     def serve_restored(self, until: int, *, has_rest: bool) -> None:
         """Must be called after `begin_restoring`, and before the node enters the ring.
@@ -241,7 +243,7 @@ class Node:
 
     def end_restoring(self) -> None:
         """Must be called after `serve_restored`, once nothing more comes from the snapshot."""
-        self.handoff.is_held = False
+        self.handoff.is_paused = False
         # It is not known which other nodes have the same entries.
         self.handoff.start_over()
 
@@ -251,8 +253,8 @@ class Node:
         self._see_whether_settled()
 
     def _has_handed_over(self) -> None:
-        if self._warmup.is_restoring and self.handoff.is_level and not self.handoff.is_held:
-            self._warmup.has_compared()
+        if self._warmup.is_restoring and self.handoff.is_in_sync and not self.handoff.is_paused:
+            self._warmup.finish_restore()
             self._see_whether_settled()
 
     def _see_what_to_keep(self) -> None:
@@ -261,7 +263,7 @@ class Node:
         if self._restored_until and (
             warmup.is_restoring or (warmup.needs_read_repair and not warmup.is_complete)
         ):
-            self.shard.tombstones.keep(self._restored_until)
+            self.shard.tombstones.retain(self._restored_until)
         else:
             self.shard.tombstones.release()
 

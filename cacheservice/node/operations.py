@@ -11,8 +11,8 @@ from mypy_extensions import mypyc_attr
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, Patch
-from cacheservice.node.collections.stored import Held
-from cacheservice.store import Entry, HeldEntry, Packed, pack, unpack
+from cacheservice.node.collections.stored import StoredCollection
+from cacheservice.store import CompressedEntry, Entry, Packed, pack, unpack
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class LoadFailure:
     """The value must not be loaded yet, because the last load failed."""
 
     error: str
@@ -159,7 +159,7 @@ class ReadCollection:
     """A read of one collection, or of several with the same hash tag."""
 
     key: str
-    read: Callable[[Sequence[Held]], Any]
+    read: Callable[[Sequence[StoredCollection]], Any]
     """Returns the response; its argument has the collections of `key` and `others`."""
     request: Any
     """The request, to be forwarded."""
@@ -172,7 +172,7 @@ class ReadCollection:
     def __init__(
         self,
         key: str,
-        read: Callable[[Sequence[Held]], Any],
+        read: Callable[[Sequence[StoredCollection]], Any],
         request: Any,
         others: tuple[str, ...] = (),
         join: ValueJoin | None = None,
@@ -189,9 +189,9 @@ class ReadCollection:
 @dataclass(slots=True, init=False)
 class WriteCollection:
     key: str
-    write: Callable[[Held], tuple[Edit | None, Any]]
+    write: Callable[[StoredCollection], tuple[Edit | None, Any]]
     """Returns the edit, None if nothing changes, and the response."""
-    show: Callable[[Held], Any]
+    show: Callable[[StoredCollection], Any]
     """Returns the response if the write does not take place."""
     request: Any
     """See ReadCollection."""
@@ -213,8 +213,8 @@ class WriteCollection:
     def __init__(
         self,
         key: str,
-        write: Callable[[Held], tuple[Edit | None, Any]],
-        show: Callable[[Held], Any],
+        write: Callable[[StoredCollection], tuple[Edit | None, Any]],
+        show: Callable[[StoredCollection], Any],
         request: Any,
         idempotent: bool,
         ttl_ms: int = 0,
@@ -259,7 +259,7 @@ class GetResult:
     from_replica: bool = False
     """Whether the node that answered is not the primary of the key."""
     lease: Lease | None = None
-    load_failure: Failure | None = None
+    load_failure: LoadFailure | None = None
     hot_ms: int = 0
     """Time for which the caller should spread its reads over all owners; 0 if the key is not hot."""
     held_bytes: int = 0
@@ -276,7 +276,7 @@ class GetResult:
         hops: int = 0,
         from_replica: bool = False,
         lease: Lease | None = None,
-        load_failure: Failure | None = None,
+        load_failure: LoadFailure | None = None,
         hot_ms: int = 0,
         held_bytes: int = 0,
     ) -> None:
@@ -419,42 +419,42 @@ class Change:
 
     key: str
     version: int
-    _packed: Packed | HeldEntry | None
+    _packed: Packed | CompressedEntry | None
     patch: Patch | None
     """If there is one, `packed` lacks its value, which the patch makes of the one before."""
-    brief: Change | None
+    delta: Change | None
     """The same change with a patch. To be tried first, because it is shorter."""
 
     def __init__(
         self,
         key: str,
         version: int,
-        packed: Packed | HeldEntry | None,
+        packed: Packed | CompressedEntry | None,
         patch: Patch | None = None,
-        brief: Change | None = None,
+        delta: Change | None = None,
     ) -> None:
         self.key = key
         self.version = version
         self._packed = packed
         self.patch = patch
-        self.brief = brief
+        self.delta = delta
 
     @property
     def packed(self) -> Packed | None:
         packed = self._packed
         # Not kept: there may be thousands of changes, of which few are read at a time.
-        return packed.expanded() if isinstance(packed, HeldEntry) else packed
+        return packed.decompressed() if isinstance(packed, CompressedEntry) else packed
 
     @property
-    def held(self) -> HeldEntry | None:
+    def compressed(self) -> CompressedEntry | None:
         """The entry in its compressed form, if it has one."""
-        return self._packed if isinstance(self._packed, HeldEntry) else None
+        return self._packed if isinstance(self._packed, CompressedEntry) else None
 
     @property
     def size(self) -> int:
         """Size of the packed entry in bytes; 0 if the key was deleted."""
         packed = self._packed
-        return 0 if packed is None else packed.size if isinstance(packed, HeldEntry) else len(packed)
+        return 0 if packed is None else packed.size if isinstance(packed, CompressedEntry) else len(packed)
 
     @staticmethod
     def sizes(changes: Sequence[Change]) -> list[int]:

@@ -41,10 +41,10 @@ from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
-    answer_bytes,
-    beyond,
     is_pop,
+    overflowing_positions,
     response_limit,
+    result_bytes,
     too_large,
 )
 from cacheservice.node.shard.shard import Shard
@@ -83,8 +83,8 @@ class Primary:
             sizes = self._shard.sizes(operations)
             # A pop usually returns a small part of its list, so it counts only once its turn has come.
             reads = [0 if is_pop(each) else size for each, size in zip(operations, sizes, strict=True)]
-            omitted = frozenset(beyond(reads, self._shard.max_answer_bytes))
-        room = response_limit(operations, self._shard.max_answer_bytes) - ROW_BYTES * len(operations)
+            omitted = frozenset(overflowing_positions(reads, self._shard.max_response_bytes))
+        room = response_limit(operations, self._shard.max_response_bytes) - ROW_BYTES * len(operations)
         used = 0
         is_full = False
         for position, operation in enumerate(operations):
@@ -108,7 +108,7 @@ class Primary:
                         raise too_large()
                     if result.copy_ttl_ms is not None and self._ownership.owns([operation.key]):
                         result.owner_epoch = self._ownership.ring_epoch()
-                used += answer_bytes(operation, result)
+                used += result_bytes(operation, result)
             except CacheServiceError as error:
                 result = error.without_traceback()
             if change is not None:
@@ -152,7 +152,12 @@ class Primary:
         return journal.wait_durable(acks, timeout_ms, partial(_with_disk_errors, journal, keys))
 
     def get_many(
-        self, keys: list[str], *, values_only: bool = False, lease: bool = False, as_held: bool = False
+        self,
+        keys: list[str],
+        *,
+        values_only: bool = False,
+        lease: bool = False,
+        keep_compressed: bool = False,
     ) -> Reads | None:
         """Reads the keys as columns; returns None unless this node is their primary and up to date.
 
@@ -160,7 +165,9 @@ class Primary:
         """
         if not self._ownership.owns(keys):
             return None
-        return self._shard.get_many(keys, values_only=values_only, lease=lease, as_held=as_held)
+        return self._shard.get_many(
+            keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
+        )
 
     def set_many(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes] | None:
         """Applies and commits unconditional writes, as columns.
@@ -187,7 +194,7 @@ class Primary:
         if shard.journal is not None and not isinstance(operation, NO_WRITES):
             shard.journal.check(key)
         result, change = shard.apply(operation)
-        if change is None and shard.tombstones.keeps:
+        if change is None and shard.tombstones.is_retaining:
             self._block_restore(operation)
         return result, change
 
@@ -199,7 +206,7 @@ class Primary:
         """
         shard, key = self._shard, operation.key
         if not (isinstance(operation, NO_WRITES) or shard.holds(key) or shard.namespaces.of(key).journal):
-            shard.tombstones.outdate(key, shard.reading())
+            shard.tombstones.mark_outdated(key, shard.next_version())
 
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.

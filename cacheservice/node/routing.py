@@ -62,7 +62,7 @@ class Router:
             owners = ring.owners(key, ring.replication_factor)
             if self.node_id not in owners or not (owners[0] == self.node_id or self._shard.holds(key)):
                 return False
-        return self._ownership.is_sure_of(keys)
+        return self._ownership.is_up_to_date_for(keys)
 
     def next_node(
         self, budget: RequestBudget, operation: Operation, unreachable: frozenset[str]
@@ -95,7 +95,7 @@ class Router:
         """
         if self.node_id in owners:
             has_entry = self._shard.holds(read.key, read.known_version)
-            return self.node_id if has_entry and self._ownership.is_sure_of((read.key,)) else None
+            return self.node_id if has_entry and self._ownership.is_up_to_date_for((read.key,)) else None
         if budget.hops_left < MAX_HOPS:
             return None
         near = (owner for owner in owners if owner in self._same_zone and owner not in unreachable)
@@ -111,7 +111,7 @@ class Router:
         """Updates the statistics and the circuit breaker after forwarding `count` operations to a node."""
         self.stats.forwarded += count
         if failure is None:
-            self._peers.answered(node_id)
+            self._peers.succeeded(node_id)
         else:
             self._peers.failed(failure, timeout_ms)
             self.stats.failovers += count

@@ -24,8 +24,8 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import (
     HASH_BITS,
+    CompressedEntry,
     Dictionary,
-    HeldEntry,
     Packed,
     Store,
     dead_before,
@@ -76,7 +76,7 @@ STORE_BYTES_PER_GROUP: Final = 64 * GROUP_BYTES
 _VERSION: Final = Struct(">Q")
 _FENCE: Final = Struct(">BQ")
 
-HeldRow: TypeAlias = "tuple[str, Packed | HeldEntry]"
+HeldRow: TypeAlias = "tuple[str, Packed | CompressedEntry]"
 """A key and its entry, which can be decompressed even after the store has dropped its dictionary."""
 
 ROUNDING_MS: Final = 2
@@ -116,7 +116,7 @@ class BlockBuilder:
     def add(self, found: list[HeldRow]) -> Iterator[SnapshotBlock]:
         """Decompresses and buffers entries, and yields each block that becomes full."""
         for key, held in found:
-            packed = held.expanded() if isinstance(held, HeldEntry) else held
+            packed = held.decompressed() if isinstance(held, CompressedEntry) else held
             self._entries[key] = packed
             self._size += len(packed)
             if self._size >= BLOCK_BYTES or len(self._entries) >= BLOCK_ROWS:
@@ -178,12 +178,12 @@ class Regrouping:
 def held_rows(store: Store, compression: Compression, keys: list[str], now: int) -> list[HeldRow]:
     """Looks up keys in the store, and returns a (key, entry) row for each that exists and has not expired."""
     found = [store.peek(key, now) for key in keys]
-    return [(keys[index], compression.expand_later(held)) for index, held in enumerate(found) if held]
+    return [(keys[index], compression.attach_dictionary(held)) for index, held in enumerate(found) if held]
 
 
 def collect_dictionaries(rows: list[HeldRow], by_namespace: dict[str, Dictionary]) -> None:
     """Updates `by_namespace` with the highest-ranked compression dictionary that the rows use."""
-    for dictionary in {held.dictionary for _, held in rows if isinstance(held, HeldEntry)}:
+    for dictionary in {held.dictionary for _, held in rows if isinstance(held, CompressedEntry)}:
         if by_namespace.get(dictionary.namespace, dictionary).rank <= dictionary.rank:
             by_namespace[dictionary.namespace] = dictionary
 
@@ -194,7 +194,7 @@ def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[H
     older: list[HeldRow] = []
     for row in rows:
         held = row[1]
-        version = held.version if isinstance(held, HeldEntry) else version_of(held)
+        version = held.version if isinstance(held, CompressedEntry) else version_of(held)
         (recent if version >= since else older).append(row)
     return recent, older
 

@@ -345,7 +345,7 @@ async def _store(
                     node.invalidations.note(fence_from(row))
             else:
                 changes = without_expired(changes_from(block.kind, rows, shift), clock.now_ms())
-                left_out.add_refused(node.shard, changes, node.replica.put_back(changes))
+                left_out.add_refused(node.shard, changes, node.replica.restore(changes))
                 left_out.read += len(rows) if block.kind == ENTRIES else 0
     return None
 
@@ -427,7 +427,7 @@ class BackgroundRestore:
         self._superseder = superseder
         self._left_out = left_out
         self._ends_at = clock.now_ms() + MAX_BACKGROUND_MS
-        self._start_version = node.shard.reading()
+        self._start_version = node.shard.next_version()
         """Every write that this node applies from now on has a higher version."""
         self._rings: list[Ring] = []
         """Rings since the restore started. The node has seen all writes to keys that it owns in all of them.
@@ -436,7 +436,7 @@ class BackgroundRestore:
         self._may_begin = asyncio.Event()
         tombstones = node.shard.tombstones
         for key in tombstones.keys():  # noqa: SIM118
-            tombstones.outdate(key, tombstones.version(key))
+            tombstones.mark_outdated(key, tombstones.version(key))
         node.on_view = self._view_changed
 
     @property
@@ -483,7 +483,7 @@ class BackgroundRestore:
 
     def _abort_reason(self) -> str:
         """Returns why continuing could restore stale entries, or "" if it is safe to continue."""
-        if not self._node.shard.tombstones.has_kept_all:
+        if not self._node.shard.tombstones.has_retained_all:
             return "too many keys were written meanwhile"
         if self._clock.now_ms() >= self._ends_at:
             return f"the time limit of {MAX_BACKGROUND_MS // 1_000} s was reached"
@@ -491,7 +491,7 @@ class BackgroundRestore:
         return member_id and f"{member_id} has newer data"
 
     def _view_changed(self, view: ClusterView) -> None:
-        generation = view.stays.get(self._node.node_id)
+        generation = view.membership_generations.get(self._node.node_id)
         self._generation = self._generation or generation
         if not self.has_begun:
             return
@@ -562,6 +562,6 @@ async def slices(rows: Collection[SnapshotRow], size: int, shard: Shard) -> Asyn
         # Also before the first list, so that reading the next block overlaps with storing this one.
         await asyncio.sleep(0)
         yield list(islice(left, size))
-        if shard.compression.is_learning_first:
+        if shard.compression.is_training_first:
             # Without the dictionary, entries that used to fit compressed may not fit into memory.
             await asyncio.sleep(TRAINING_SECONDS)

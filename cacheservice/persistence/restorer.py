@@ -287,7 +287,7 @@ class Restorer:
             # Statistics of the most read keys are useful even if the entries are stale.
             hours = await in_thread(found.snapshot.hours)
             shift = found.snapshot.footer.taken.shift_to(self._clock)
-            node.shard.hourly_reads().put_back(hours, shift)
+            node.shard.hourly_reads().restore(hours, shift)
         latest = found.latest_time
         if latest is None:
             return False

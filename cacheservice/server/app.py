@@ -54,7 +54,7 @@ from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
-from cacheservice.server.peers.other_pods import OtherReplicas
+from cacheservice.server.peers.other_pods import OtherPods
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.process.background import (
     TrainingThread,
@@ -115,7 +115,7 @@ class NodeServer:
         self.health_port = 0
         self.http_port = 0
         self._snapshots = Snapshots(persistence_config(settings), self._clock, len(siblings))
-        self._learning = TrainingThread()
+        self._training = TrainingThread()
         self.name_taken: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Address of a running process that holds this node's id. This node must then stop."""
 
@@ -181,7 +181,7 @@ class NodeServer:
                 random.Random(),
                 int(settings.max_message_bytes),
                 min(settings.max_collection_bytes, settings.max_value_bytes),
-                Compression(store, namespaces, self._learning.learn),
+                Compression(store, namespaces, self._training.run_training),
                 self._access.budgets,
             ),
             clock,
@@ -208,7 +208,7 @@ class NodeServer:
             "store": partial(maintain_store, self._node.shard, clock),
             "catching up": self._node.run_hinted_handoff,
             "handoff": self._node.handoff.run,
-            "hot copies": self._node.hot_copies.run,
+            "hot copies": self._node.hot_replicas.run,
             "topics": self._topics.topics.run,
             "snapshots": partial(self._snapshots.run, self._node),
             "companions": self._snapshots.save_peers,
@@ -232,7 +232,7 @@ class NodeServer:
         seconds, others = settings.join_timeout_seconds, any(seed != own for seed in settings.seeds)
         has_seeds = others or bool(self._siblings)
         has_joined = not has_seeds or await self._gossip.joined(seconds, others=others)
-        replicas = OtherReplicas(settings, {own, *self._siblings}, self._clock)
+        replicas = OtherPods(settings, {own, *self._siblings}, self._clock)
         while await self._is_held_back(replicas):
             has_joined = await self._gossip.joined(seconds, others=others)
         if not has_joined:
@@ -253,7 +253,7 @@ class NodeServer:
         """
         await self._readiness.until_ready(self._settings.warmup_timeout_seconds)
 
-    async def _is_held_back(self, replicas: OtherReplicas) -> bool:
+    async def _is_held_back(self, replicas: OtherPods) -> bool:
         """Whether other nodes refuse this one, or are missing. If so, reports the reason and pauses."""
         refusal = await self._gossip.refusal()
         # Waiting for other pods is part of a normal start, and logged errors raise an alert.
@@ -310,7 +310,7 @@ class NodeServer:
             for task in self._loops:
                 task.cancel()
             await self._snapshots.close()
-            self._learning.close()
+            self._training.close()
             await self._telemetry.close()
             await self._gossip.stop()
             await self._channels.close()
@@ -416,7 +416,7 @@ class NodeServer:
         handoff = self._node.handoff
         try:
             async with asyncio.timeout_at(self._drains_until) as self._drain_limit:
-                await (handoff.give_way() if self.name_taken.done() else handoff.completed())
+                await (handoff.send_to_successor() if self.name_taken.done() else handoff.completed())
                 await self._node.repair.replay_hints()
         except TimeoutError:
             _log.warning("drain timed out")

@@ -16,7 +16,7 @@ SPARE_SHIFT = 9
 FROM_ONE_SEGMENT = 32
 """Maximum number of entries evicted from a segment before another one is considered."""
 MAX_OVERDRAFT = 32 << 20
-"""Maximum number of bytes by which large entries may exceed the limit until `upkeep` has made room.
+"""Maximum number of bytes by which large entries may exceed the limit until `maintain` has made room.
 
 An eighth of the store's size if that is less. Beyond it, further large entries are refused.
 """
@@ -35,4 +35,4 @@ MOVED_PER_WRITE = 4
 RETRY_MS = 100
 EXPIRED_AT_A_TIME = 40
 LOOKED_AT_AT_A_TIME = 512
-"""Maximum number of segments without any work due that one step of `upkeep` checks."""
+"""Maximum number of segments without any work due that one step of `maintain` checks."""

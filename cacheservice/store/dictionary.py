@@ -14,10 +14,16 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 from zstandard import ZstdError, train_dictionary
 
-from cacheservice.compressed import DICTIONARY_BYTES, Compressor, Expander, dictionary_number, expanded_size
+from cacheservice.compressed import (
+    DICTIONARY_BYTES,
+    Compressor,
+    Decompressor,
+    decompressed_size,
+    dictionary_number,
+)
 from cacheservice.store.entry import Packed, exchanged, value_start, version_of
 
-LEAST_SAVING: Final = 1 / 4
+MIN_SAVING: Final = 1 / 4
 """Minimum fraction of the values' size that a dictionary must save."""
 LEAST_GAIN: Final = 1 / 20
 """Minimum fraction by which values must become smaller with a new dictionary than with the present one."""
@@ -45,7 +51,7 @@ class Dictionary:
         """That of the values that it has excerpts of."""
         self.generation = generation
         """One more than that of the namespace's dictionary before it."""
-        self.expander = Expander(data)
+        self.decompressor = Decompressor(data)
         self._compressor: Compressor | None = None
         """Made when it is needed: it takes four times as much memory as the rest."""
 
@@ -54,19 +60,19 @@ class Dictionary:
         """Of the dictionaries for a namespace, nodes prefer that with the highest rank."""
         return self.generation, self.id
 
-    def press(self, packed: Packed) -> bytes:
+    def compress(self, packed: Packed) -> bytes:
         """Returns the entry with its value compressed, or as it is if that is hardly smaller.
 
-        The value must have 1 to MAX_PRESSED_BYTES.
+        The value must have 1 to MAX_COMPRESSIBLE_BYTES.
         """
         start = value_start(packed)
         value = self._compress(packed[start:])
         return packed if value is None else exchanged(packed, start, value)
 
-    def expand(self, held: bytes) -> Packed:
-        """Returns the entry that `press` was given."""
+    def decompress(self, held: bytes) -> Packed:
+        """Returns the entry that `compress` was given."""
         start = value_start(held)
-        return Packed(exchanged(held, start, self.expander.expand(held, start)))
+        return Packed(exchanged(held, start, self.decompressor.decompress(held, start)))
 
     def share(self, values: Sequence[bytes]) -> float:
         """Returns the size of the values as they would be held, relative to their size."""
@@ -78,7 +84,7 @@ class Dictionary:
         return self._compressor.compress(value)
 
 
-class HeldEntry:
+class CompressedEntry:
     """A compressed entry with its dictionary, so that it can be read however long after it left the store,
     and on any node."""
 
@@ -91,9 +97,9 @@ class HeldEntry:
         self.dictionary = dictionary
 
     @staticmethod
-    def of(whole: Packed, compressed: bytes, dictionary: Dictionary) -> HeldEntry:
+    def of(whole: Packed, compressed: bytes, dictionary: Dictionary) -> CompressedEntry:
         """Returns the entry with that compressed form of its value."""
-        return HeldEntry(exchanged(whole, value_start(whole), compressed), dictionary, whole)
+        return CompressedEntry(exchanged(whole, value_start(whole), compressed), dictionary, whole)
 
     @property
     def size(self) -> int:
@@ -109,8 +115,8 @@ class HeldEntry:
         """What the value refers to its dictionary by."""
         return number_in(self._held)
 
-    def expanded(self) -> Packed:
-        return self._whole or self.dictionary.expand(self._held)
+    def decompressed(self) -> Packed:
+        return self._whole or self.dictionary.decompress(self._held)
 
     def numbered(self, number: int) -> bytes:
         """Returns the entry for a store in which its dictionary has that number."""
@@ -132,7 +138,7 @@ def number_in(held: bytes) -> int:
 def growth(held: bytes) -> int:
     """Returns by how many bytes an entry with a compressed value grows when it is expanded."""
     start = value_start(held)
-    return expanded_size(held, start) - (len(held) - start)
+    return decompressed_size(held, start) - (len(held) - start)
 
 
 class Samples:
@@ -155,10 +161,10 @@ class Samples:
         return [bytes(self._data[start:end]) for start, end in pairwise(self._ends)]
 
 
-def learned(samples: Sequence[bytes], present: bytes | None) -> bytes | None:
+def train(samples: Sequence[bytes], present: bytes | None) -> bytes | None:
     """Returns the data of a dictionary for values like the samples.
 
-    Returns None if it would save less than LEAST_SAVING, or hardly more than the one with the `present` data.
+    Returns None if it would save less than MIN_SAVING, or hardly more than the one with the `present` data.
     Takes 50 ms for a MiB, in which other threads can run.
     """
     taught = [sample for place, sample in enumerate(samples) if place % _HELD_OUT]
@@ -168,7 +174,7 @@ def learned(samples: Sequence[bytes], present: bytes | None) -> bytes | None:
         # The samples are too few, or have nothing in common.
         return None
     tests = samples[::_HELD_OUT]
-    limit = 1 - LEAST_SAVING
+    limit = 1 - MIN_SAVING
     if present is not None:
         limit = min(limit, Dictionary(present).share(tests) * (1 - LEAST_GAIN))
     return data if Dictionary(data).share(tests) <= limit else None

@@ -215,7 +215,7 @@ def plain_values(found: list[Packed | None]) -> list[bytes | None]:
     return [packed[_HEADER_SIZE:] if packed and not packed[FLAGS] else None for packed in found]
 
 
-def held_values(found: list[bytes | None]) -> list[bytes | None]:
+def stored_values(found: list[bytes | None]) -> list[bytes | None]:
     """Same as `plain_values`, but also those of entries that would be plain if they were expanded."""
     return [held[_HEADER_SIZE:] if held and not held[FLAGS] & _HAS_OPTIONS else None for held in found]
 

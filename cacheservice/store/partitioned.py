@@ -32,8 +32,8 @@ class PartitionedStore:
     def get_many(self, keys: list[str], now: int) -> list[bytes | None]:
         return [self._part(key).get(key, now) for key in keys]
 
-    def was_missed(self, key: str) -> None:
-        self._part(key).was_missed(key)
+    def recount_as_miss(self, key: str) -> None:
+        self._part(key).recount_as_miss(key)
 
     def peek(self, key: str, now: int) -> bytes | None:
         return self._part(key).peek(key, now)
@@ -70,8 +70,8 @@ class PartitionedStore:
     def delete_many(self, keys: Sequence[str]) -> list[bool]:
         return [self._part(key).delete(key) for key in keys]
 
-    def upkeep(self, now: int) -> bool:
-        return any(store.upkeep(now) for store in self._stores)
+    def maintain(self, now: int) -> bool:
+        return any(store.maintain(now) for store in self._stores)
 
     def invalidate_tag(self, tag: str, version: int) -> Iterator[list[RemovedEntry]]:
         return chain.from_iterable(store.invalidate_tag(tag, version) for store in self._stores)

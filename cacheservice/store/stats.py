@@ -34,7 +34,7 @@ class StoreStats:
     """Entries removed to make room."""
     expired_on_access: int = 0
     expired_unseen: int = 0
-    """Expired entries removed by `upkeep`."""
+    """Expired entries removed by `maintain`."""
     invalidated: int = 0
     """Entries removed by tag or by prefix."""
 

@@ -55,7 +55,7 @@ class Store:
 
     `now` is always a reading of the clock's now_ms, and `packed` an entry made by `pack`. No operation blocks
     or does I/O. Each is O(1) plus the evictions that it causes; iterators have bounded steps instead. The
-    owner has to call `upkeep` at least every second.
+    owner has to call `maintain` at least every second.
 
     The table is split into segments by the first bits of a key's hash, as in extendible hashing (Fagin,
     Nievergelt, Pippenger and Strong, ACM TODS 1979), so that no step has to process the whole table.
@@ -89,7 +89,7 @@ class Store:
         """The depth that `reserve` asks for, and `stats.sets` from which the next split for it is due."""
         self._rotor = 0
         self._looked_at = 0
-        """Number of segments that `upkeep` has found nothing to do for in its current round."""
+        """Number of segments that `maintain` has found nothing to do for in its current round."""
         self._now = -1
         self._dead = b""
 
@@ -160,7 +160,7 @@ class Store:
                     self.stats.expired_on_access += 1
         return len(unfound)
 
-    def was_missed(self, key: str) -> None:  # noqa: ARG002
+    def recount_as_miss(self, key: str) -> None:  # noqa: ARG002
         """Turns the last `get` of the key from a hit into a miss, because the reader cannot use the entry."""
         self.stats.hits -= 1
         self.stats.misses += 1
@@ -222,7 +222,7 @@ class Store:
 
     def rewrite(self, key: str, reformed: Callable[[bytes], bytes]) -> None:
         """Replaces the entry, if there is one, by what the function returns for it: the same entry in another
-        form. That is neither a use nor a write. If the store is too full then, `upkeep` evicts."""
+        form. That is neither a use nor a write. If the store is too full then, `maintain` evicts."""
         segment = self._segments[hash(key) >> self._shift]
         if slot := segment.table.find(key, hash(key)):
             packed = reformed(segment.table.packed(slot))
@@ -280,7 +280,7 @@ class Store:
         """Calls `delete` for each key; returns the results in the same order."""
         return [self.delete(key) for key in keys]
 
-    def upkeep(self, now: int) -> bool:
+    def maintain(self, now: int) -> bool:
         """Does one step of the background work, in a millisecond or two; returns True if more is waiting.
 
         It evicts entries if large ones exceeded the limit, and removes expired entries. Must be called at

@@ -91,7 +91,7 @@ def forward(message: peer_pb2.ForwardRequest) -> None:
             answer, change = shard.apply(operation)
             result = peer_pb2.OperationResult()
             encode.fill_operation_result(result, answer)
-            peer.answer_from_proto(result)
+            peer.result_from_proto(result)
             if change is not None:
                 replication.fill(peer_pb2.Copies(), [change], NOW)
 

@@ -6,7 +6,7 @@ import asyncio
 from random import Random
 from typing import Any
 
-from cacheservice.node.collections.stored import Held
+from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
@@ -147,5 +147,5 @@ def check_collections(world: World, clients: list[CollectionClient]) -> None:
             if set(held) != set(owners) or len(set(held.values())) != 1:
                 raise Violation(f"{key} belongs to {owners}, and is held as {held}")
             value = held[owners[0]] or b""
-            response, _ = client.reading(key).read([Held(value, 0, 0, 0, Random(0))])
+            response, _ = client.reading(key).read([StoredCollection(value, 0, 0, 0, Random(0))])
             client.check(key, response, "the end")

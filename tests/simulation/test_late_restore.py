@@ -120,7 +120,7 @@ def test_nothing_comes_back_over_what_happens_meanwhile_and_all_else_does(seed: 
         await never_old(world, list(expected))
         for key in KEYS:
             assert owners_hold(world, key) == {expected.get(key, OLD)}, key
-        assert not any(node.node.shard.tombstones.keeps for node in world.nodes.values())
+        assert not any(node.node.shard.tombstones.is_retaining for node in world.nodes.values())
 
     simulate(seed, 3, story)
 

@@ -118,7 +118,7 @@ class SimNode:
         self.spawn(self._join())
         self.spawn(self._catch_up())
         self.spawn(self.node.handoff.run())
-        self.spawn(self.node.hot_copies.run())
+        self.spawn(self.node.hot_replicas.run())
         self.spawn(self._keep_dictionaries())
 
     async def serve(self, operation: Operation, timeout_ms: int) -> list[Result]:
@@ -198,8 +198,8 @@ class SimNode:
         )
         return await self._ask(node_id, timeout_ms, lambda node: take(node.replica, changes))
 
-    async def reading(self, node_id: str, *, timeout_ms: int) -> int:
-        return await self._ask(node_id, timeout_ms, lambda node: node.shard.reading())
+    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
+        return await self._ask(node_id, timeout_ms, lambda node: node.shard.next_version())
 
     async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:
         return await self._ask(node_id, timeout_ms, lambda node: list(node.shard.fences))
@@ -339,7 +339,7 @@ class SimNode:
     async def _keep_dictionaries(self) -> None:
         while True:
             await asyncio.sleep(1)
-            self.node.shard.compression.upkeep()
+            self.node.shard.compression.maintain()
 
     async def _catch_up(self) -> None:
         while True:

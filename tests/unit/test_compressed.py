@@ -10,29 +10,29 @@ from hypothesis import given
 from hypothesis import strategies as st
 from zstandard import ZstdCompressionDict, ZstdDecompressor, ZstdError
 
-from cacheservice.compressed import MAX_PRESSED_BYTES, Expander, expanded_size
-from cacheservice.store import Dictionary, Entry, is_compressed, learned, pack, value_start
+from cacheservice.compressed import MAX_COMPRESSIBLE_BYTES, Decompressor, decompressed_size
+from cacheservice.store import Dictionary, Entry, is_compressed, pack, train, value_start
 from tests.unit.node.shard.test_compression import record
 
-DATA = learned([record(number) for number in range(100)], None) or b""
+DATA = train([record(number) for number in range(100)], None) or b""
 DICTIONARY = Dictionary(DATA, 7)
 PARTS = st.one_of(st.builds(record, st.integers(0, 999)), st.binary(max_size=10))
 VALUES = st.builds(
-    lambda parts, times: (b"".join([record(0), *parts]) * times)[:MAX_PRESSED_BYTES],
+    lambda parts, times: (b"".join([record(0), *parts]) * times)[:MAX_COMPRESSIBLE_BYTES],
     st.lists(PARTS, max_size=5),
     st.integers(1, 200),
 )
 
 
 def compressed(value: bytes) -> bytes:
-    held = DICTIONARY.press(pack(Entry(value, 1, 0)))
+    held = DICTIONARY.compress(pack(Entry(value, 1, 0)))
     assert is_compressed(held)
     return held[value_start(held) :]
 
 
 @given(st.lists(VALUES, min_size=1, max_size=5))
 def test_the_data_of_the_dictionary_is_all_that_it_takes_to_expand(values: list[bytes]) -> None:
-    assert Expander(DATA).expand_all(list(map(compressed, values))) == values
+    assert Decompressor(DATA).decompress_all(list(map(compressed, values))) == values
 
 
 def test_the_form_is_as_the_proto_file_says() -> None:
@@ -44,22 +44,22 @@ def test_the_form_is_as_the_proto_file_says() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2])
-@pytest.mark.parametrize("size", [0, 100, MAX_PRESSED_BYTES, MAX_PRESSED_BYTES + 1])
+@pytest.mark.parametrize("size", [0, 100, MAX_COMPRESSIBLE_BYTES, MAX_COMPRESSIBLE_BYTES + 1])
 def test_a_value_must_have_the_size_that_it_claims(size: int, count: int) -> None:
     data = b"\x07" + size.to_bytes(2, "big") + compressed(record(1) * 3)[3:]
     with pytest.raises((ValueError, ZstdError)):
-        Expander(DATA).expand_all([data] * count)
+        Decompressor(DATA).decompress_all([data] * count)
 
 
 @given(VALUES, st.integers(0, 60), st.binary(max_size=4), st.integers(0, 60), st.integers(1, 2))
 def test_a_damaged_value_stays_within_the_bound(
     value: bytes, place: int, damage: bytes, lost: int, count: int
 ) -> None:
-    whole, expander = compressed(value), Expander(DATA)
+    whole, decompressor = compressed(value), Decompressor(DATA)
     data = whole[:place] + damage + whole[place + lost :]
     with suppress(ValueError, struct.error, ZstdError):
-        for expanded in expander.expand_all([data] * count):
-            assert len(expanded) == expanded_size(data) <= MAX_PRESSED_BYTES
+        for decompressed in decompressor.decompress_all([data] * count):
+            assert len(decompressed) == decompressed_size(data) <= MAX_COMPRESSIBLE_BYTES
     with suppress(ValueError):
-        assert len(expander.expand_checked(data)) == expanded_size(data)
-    assert expander.expand(whole) == value
+        assert len(decompressor.decompress_checked(data)) == decompressed_size(data)
+    assert decompressor.decompress(whole) == value

@@ -398,7 +398,7 @@ class NodeStream:
             columns = response.get
             if columns.compressed:
                 # If this fails, the connection ends, and the batch is passed on with all others.
-                self._dictionaries.expand(columns)
+                self._dictionaries.decompress(columns)
             batch = self._forget(response.batch_id)
             self._has_just_received |= not batch.is_large
             if self._hedging and type(batch) in HEDGED:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cacheservice.compressed import (
     DICTIONARY_BYTES,
     MAX_DICTIONARIES,
-    Expander,
+    Decompressor,
     dictionary_number,
     has_zstandard,
 )
@@ -27,16 +27,16 @@ class ReceivedDictionaries:
     """
 
     def __init__(self) -> None:
-        self._expanders: dict[int, Expander] = {}
+        self._decompressors: dict[int, Decompressor] = {}
 
     def take(self, dictionary: pb.Dictionary) -> None:
         """Keeps the dictionary, in the place of an earlier one with its number."""
         try:
-            self._expanders[dictionary.number] = Expander(_checked_data(dictionary))
+            self._decompressors[dictionary.number] = Decompressor(_checked_data(dictionary))
         except Exception as error:
             raise ConnectionError(f"the node has sent an unusable dictionary: {error!r}") from error
 
-    def expand(self, columns: pb.GetResultColumns) -> None:
+    def decompress(self, columns: pb.GetResultColumns) -> None:
         """Replaces the compressed values by those that were written."""
         try:
             self._expand(columns)
@@ -52,9 +52,9 @@ class ReceivedDictionaries:
         for row in columns.compressed[:]:
             rows_by_number.setdefault(dictionary_number(received[row]), []).append(row)
         for number, rows in rows_by_number.items():
-            expanded = self._expanders[number].expand_all([received[row] for row in rows])
+            decompressed = self._decompressors[number].decompress_all([received[row] for row in rows])
             for place, row in enumerate(rows):
-                values[row] = expanded[place]
+                values[row] = decompressed[place]
 
 
 def _checked_data(dictionary: pb.Dictionary) -> bytes:

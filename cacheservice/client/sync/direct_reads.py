@@ -61,7 +61,7 @@ class LoneStream:
             self._dictionaries.take(response.dictionary)
             response = _parse(self.call.receive())
         if response.get.compressed:
-            self._dictionaries.expand(response.get)
+            self._dictionaries.decompress(response.get)
         return response
 
 

@@ -87,7 +87,7 @@ class AdminServicer:
             loads_failed=leases.failed,
             waiting=self._node.lease_waits.waiting,
             loads_delayed=leases.delayed,
-            let_go=self._node.handoff.let_go,
+            let_go=self._node.handoff.dropped_unowned,
             left_to_hand_off=self._node.handoff.left_behind(),
             parts=[_part(namespace, store) for namespace, store in parts.items()],
             namespaces=_namespaces(usage, self._node.shard.traffic()),

@@ -161,7 +161,7 @@ class Exchange:
                     nearest=bool(columns.read_preference) and is_nearest(columns.read_preference),
                     lease=is_leased,
                     wait_ms=lease_wait_ms(columns) if is_leased else 0,
-                    as_held=sent is not None,
+                    keep_compressed=sent is not None,
                 )
                 return reads, keys.refused, _encode_reads if sent is None else partial(_encode_held, sent)
             case "set":

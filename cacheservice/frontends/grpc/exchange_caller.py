@@ -55,7 +55,7 @@ class SentDictionaries:
             return list(compressed)
         for row, dictionary in compressed.items():
             if dictionary in withheld:
-                reads.values[row] = dictionary.expander.expand(reads.values[row])
+                reads.values[row] = dictionary.decompressor.decompress(reads.values[row])
         return [row for row, dictionary in compressed.items() if dictionary not in withheld]
 
     def _share(self, dictionary: Dictionary) -> bool:

@@ -54,7 +54,7 @@ class PeerServicer:
         self._begin = observe(self.requests.begin)
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
-        begin = self._access.checking_senders(context, of_caller(self._begin, self.requests.expander()))
+        begin = self._access.checking_senders(context, of_caller(self._begin, self.requests.decompressor()))
         return Pipeline(begin, shed=self.requests.refusal, on_slow=self._on_slow, budget=self._budget)
 
     async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:

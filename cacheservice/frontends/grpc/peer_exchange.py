@@ -27,7 +27,7 @@ from cacheservice.node.operations import Change, Result
 from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import Errors, Writes, rows_of
-from cacheservice.node.shard.response_size import beyond
+from cacheservice.node.shard.response_size import overflowing_positions
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import MaybePending, PendingResponse, internal_error
 from cacheservice.server.admission import Admission
@@ -36,7 +36,7 @@ from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.peer import operation_from_proto
-from cacheservice.server.codecs.replication import CopyExpander
+from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.store import Dictionary
@@ -127,22 +127,24 @@ class PeerExchange:
         self._cluster_id = settings.cluster_id
         self._node_id = settings.node_id
         self._bounds = bounds
-        self._max_answer_bytes = int(settings.max_message_bytes)
+        self._max_response_bytes = int(settings.max_message_bytes)
         self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
         self._takes_compressed = node.shard.compression.is_on
         self._dictionaries = LRUCache[tuple[int, str, int], Dictionary](MAX_DICTIONARIES)
         """Those that streams have brought lately. Most other streams bring the same."""
 
-    def expander(self) -> CopyExpander:
+    def decompressor(self) -> ReplicaDecompressor:
         """Returns what `begin` needs for the requests of a new stream."""
-        max_bytes = self._max_answer_bytes + PEER_SLACK
-        return CopyExpander(self._dictionaries, self._bounds.max_value_bytes, max_bytes)
+        max_bytes = self._max_response_bytes + PEER_SLACK
+        return ReplicaDecompressor(self._dictionaries, self._bounds.max_value_bytes, max_bytes)
 
-    def begin(self, request: peer_pb2.PeerServiceExchangeRequest, expander: CopyExpander) -> MaybePending:
+    def begin(
+        self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
+    ) -> MaybePending:
         try:
             match request.WhichOneof("request"):
                 case "replicate":
-                    return self._replicate(request, expander)
+                    return self._replicate(request, decompressor)
                 case "owned":
                     return self._begin_owned(request)
                 case "fetch":
@@ -150,7 +152,7 @@ class PeerExchange:
                 case "held":
                     return self._held(request)
                 case "hand_over":
-                    return self._hand_over(request, expander)
+                    return self._hand_over(request, decompressor)
                 case "handed_over":
                     response = _Response(handed_over=self._handed_over(request.handed_over))
                 case "reading":
@@ -239,13 +241,13 @@ class PeerExchange:
         )
 
     def _replicate(
-        self, request: peer_pb2.PeerServiceExchangeRequest, expander: CopyExpander
+        self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
     ) -> MaybePending:
         header = request.replicate.header
         self.check(header)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         held = _take(
-            self._changes(request, request.replicate.copies, expander),
+            self._changes(request, request.replicate.copies, decompressor),
             lambda changes: self._node.replica.apply_replicated(
                 changes, header.from_node, header.ring_epoch, timeout_ms
             ),
@@ -262,7 +264,7 @@ class PeerExchange:
         return self._versions(request, held, _known)
 
     def _hand_over(
-        self, request: peer_pb2.PeerServiceExchangeRequest, expander: CopyExpander
+        self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
     ) -> MaybePending:
         sent = request.hand_over
         self.check(sent.header)
@@ -273,7 +275,7 @@ class PeerExchange:
             sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
-        changes = self._changes(request, sent.copies, expander)
+        changes = self._changes(request, sent.copies, decompressor)
         return self._versions(request, _take(changes, accept_handoff), _taken_in)
 
     def _versions(
@@ -289,7 +291,7 @@ class PeerExchange:
 
     def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
         self.check(request.header)
-        return peer_pb2.ReadingResponse(version=self._node.shard.reading())
+        return peer_pb2.ReadingResponse(version=self._node.shard.next_version())
 
     def _fences(self, request: peer_pb2.FencesRequest) -> peer_pb2.FencesResponse:
         self.check(request.header)
@@ -313,20 +315,23 @@ class PeerExchange:
             if change is not None and change.version > version
         ]
         sizes = [MAX_COPY_OVERHEAD + change.size for change in found]
-        for position in reversed(beyond(sizes, self._max_answer_bytes)):
+        for position in reversed(overflowing_positions(sizes, self._max_response_bytes)):
             del found[position]
         response = peer_pb2.FetchResponse()
         replication.fill(response.copies, found, self._clock.now_ms())
         return response
 
     def _changes(
-        self, request: peer_pb2.PeerServiceExchangeRequest, sent: peer_pb2.Copies, expander: CopyExpander
+        self,
+        request: peer_pb2.PeerServiceExchangeRequest,
+        sent: peer_pb2.Copies,
+        decompressor: ReplicaDecompressor,
     ) -> list[Change | None]:
         """Decodes the request's copies, with None for those that violate a limit."""
         decode.batch_size("copies", range(replication.size_of(sent)))
         changes = replication.from_proto(sent, self._clock.now_ms(), self._bounds)
         if request.HasField("compressed"):
-            expander.expand(changes, request.compressed)
+            decompressor.decompress(changes, request.compressed)
         return changes
 
     def _addressed(

@@ -62,13 +62,13 @@ class ClusterScan:
     """
 
     def __init__(
-        self, node_id: str, node: Node, transport: GrpcTransport, max_answer_bytes: int, clock: Clock
+        self, node_id: str, node: Node, transport: GrpcTransport, max_response_bytes: int, clock: Clock
     ) -> None:
         self._clock = clock
         self._node_id = node_id
         self._node = node
         self._transport = transport
-        self._max_bytes = max_answer_bytes // 2
+        self._max_bytes = max_response_bytes // 2
 
     async def page(self, request: pb.ScanRequest, timeout_ms: int) -> pb.ScanResponse:
         """Returns the next page. Each node may take half of the time left, so the caller's limit is kept."""
@@ -113,7 +113,7 @@ class ClusterScan:
             scan.prefix, scan.start, limits, lambda key: self._node.lists(ring, key, skipped)
         )
         response = encode.page(page, self._node.ring_epoch(), with_values=request.include_values)
-        if epoch and not rings.is_whole(epoch, self._node.handoff.let_go):
+        if epoch and not rings.is_whole(epoch, self._node.handoff.dropped_unowned):
             response.unreachable.append(self._node_id)
         return response
 

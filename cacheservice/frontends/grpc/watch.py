@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
-from cacheservice.node.shard.events import Backlog, Events, Lost, News
+from cacheservice.node.shard.events import Backlog, Events, Lost, Notification
 from cacheservice.remote_clock import RemoteClock
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
@@ -37,7 +37,7 @@ class Relay:
         self._clock = clock
         self._followed: dict[str, tuple[str, asyncio.Task[None]]] = {}
         """Address and task by node id."""
-        self._last: dict[str, News] = {}
+        self._last: dict[str, Notification] = {}
         """The last event of each peer: a heartbeat while it is connected, otherwise a gap."""
 
     def follow(self, peers: Mapping[str, str], ring_epoch: int) -> None:
@@ -49,7 +49,7 @@ class Relay:
                 self._last.pop(node_id, None)
         for node_id, address in peers.items():
             if node_id not in self._followed:
-                self._last[node_id] = News(node_id, self._clock.now_ms(), ring_epoch, Lost(0))
+                self._last[node_id] = Notification(node_id, self._clock.now_ms(), ring_epoch, Lost(0))
                 self._followed[node_id] = address, asyncio.create_task(self._follow(node_id, address))
             self._backlog.add(self._last[node_id])
 
@@ -63,8 +63,8 @@ class Relay:
             except CallFailed as failure:
                 _log.debug("the events of %s: %s", node_id, failure)
             last = self._last[node_id]
-            if last.what is None:
-                self._last[node_id] = last._replace(what=Lost(0))
+            if last.event is None:
+                self._last[node_id] = last._replace(event=Lost(0))
                 self._backlog.add(self._last[node_id])
             await asyncio.sleep(_PAUSE_SECONDS)
 
@@ -78,9 +78,9 @@ class Relay:
                 if message.node != node_id:
                     return
                 at_ms = int(remote.here(message.moment_ms, self._clock.now_ms()))
-                news = News(node_id, at_ms, message.ring_epoch, watch_codec.what_of(message))
-                self._backlog.add(news)
-                self._last[node_id] = news._replace(what=None)
+                notification = Notification(node_id, at_ms, message.ring_epoch, watch_codec.event_of(message))
+                self._backlog.add(notification)
+                self._last[node_id] = notification._replace(event=None)
         finally:
             call.cancel()
 

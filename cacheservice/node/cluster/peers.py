@@ -26,7 +26,7 @@ class ClusterView:
     """
     dead: frozenset[str] = field(default_factory=frozenset)
     """Members that gossip considers dead."""
-    stays: Mapping[str, int] = field(default_factory=dict)
+    membership_generations: Mapping[str, int] = field(default_factory=dict)
     """A number for each node that owns keys or still has to hand them over.
 
     It changes whenever the node may have missed something: because it is new, has restarted or was away.
@@ -57,17 +57,17 @@ class ClusterView:
             found.append(others[holders])
         return found
 
-    def places_as(self, other: ClusterView) -> bool:
+    def has_same_placement(self, other: ClusterView) -> bool:
         """Whether both views assign the same keys to the same nodes, and none may have missed anything."""
         return (
             self.ring.epoch == other.ring.epoch
             and self.ring.replication_factor == other.ring.replication_factor
-            and self.stays == other.stays
+            and self.membership_generations == other.membership_generations
         )
 
     def others(self, node_id: str) -> list[str]:
         """Returns all nodes that hold keys, except `node_id`."""
-        return [other for other in self.stays if other != node_id]
+        return [other for other in self.membership_generations if other != node_id]
 
 
 class ViewBuilder:
@@ -91,13 +91,13 @@ class ViewBuilder:
 
     def view_of(self, members: Collection[Member]) -> ClusterView:
         holding = {member.node_id: member for member in members if member.is_in_ring or member.is_established}
-        stays: dict[str, int] = {}
+        membership_generations: dict[str, int] = {}
         for node_id, member in holding.items():
-            stays[node_id] = self._stays.get(node_id, 0)
+            membership_generations[node_id] = self._stays.get(node_id, 0)
             if _may_have_missed_something(self._known.get(node_id), member):
                 self._last_stay += 1
-                stays[node_id] = self._last_stay
-        self._stays = stays
+                membership_generations[node_id] = self._last_stay
+        self._stays = membership_generations
         self._known = holding
         self._ring = self._updated(self._ring, (m for m in holding.values() if m.is_in_ring))
         self._before = self._updated(self._before, (m for m in holding.values() if m.is_established))
@@ -162,7 +162,7 @@ class RequestBudget:
         return attempt_ms(self.deadline - self.clock.now_ms(), limit_ms, size)
 
 
-LEAST_PATIENCE_MS = 200
+MIN_FAILURE_WAIT_MS = 200
 """Time below which a peer that did not answer may only have been busy, and does not count as failed."""
 
 
@@ -180,7 +180,7 @@ class CircuitBreaker:
     def failed(self, node_id: str, now: int) -> None:
         self._until[node_id] = now + self._pause_ms
 
-    def answered(self, node_id: str) -> None:
+    def succeeded(self, node_id: str) -> None:
         self._until.pop(node_id, None)
 
     def retain(self, node_ids: frozenset[str]) -> None:
@@ -217,21 +217,23 @@ class Peers:
 
     def set_view(self, view: ClusterView) -> None:
         self.view = view
-        self._breaker.retain(frozenset(view.stays) | {member.node_id for member in view.ring.members})
+        self._breaker.retain(
+            frozenset(view.membership_generations) | {member.node_id for member in view.ring.members}
+        )
 
     def is_avoided(self, node_id: str) -> bool:
         """Whether gossip suspects the peer, or it did not answer recently."""
         return node_id in self.view.suspects or self._breaker.holds(node_id, self._clock.now_ms())
 
-    def answered(self, node_id: str) -> None:
-        self._breaker.answered(node_id)
+    def succeeded(self, node_id: str) -> None:
+        self._breaker.succeeded(node_id)
 
     def failed(self, failure: PeerUnreachable, waited_ms: int) -> None:
         """Records a call without an answer.
 
         A very short timeout says nothing about the peer, and is ignored.
         """
-        if failure.maybe_executed and waited_ms < LEAST_PATIENCE_MS:
+        if failure.maybe_executed and waited_ms < MIN_FAILURE_WAIT_MS:
             return
         self._breaker.failed(failure.node_id, self._clock.now_ms())
         self._on_failed(failure.node_id)
@@ -245,32 +247,33 @@ class SettledRings:
 
     def __init__(self, view: ClusterView) -> None:
         self.latest = _settled(view)
-        self._let_go: dict[int, tuple[Ring, int]] = {}
-        """By epoch, the oldest first: the ring, and `let_go` at the last time that it was the latest."""
+        self._previous: dict[int, tuple[Ring, int]] = {}
+        """By epoch, the oldest first: the ring, and `dropped_unowned` at the last time that it was the
+        latest."""
 
-    def note(self, view: ClusterView, let_go: int) -> None:
+    def note(self, view: ClusterView, dropped_unowned: int) -> None:
         """Records a new view, and how many entries this node has dropped so far because others own them."""
         ring = _settled(view)
         if ring.epoch == self.latest.epoch:
             return
-        self._let_go.pop(self.latest.epoch, None)
-        self._let_go[self.latest.epoch] = self.latest, let_go
-        if len(self._let_go) > MAX_REMEMBERED:
-            del self._let_go[next(iter(self._let_go))]
+        self._previous.pop(self.latest.epoch, None)
+        self._previous[self.latest.epoch] = self.latest, dropped_unowned
+        if len(self._previous) > MAX_REMEMBERED:
+            del self._previous[next(iter(self._previous))]
         self.latest = ring
 
     def find(self, epoch: int) -> Ring | None:
         if epoch == self.latest.epoch:
             return self.latest
-        found = self._let_go.get(epoch)
+        found = self._previous.get(epoch)
         return None if found is None else found[0]
 
-    def is_whole(self, epoch: int, let_go: int) -> bool:
+    def is_whole(self, epoch: int, dropped_unowned: int) -> bool:
         """Whether this node still has everything that it owned in the ring of that epoch."""
         if epoch == self.latest.epoch:
             return True
-        found = self._let_go.get(epoch)
-        return found is not None and found[1] == let_go
+        found = self._previous.get(epoch)
+        return found is not None and found[1] == dropped_unowned
 
 
 def _settled(view: ClusterView) -> Ring:

@@ -95,7 +95,7 @@ class Transport(Protocol):
         """
         ...
 
-    async def reading(self, node_id: str, *, timeout_ms: int) -> int:
+    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         """Returns a version above all that the node has assigned or seen."""
         ...
 

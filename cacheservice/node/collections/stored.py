@@ -56,7 +56,7 @@ def _has_rows(packed: bytes, start: int, now: int) -> bool:
     return start < len(packed) and (packed[start] != HASH or PackedHash(packed, start, now=now).has_fields())
 
 
-class Held:
+class StoredCollection:
     """What a key holds, for operations on collections: one that is packed in `packed` from `start` on.
 
     If nothing begins there, or a hash whose fields have all expired, the key has no collection.

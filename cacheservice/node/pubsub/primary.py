@@ -64,7 +64,7 @@ class Numbering:
         return MessagePosition(self.epoch, self.sequence)
 
 
-class TopicOwner:
+class TopicPrimary:
     """This node's topics. Every owner of a topic accepts messages, so that the next one can stand in.
 
     Subscribers are with the primary, if they can reach it. Whoever else has accepted messages tells it so

@@ -319,5 +319,5 @@ class Subscriptions:
         except PeerUnreachable as failure:
             self._peers.failed(failure, RENEW_MS)
             return False
-        self._peers.answered(owner)
+        self._peers.succeeded(owner)
         return True

@@ -14,7 +14,7 @@ from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import MessagePosition, WaitingBytes
-from cacheservice.node.pubsub.primary import TopicOwner
+from cacheservice.node.pubsub.primary import TopicPrimary
 from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
 from cacheservice.node.pubsub.transport import Interest, TopicTransport
 
@@ -34,7 +34,7 @@ class Topics:
     with subscribers of a topic subscribes there once for all of them.
 
     A message reaches each subscriber at most once, because nothing is sent again. Subscribers are told of a
-    gap whenever the owner changes, or could not tell them something. See `TopicOwner` for messages that
+    gap whenever the owner changes, or could not tell them something. See `TopicPrimary` for messages that
     another node has numbered meanwhile.
     """
 
@@ -60,7 +60,7 @@ class Topics:
         self.subscriptions = Subscriptions(
             peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
         )
-        self.owner = TopicOwner(
+        self.owner = TopicPrimary(
             peers, transport, clock, random, memory, min_members, self.subscriptions.take, self._spawn
         )
 
@@ -95,7 +95,7 @@ class Topics:
                     return self.owner.publish(topic, value)
                 left = attempt_ms(deadline - self._clock.now_ms(), self._forward_timeout_ms, len(value))
                 count = await self._transport.publish(owner, topic, value, timeout_ms=left)
-                self._peers.answered(owner)
+                self._peers.succeeded(owner)
                 return count
             except PeerUnreachable as failure:
                 self._peers.failed(failure, left)

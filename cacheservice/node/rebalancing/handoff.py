@@ -84,11 +84,11 @@ class Handoff:
     ) -> None:
         """`tell_fences` sends a node the fences that it lacks, and returns whether it has answered."""
         self._tell_fences = tell_fences
-        self.let_go = 0
+        self.dropped_unowned = 0
         """Number of entries dropped because other nodes own them now, and have them."""
         self.refused = 0
         """Number of entries that none of their owners accepted in the current handoff, for lack of room."""
-        self.is_held = False
+        self.is_paused = False
         """Whether nothing may be handed over yet, because this node's entries may be out of date."""
         self.on_complete: Callable[[], None] = lambda: None
         """Called whenever the current owners have everything that this node holds."""
@@ -118,7 +118,7 @@ class Handoff:
     @property
     def handed_off(self) -> int:
         """Number of entries and tombstones sent to other nodes, including copies of hot entries."""
-        return self._transfer.given
+        return self._transfer.accepted
 
     @property
     def is_complete(self) -> bool:
@@ -126,7 +126,7 @@ class Handoff:
         return self._complete.is_set()
 
     @property
-    def is_level(self) -> bool:
+    def is_in_sync(self) -> bool:
         """Whether, in addition, no owner lacks a change for which a hint was dropped."""
         return self.is_complete and not self._starts_over
 
@@ -134,7 +134,7 @@ class Handoff:
         before, self._view = self._view, view
         if before is None and not len(self._shard.store):
             self._progress.advance(0, END, view)
-        if before is None or not before.places_as(view):
+        if before is None or not before.has_same_placement(view):
             self._asks_first = self._has_begun
             self._passes_done = 0
             self.refused = 0
@@ -143,7 +143,7 @@ class Handoff:
             self._complete.clear()
         self._wake.set()
 
-    def stray_came(self) -> None:
+    def unowned_entry_stored(self) -> None:
         """Must be called when this node has stored an entry that it does not own."""
         self._may_have_strays = True
         self._wake.set()
@@ -160,7 +160,7 @@ class Handoff:
         """Waits until the handoff for the current view is complete."""
         await self._complete.wait()
 
-    async def give_way(self) -> None:
+    async def send_to_successor(self) -> None:
         """Sends everything to the process that has taken over this node's id, and so owns the same keys.
 
         Raises PeerUnreachable if it does not answer.
@@ -186,7 +186,7 @@ class Handoff:
         [first] = view.ring.owners(key, 1)
         return (
             first != self._node_id
-            and before.stays.get(first) == view.stays.get(first)
+            and before.membership_generations.get(first) == view.membership_generations.get(first)
             and first in before.owners(key)
         )
 
@@ -227,7 +227,7 @@ class Handoff:
 
     async def _work(self) -> None:
         view = self._view
-        if view is None or self.is_held:
+        if view is None or self.is_paused:
             return
         if self._starts_over:
             self._starts_over = False
@@ -258,7 +258,7 @@ class Handoff:
             self._has_just_searched = True
             is_done = False
             try:
-                is_done = await self._let_go(view)
+                is_done = await self._drop_unowned(view)
             finally:
                 self._may_have_strays |= not is_done
                 # Not here: a change of the ring must not wait for it.
@@ -269,11 +269,11 @@ class Handoff:
         self._wake.set()
 
     def _is_current(self, view: ClusterView) -> bool:
-        return self._view is not None and self._view.places_as(view)
+        return self._view is not None and self._view.has_same_placement(view)
 
     def _lets_go(self, view: ClusterView) -> bool:
         is_calm = view.before is None and not view.suspects
-        return is_calm and self._warmup.is_complete and self._node_id in view.stays
+        return is_calm and self._warmup.is_complete and self._node_id in view.membership_generations
 
     async def _sweep(self, view: ClusterView, which: _Pass) -> bool:
         """Hands over everything that still has to be; returns False if the view has changed meanwhile."""
@@ -340,7 +340,7 @@ class Handoff:
             ]
         else:
             giving = [
-                self._transfer.give(node_id, some, if_room=which.if_room) for node_id, some in by_node.items()
+                self._transfer.send(node_id, some, if_room=which.if_room) for node_id, some in by_node.items()
             ]
         refusals: Counter[str] = Counter()
         for outcome in await asyncio.gather(*giving, return_exceptions=True):
@@ -352,7 +352,7 @@ class Handoff:
             asked = Counter(change.key for some in by_node.values() for change in some)
             self.refused += sum(asked[key] == count for key, count in refusals.items())
 
-    async def _let_go(self, view: ClusterView) -> bool:
+    async def _drop_unowned(self, view: ClusterView) -> bool:
         """Drops entries that other nodes own, once they have them; returns False if the view has changed."""
         new_owners = NewOwners(self._node_id, view, None)
         for _, found in self._shard.store.walk():
@@ -365,7 +365,9 @@ class Handoff:
                 )
                 if not self._is_current(view) or self._view is None or self._view.before is not None:
                     return False
-                self.let_go += sum(self._shard.let_go(change.key, change.version) for change in foreign)
+                self.dropped_unowned += sum(
+                    self._shard.drop_unowned(change.key, change.version) for change in foreign
+                )
                 await asyncio.sleep(0)
         return True
 

@@ -12,7 +12,7 @@ from cacheservice.ring import Ring
 
 MAX_TELLERS = 10_000
 MAX_RINGS = 8
-MAX_DOUBTFUL = 10_000
+MAX_UNVERIFIED_KEYS = 10_000
 """Maximum number of keys that are remembered because other nodes may have later versions."""
 
 
@@ -47,7 +47,7 @@ class Warmup:
         self.view_changed(view)
 
     def view_changed(self, view: ClusterView) -> None:
-        stay = view.stays.get(self._node_id)
+        stay = view.membership_generations.get(self._node_id)
         if stay is not None and stay != self._stay:
             # A process that has just started holds nothing yet, so whatever it holds later is up to date.
             self._rings = [view.ring] if self._stay is None else []
@@ -87,21 +87,21 @@ class Warmup:
             and all(ring.holds(self._node_id, keys, ring.replication_factor) for ring in rings)
         )
 
-    def doubt(self, keys: Collection[str]) -> None:
+    def mark_unverified(self, keys: Collection[str]) -> None:
         """Records that other nodes may have later versions of the keys than those that came here."""
         if not self.is_complete:
             self._doubtful.update(keys)
-            if len(self._doubtful) > MAX_DOUBTFUL:
+            if len(self._doubtful) > MAX_UNVERIFIED_KEYS:
                 self._doubtful.clear()
                 self._rings = []
 
-    def trust(self) -> None:
+    def end_read_repair(self) -> None:
         """Ends `needs_read_repair`. If the warm-up is not complete, the node is still certain of nothing."""
         self.needs_read_repair = False
         if not self.is_complete:
             self._rings = []
 
-    def has_compared(self) -> None:
+    def finish_restore(self) -> None:
         """Ends `is_restoring`."""
         self.is_restoring = False
         self._judge()
@@ -127,7 +127,7 @@ STILL_MS = 1_000
 
 It may then have missed writes for which other nodes have hints.
 """
-DOUBT_MS = 5_000
+READ_REPAIR_AFTER_PAUSE_MS = 5_000
 """Time after such a pause during which it consults other holders, while they send it what it missed."""
 REFUSE_MS = 500
 """Time after such a pause during which it refuses writes.
@@ -182,15 +182,15 @@ class Ownership:
             is_owner = bool(ring.members) and ring.members[0].node_id == self._node_id
         else:
             is_owner = ring.owns(self._node_id, keys)
-        return is_owner and self.is_sure_of(keys)
+        return is_owner and self.is_up_to_date_for(keys)
 
     def may_write(self, keys: Collection[str]) -> bool:
         """Whether this node is the primary of all the keys, certainly up to date, and accepts writes."""
         return self.owns(keys) and self.refusal() is None
 
-    def is_sure_of(self, keys: Iterable[str]) -> bool:
+    def is_up_to_date_for(self, keys: Iterable[str]) -> bool:
         """Whether no other node can have newer versions of the keys."""
-        if self.may_answer():
+        if self.is_up_to_date():
             return True
         return all(self.knows(key) for key in keys)
 
@@ -207,7 +207,7 @@ class Ownership:
             )
         return None
 
-    def may_answer(self) -> bool:
+    def is_up_to_date(self) -> bool:
         """Whether no other node can have a newer version of any key that this node owns."""
         return self.note_activity() >= self._doubts_until and self._warmup.is_complete
 
@@ -215,7 +215,7 @@ class Ownership:
         """Detects whether the process was suspended, and returns the current time. Must be called often."""
         now = self._clock.now_ms()
         if now - self._active_at > STILL_MS:
-            self._doubts_until = now + DOUBT_MS
+            self._doubts_until = now + READ_REPAIR_AFTER_PAUSE_MS
             self._refuses_until = now + REFUSE_MS
             self.lacks_fences = True
         self._active_at = now

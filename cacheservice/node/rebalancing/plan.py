@@ -78,7 +78,8 @@ class NewOwners:
             holders = [
                 node_id
                 for node_id in owners_before
-                if node_id == self._node_id or before.stays[node_id] == view.stays.get(node_id)
+                if node_id == self._node_id
+                or before.membership_generations[node_id] == view.membership_generations.get(node_id)
             ]
             if as_first and holders and holders[0] != self._node_id:
                 return []
@@ -123,7 +124,7 @@ class HandoffProgress:
 
     def remaining(self, view: ClusterView) -> list[_Part]:
         """Returns the parts that have not been handed over to the owners of `view`."""
-        return [part for part in self.parts() if part[2] is None or not part[2].places_as(view)]
+        return [part for part in self.parts() if part[2] is None or not part[2].has_same_placement(view)]
 
     def advance(self, start: int, end: int, view: ClusterView) -> None:
         """Records that the part from `start` to before `end` has been handed over for `view`."""
@@ -168,7 +169,7 @@ def _merged(parts: list[tuple[int, ClusterView | None]]) -> list[tuple[int, Clus
 def _is_same(one: ClusterView | None, other: ClusterView | None) -> bool:
     if one is None or other is None:
         return one is other
-    return one.places_as(other)
+    return one.has_same_placement(other)
 
 
 KEYS_AT_A_TIME: Final = 512

@@ -26,7 +26,7 @@ few were left in every segment, searches would pause, and entries would be lost 
 """
 
 
-class SpareCopies:
+class SpareReplicas:
     """Drops copies of entries that their primary has, too, the coldest first.
 
     While a node is away, the others cannot hold every entry twice. The only copy of an entry that is read is

@@ -35,7 +35,7 @@ class Transfer:
     ) -> None:
         """`has_latest` tells whether no other node can have later versions of these keys than this one."""
         self._has_latest = has_latest
-        self.given = 0
+        self.accepted = 0
         """Number of entries and tombstones that other nodes have accepted."""
         self._shard = shard
         self._transport = transport
@@ -43,7 +43,7 @@ class Transfer:
         self._bytes_per_ms = bytes_per_second / 1_000
         self._free_at = 0.0
 
-    async def give(self, node_id: str, changes: Sequence[Change], *, if_room: bool) -> list[str]:
+    async def send(self, node_id: str, changes: Sequence[Change], *, if_room: bool) -> list[str]:
         """Sends the changes to the node, and returns the keys that it did not accept.
 
         With `if_room`, it accepts only entries that evict nothing.
@@ -65,7 +65,7 @@ class Transfer:
     ) -> list[str]:
         """Anti-entropy: compares versions, sends newer entries, and with `takes` also fetches newer ones.
 
-        `if_room` and the result are as for `give`, `are_used` as for Transport.held.
+        `if_room` and the result are as for `send`, `are_used` as for Transport.held.
         """
         refused: list[str] = []
         slices = (
@@ -99,7 +99,7 @@ class Transfer:
             behind = [change for change, theirs in zip(some, held, strict=True) if theirs < change.version]
             ahead = [(key, ours) for key, theirs, ours in zip(keys, held, own, strict=True) if theirs > ours]
             if behind:
-                refused += await self.give(node_id, behind, if_room=if_room)
+                refused += await self.send(node_id, behind, if_room=if_room)
             if ahead and takes:
                 newer, known = zip(*ahead, strict=True)
                 for change in await self._transport.fetch(node_id, newer, known, timeout_ms=TIMEOUT_MS):
@@ -124,7 +124,7 @@ class Transfer:
                     sender_entries=len(self._shard.store),
                     timeout_ms=TIMEOUT_MS,
                 )
-                self.given += len(versions) - versions.count(0)
+                self.accepted += len(versions) - versions.count(0)
                 if 0 in versions:
                     refused += [change.key for change, held in zip(some, versions, strict=True) if not held]
 
@@ -163,7 +163,7 @@ free memory costs nothing.
 PAUSE_SECONDS = 1.0
 
 
-class HotCopies:
+class HotReplicas:
     """Updates the replicas after enough evictions. `run` must run in the background all the time."""
 
     def __init__(self, shard: Shard, peers: Peers, transfer: Transfer) -> None:

@@ -70,7 +70,8 @@ class Invalidations:
         self._others_return_until = 0
         """Until when other nodes may return with entries of earlier times."""
         self._told: dict[str, tuple[int, int]] = {}
-        """By node: its number in `ClusterView.stays`, and the last of these fences that it has."""
+        """By node: its number in `ClusterView.membership_generations`, and the last of these fences that it
+        has."""
 
     def expect_returns(self) -> None:
         """Must be called when this node starts, if nodes keep files.
@@ -94,7 +95,7 @@ class Invalidations:
         others = self._peers.view.others(self._node_id)
         reading_ms = min(READING_MS, max(1, timeout_ms // 3))
         readings = await asyncio.gather(*(self._reading(node_id, reading_ms) for node_id in others))
-        fence = Fence(kind, pattern, max([self._shard.reading(), *filter(None, readings)]))
+        fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, readings)]))
         self.note(fence)
         fate = self._fate(fence, max(1, deadline - self._clock.now_ms()))
         telling_ms = max(1, (deadline - self._clock.now_ms()) // 2)
@@ -148,7 +149,7 @@ class Invalidations:
     async def _sweep(self, fence: Fence) -> int:
         view = self._peers.view
         # A node that returns lacks what it missed until the handoff is complete.
-        is_calm = self._handoff.is_level and not (
+        is_calm = self._handoff.is_in_sync and not (
             view.suspects
             or view.before is not None
             or self.dead_of_late()
@@ -201,18 +202,18 @@ class Invalidations:
         return not self._lacks_some(node_id) or await self._tell(node_id, timeout_ms) is not None
 
     def _lacks_some(self, node_id: str) -> bool:
-        return self._told.get(node_id) != (self._peers.view.stays.get(node_id), self._noted)
+        return self._told.get(node_id) != (self._peers.view.membership_generations.get(node_id), self._noted)
 
     async def _reading(self, node_id: str, timeout_ms: int) -> int | None:
         try:
-            return await self._transport.reading(node_id, timeout_ms=timeout_ms)
+            return await self._transport.next_version(node_id, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
             return None
 
     async def _tell(self, node_id: str, timeout_ms: int) -> int | None:
         """Sends the node the fences that it lacks; returns how many entries it removed, None on failure."""
-        stay = self._peers.view.stays.get(node_id)
+        stay = self._peers.view.membership_generations.get(node_id)
         if stay is None:
             return None
         known, last = self._told.get(node_id, (0, 0))
@@ -235,8 +236,10 @@ class Invalidations:
 
     def _forget_told(self) -> None:
         """Forgets fences that all other nodes have, and nodes that have gone."""
-        stays = self._peers.view.stays
-        self._told = {node_id: told for node_id, told in self._told.items() if node_id in stays}
+        membership_generations = self._peers.view.membership_generations
+        self._told = {
+            node_id: told for node_id, told in self._told.items() if node_id in membership_generations
+        }
         others = self._peers.view.others(self._node_id)
         least = min((self._told.get(node_id, (0, 0))[1] for node_id in others), default=self._noted)
         self._own = {

@@ -58,7 +58,7 @@ async def replay(
                 raise
             peers.failed(failure, timeout_ms)
             return
-        peers.answered(node_id)
+        peers.succeeded(node_id)
 
 
 class Repair:
@@ -142,7 +142,7 @@ class Repair:
         Owners that did not respond recently are asked all the same, because a miss costs the caller a query;
         only those that gossip suspects are skipped.
         """
-        if self._ownership.may_answer():
+        if self._ownership.is_up_to_date():
             return
         by_node: dict[str, list[str]] = {}
         keys = [key for key in keys_of(operations) if not self._ownership.knows(key)]
@@ -162,7 +162,7 @@ class Repair:
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
             return
-        self._peers.answered(node_id)
+        self._peers.succeeded(node_id)
         self._shard.merge_many(changes)
 
     async def _write_to_fallbacks(self, write: InFlightWrite, statuses: list[ReplicaStatus]) -> None:

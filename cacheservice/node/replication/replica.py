@@ -9,7 +9,7 @@ from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.rebalancing.ownership import Warmup
-from cacheservice.node.rebalancing.spare_replicas import SpareCopies
+from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard
@@ -31,7 +31,7 @@ class Replica:
         peers: Peers,
         hints: Hints,
         on_stray: Callable[[], None],
-        spare_copies: SpareCopies,
+        spare_replicas: SpareReplicas,
         warmup: Warmup,
     ) -> None:
         self._warmup = warmup
@@ -40,7 +40,7 @@ class Replica:
         self._peers = peers
         self._hints = hints
         self._on_stray = on_stray
-        self._spare_copies = spare_copies
+        self._spare_replicas = spare_replicas
 
     def apply_replicated(
         self, changes: Sequence[Change], sender: str, ring_epoch: int, timeout_ms: int
@@ -97,7 +97,7 @@ class Replica:
         node prepares to hold as many entries as the sender.
         """
         self._shard.store.reserve(sender_entries)
-        versions = self.put_back(changes, if_room=if_room, may_be_old=may_be_old)
+        versions = self.restore(changes, if_room=if_room, may_be_old=may_be_old)
         return self._once_on_disk([change.key for change in changes], versions, timeout_ms)
 
     def _once_on_disk(
@@ -115,24 +115,24 @@ class Replica:
     def replay(self, changes: Sequence[Change]) -> list[int]:
         """Stores what was in this node's journal; returns versions like `apply_replicated`.
 
-        Unlike `put_back`, it makes room if necessary, because an earlier value must not stay.
+        Unlike `restore`, it makes room if necessary, because an earlier value must not stay.
         """
-        self._warmup.doubt([change.key for change in changes])
+        self._warmup.mark_unverified([change.key for change in changes])
         return self._shard.merge_many(changes)
 
-    def put_back(
+    def restore(
         self, changes: Sequence[Change], *, if_room: bool = True, may_be_old: bool = True
     ) -> list[int]:
         """Stores what was in a snapshot, as if another node had handed it over; see `accept_handoff`."""
         if may_be_old:
-            self._warmup.doubt([change.key for change in changes])
+            self._warmup.mark_unverified([change.key for change in changes])
         self._look_for_strays(changes)
-        if not self._has_room(changes) or self._spare_copies.are_refused(""):
+        if not self._has_room(changes) or self._spare_replicas.are_refused(""):
             return [self._take_in(change, if_room=if_room) for change in changes]
         return self._shard.merge_many(changes, cold=if_room)
 
     def restore_if_room(self, changes: Sequence[Change]) -> list[int]:
-        """Like `put_back`, for a node that serves: new keys take only the room that is free."""
+        """Like `restore`, for a node that serves: new keys take only the room that is free."""
         shard = self._shard
         if self._has_room(changes):
             return shard.merge_many(changes, cold=True)
@@ -153,10 +153,10 @@ class Replica:
         # It may be refused, but an earlier entry must not take its place.
         self._shard.tombstones.written(key, change.version)
         is_first = self._peers.view.ring.owns(self._node_id, (key,))
-        if not is_first and self._spare_copies.are_refused(key):
+        if not is_first and self._spare_replicas.are_refused(key):
             return 0
         if is_first or not if_room:
-            self._spare_copies.make_room(key, len(packed))
+            self._spare_replicas.make_room(key, len(packed))
         return self._shard.accept_handoff(change, if_room=if_room or not is_first, cold=if_room)
 
     def _look_for_strays(self, changes: Sequence[Change]) -> None:

@@ -74,7 +74,7 @@ class Replicator:
                 self._missed(sending, node_id, positions)
                 continue
             some = changes if len(positions) == len(changes) else [changes[row] for row in positions]
-            self._send(sending, node_id, positions, [change.brief or change for change in some])
+            self._send(sending, node_id, positions, [change.delta or change for change in some])
         if not sending.left:
             sending.done.set_result(sending.statuses)
         elif sending.waits is not None:
@@ -104,7 +104,7 @@ class Replicator:
         error = asyncio.CancelledError() if response.cancelled() else response.exception()
         versions = response.result() if error is None else []
         if len(versions) == len(positions):
-            self._peers.answered(node_id)
+            self._peers.succeeded(node_id)
             self._confirmed(sending, node_id, positions, changes, versions)
         else:
             if isinstance(error, PeerUnreachable):

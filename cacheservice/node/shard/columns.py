@@ -13,8 +13,8 @@ from itertools import repeat
 from typing import TypeVar
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.operations import Failure, GetResult, Lease, Result, SetResult
-from cacheservice.node.shard.response_size import ROW_BYTES, beyond, too_large
+from cacheservice.node.operations import GetResult, Lease, LoadFailure, Result, SetResult
+from cacheservice.node.shard.response_size import ROW_BYTES, overflowing_positions, too_large
 from cacheservice.store import Dictionary
 
 Errors = dict[int, CacheServiceError]
@@ -48,7 +48,7 @@ class Reads:
     """Whether each key was read from a replica; None if none was."""
     leases: dict[int, Lease]
     """Leases granted with the reads, by position from 0."""
-    load_failures: dict[int, Failure]
+    load_failures: dict[int, LoadFailure]
     hot: tuple[int, ...]
     """Positions of the hot keys, from 0."""
     hot_ms: int
@@ -65,7 +65,7 @@ class Reads:
         errors: Errors | None = None,
         from_replica: list[bool] | None = None,
         leases: dict[int, Lease] | None = None,
-        load_failures: dict[int, Failure] | None = None,
+        load_failures: dict[int, LoadFailure] | None = None,
         hot: tuple[int, ...] = (),
         hot_ms: int = 0,
         compressed: dict[int, Dictionary] | None = None,
@@ -139,11 +139,11 @@ class Reads:
                 self.from_replica[row] = False
             self.errors[row] = too_large()
 
-    def within(self, max_bytes: int) -> Reads:
+    def fit(self, max_bytes: int) -> Reads:
         """Replaces the values that do not fit into one answer with errors."""
         sizes = list(map(len, self.values))
         if sum(sizes) + ROW_BYTES * len(sizes) > max_bytes:
-            self.leave_out(beyond(sizes, max_bytes))
+            self.leave_out(overflowing_positions(sizes, max_bytes))
         return self
 
     def with_refused(self, refused: Errors) -> Reads:

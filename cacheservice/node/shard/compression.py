@@ -1,8 +1,8 @@
 """Compresses the values of namespaces whose values resemble each other, each with a dictionary of its own.
 
-An entry that leaves the store compressed takes its dictionary along (HeldEntry), so it can be read wherever
-it arrives. Nodes need not agree on dictionaries, but they come to: each adopts one that outranks its own, and
-then stores what others have compressed as it is.
+An entry that leaves the store compressed takes its dictionary along (CompressedEntry), so it can be read
+wherever it arrives. Nodes need not agree on dictionaries, but they come to: each adopts one that outranks its
+own, and then stores what others have compressed as it is.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, cast
 
-from cacheservice.compressed import LEAST_PRESSED_BYTES, MAX_DICTIONARIES, MAX_PRESSED_BYTES
+from cacheservice.compressed import MAX_COMPRESSIBLE_BYTES, MAX_DICTIONARIES, MIN_COMPRESSIBLE_BYTES
 from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import (
-    LEAST_SAVING,
+    MIN_SAVING,
+    CompressedEntry,
     Dictionary,
-    HeldEntry,
     Packed,
     PartitionedStore,
     Samples,
@@ -25,8 +25,8 @@ from cacheservice.store import (
     growth,
     is_collection,
     is_compressed,
-    learned,
     number_in,
+    train,
     value_size,
 )
 
@@ -45,7 +45,7 @@ RARER: Final = 8
 """Factor by which the samples of a namespace become rarer each time that it has been learned from."""
 MOST_RARE: Final = 512
 LEAST_PAUSE: Final = 1_200
-"""Number of calls of `upkeep`, a minute's, after which earlier dictionaries are searched for again."""
+"""Number of calls of `maintain`, a minute's, after which earlier dictionaries are searched for again."""
 ENTRIES_PER_PAUSE: Final = 100
 """The pause is one call longer for so many entries, so that large stores spend no more time on searching."""
 PRESSED_AT_A_TIME: Final = 64 * 1024
@@ -55,14 +55,14 @@ LEAST_EFFORT: Final = 400
 _BEFORE_ALL: Final = -1
 """A time at which no entry is dead. Those that are still need their dictionary until they are removed."""
 
-Learning = Callable[[], bytes | None]
+TrainingJob = Callable[[], bytes | None]
 """Learns a dictionary, which takes some 50 ms, and returns its data; None if it would save too little."""
-LearnThen = Callable[[Learning, Callable[[bytes | None], None]], None]
+TrainingRunner = Callable[[TrainingJob, Callable[[bytes | None], None]], None]
 """Calls the first function, in another thread if it may, and the second one with its result."""
 
 
-def learn_at_once(learning: Learning, then: Callable[[bytes | None], None]) -> None:
-    then(learning())
+def train_inline(job: TrainingJob, then: Callable[[bytes | None], None]) -> None:
+    then(job())
 
 
 def size_of(held: bytes) -> int:
@@ -76,7 +76,7 @@ def prefix_of(dictionary: Dictionary) -> str:
 
 
 def _may_be_pressed(held: bytes) -> bool:
-    return LEAST_PRESSED_BYTES <= value_size(held) <= MAX_PRESSED_BYTES and not (
+    return MIN_COMPRESSIBLE_BYTES <= value_size(held) <= MAX_COMPRESSIBLE_BYTES and not (
         is_collection(held) or is_compressed(held)
     )
 
@@ -88,7 +88,7 @@ class Similar:
         "after",
         "before",
         "dictionary",
-        "is_learning",
+        "is_training",
         "name",
         "one_in",
         "rank",
@@ -107,7 +107,7 @@ class Similar:
         """Number of bytes to be written before the next sample."""
         self.one_in = 1
         """Number of written bytes that each byte of the samples stands for."""
-        self.is_learning = False
+        self.is_training = False
         self.before = 0
         """Size of the values written in this window."""
         self.after = 0
@@ -128,7 +128,7 @@ class Compression:
         self,
         store: Store | PartitionedStore,
         namespaces: Namespaces,
-        learn: LearnThen = learn_at_once,
+        run_training: TrainingRunner = train_inline,
         sample_bytes: int = SAMPLE_BYTES,
         rarer: int = RARER,
     ) -> None:
@@ -136,11 +136,11 @@ class Compression:
         become `rarer` by that factor."""
         self.is_on = namespaces.any_compressed
         """Whether any namespace is compressed. If not, nothing else here needs to be called."""
-        self.most_growth = MAX_PRESSED_BYTES if self.is_on else 0
+        self.max_bytes_saved = MAX_COMPRESSIBLE_BYTES if self.is_on else 0
         """No entry grows by more bytes when it is expanded."""
         self._store = store
         self._namespaces = namespaces
-        self._learn = learn
+        self._run_training = run_training
         self._sample_bytes = sample_bytes
         self._rarer = rarer
         self._similar: dict[str, Similar | None] = {
@@ -157,7 +157,7 @@ class Compression:
         self._wants_search = False
         """Whether another search is to follow this one."""
         self._paused = 0
-        """Number of calls of `upkeep` since the last search."""
+        """Number of calls of `maintain` since the last search."""
 
     @property
     def dictionaries(self) -> int:
@@ -165,10 +165,10 @@ class Compression:
         return len(self._dictionaries)
 
     @property
-    def is_learning_first(self) -> bool:
+    def is_training_first(self) -> bool:
         """Whether a namespace is about to get a dictionary. What is written before takes more memory."""
         return any(
-            similar is not None and similar.is_learning and similar.dictionary is None
+            similar is not None and similar.is_training and similar.dictionary is None
             for similar in self._similar.values()
         )
 
@@ -186,10 +186,10 @@ class Compression:
         similar = self._similar_in(dictionary.namespace)
         if similar is None or similar.name != dictionary.namespace or dictionary.rank <= similar.rank:
             return
-        if self._use(similar, dictionary.data, dictionary.generation) and not similar.is_learning:
+        if self._use(similar, dictionary.data, dictionary.generation) and not similar.is_training:
             self._sample_later(similar, max(similar.one_in, self._rarer))
 
-    def press(self, key: str, packed: Packed, sent: HeldEntry | None = None) -> bytes:
+    def compress(self, key: str, packed: Packed, sent: CompressedEntry | None = None) -> bytes:
         """Returns what the store is to hold: the entry with its value compressed, if that is worth it.
 
         `sent` is the same entry as another node has compressed it.
@@ -201,29 +201,29 @@ class Compression:
             self.adopt(sent.dictionary)
         size = value_size(packed)
         similar.skip -= size
-        if similar.skip < 0 and not similar.is_learning and self._sampled < self._most_sampled:
+        if similar.skip < 0 and not similar.is_training and self._sampled < self._most_sampled:
             self._sample(similar, packed[len(packed) - size :])
         own = similar.dictionary
         if own is None:
             return packed
-        held = sent.numbered(own.number) if sent and sent.dictionary.id == own.id else own.press(packed)
+        held = sent.numbered(own.number) if sent and sent.dictionary.id == own.id else own.compress(packed)
         similar.before += size
         similar.after += size - len(packed) + len(held)
         if similar.before >= self._sample_bytes:
             self._compare(similar)
         return held
 
-    def expand(self, held: bytes) -> Packed:
+    def decompress(self, held: bytes) -> Packed:
         """Returns an entry of the store as it was written."""
         if not is_compressed(held):
             return Packed(held)
-        return self._dictionaries[number_in(held)].expand(held)
+        return self._dictionaries[number_in(held)].decompress(held)
 
-    def expand_all(self, found: list[bytes | None]) -> list[Packed | None]:
-        """Calls `expand` for each entry."""
+    def decompress_all(self, found: list[bytes | None]) -> list[Packed | None]:
+        """Calls `decompress` for each entry."""
         if not self.is_on:
             return cast("list[Packed | None]", found)
-        return [None if held is None else self.expand(held) for held in found]
+        return [None if held is None else self.decompress(held) for held in found]
 
     def dictionaries_of(self, found: Sequence[bytes | None]) -> dict[int, Dictionary]:
         """Returns the dictionary of each compressed one of these entries, by its position."""
@@ -233,23 +233,23 @@ class Compression:
             if held is not None and is_compressed(held)
         }
 
-    def expand_later(self, held: bytes) -> Packed | HeldEntry:
+    def attach_dictionary(self, held: bytes) -> Packed | CompressedEntry:
         """Returns the entry, to be expanded only if somebody reads it."""
         if not is_compressed(held):
             return Packed(held)
-        return HeldEntry(held, self._dictionaries[number_in(held)])
+        return CompressedEntry(held, self._dictionaries[number_in(held)])
 
-    def expand_all_later(self, found: list[bytes]) -> list[Packed | HeldEntry]:
-        """Same as `expand_later` for each entry."""
+    def attach_dictionaries(self, found: list[bytes]) -> list[Packed | CompressedEntry]:
+        """Same as `attach_dictionary` for each entry."""
         if not self.is_on:
-            return cast("list[Packed | HeldEntry]", found)
-        return [self.expand_later(held) for held in found]
+            return cast("list[Packed | CompressedEntry]", found)
+        return [self.attach_dictionary(held) for held in found]
 
     def sizes(self, found: Sequence[bytes | None]) -> list[int]:
         """Returns the sizes of entries of the store as they were written; 0 where there is none."""
         return [0 if held is None else size_of(held) for held in found]
 
-    def upkeep(self) -> bool:
+    def maintain(self) -> bool:
         """Does one step of the search through all entries; returns False if there is none.
 
         It compresses entries that have missed their dictionary, and drops dictionaries that no entry needs.
@@ -278,19 +278,19 @@ class Compression:
         if similar.samples.size >= self._sample_bytes:
             self._learn_from(similar)
         elif self._sampled >= self._most_sampled:
-            sampled = [some for some in self._similar.values() if some is not None and not some.is_learning]
+            sampled = [some for some in self._similar.values() if some is not None and not some.is_training]
             self._learn_from(max(sampled, key=lambda some: some.samples.size))
 
     def _learn_from(self, similar: Similar) -> None:
-        similar.is_learning = True
+        similar.is_training = True
         present = similar.dictionary
-        learning = partial(learned, similar.samples.values(), None if present is None else present.data)
-        self._learn(learning, partial(self._has_learned, similar, similar.rank))
+        job = partial(train, similar.samples.values(), None if present is None else present.data)
+        self._run_training(job, partial(self._has_learned, similar, similar.rank))
 
     def _has_learned(self, similar: Similar, rank: tuple[int, int], data: bytes | None) -> None:
         """`rank` is that of the time when the learning began."""
         one_in = min(similar.one_in * self._rarer, MOST_RARE)
-        similar.is_learning = False
+        similar.is_training = False
         is_refused = data is not None and rank == similar.rank and not self._use(similar, data, rank[0] + 1)
         if is_refused and self._earlier():
             # The search will make room for the next attempt.
@@ -317,12 +317,12 @@ class Compression:
         """Compares what the dictionary saves now with what it saved before."""
         share = similar.after / similar.before
         similar.before = similar.after = 0
-        if share > 1 - LEAST_SAVING:
+        if share > 1 - MIN_SAVING:
             similar.dictionary = None
             self._wants_search = True
         if similar.usual and share <= similar.usual * WORSE:
             return
-        if similar.usual and not similar.is_learning:
+        if similar.usual and not similar.is_training:
             # The values are no longer those that were sampled.
             self._sample_later(similar, max(similar.one_in // self._rarer, self._rarer))
         similar.usual = share
@@ -343,7 +343,7 @@ class Compression:
         return len(self._earlier()) > MAX_DICTIONARIES - len(self._dictionaries)
 
     def _revise(self, has_news: bool) -> Iterator[bool]:
-        """The search of `upkeep`. It may miss new entries, which never need an earlier dictionary.
+        """The search of `maintain`. It may miss new entries, which never need an earlier dictionary.
 
         Unless it `has_news`, entries that are not compressed have been tried with the same dictionaries.
         """
@@ -379,8 +379,8 @@ class Compression:
         return its is not own and (needs_numbers or (own is not None and its.generation == own.generation))
 
     def _pressed_anew(self, key: str, held: bytes) -> bytes:
-        packed, own = self.expand(held), self._dictionary_of(key)
-        return packed if own is None else own.press(packed)
+        packed, own = self.decompress(held), self._dictionary_of(key)
+        return packed if own is None else own.compress(packed)
 
     def _dictionary_of(self, key: str) -> Dictionary | None:
         similar = self._similar_in(namespace_of(key))

@@ -21,7 +21,7 @@ PREFIX_BYTES = 100
 """Approximate size of a prefix without its characters."""
 MAX_BACKLOG_BYTES = 32 << 20
 """Maximum size of the messages that are queued for all watchers."""
-NEWS_BYTES = 350
+NOTIFICATION_BYTES = 350
 """Approximate size of a message without its key."""
 PLACE_BYTES = 8
 """Size of a message's place in one queue."""
@@ -44,7 +44,7 @@ class Lost(NamedTuple):
     events: int
 
 
-class News(NamedTuple):
+class Notification(NamedTuple):
     """A message to a watcher."""
 
     node_id: str
@@ -52,11 +52,11 @@ class News(NamedTuple):
     at_ms: int
     """Time on that node: everything that happened there before it was reported in earlier messages."""
     ring_epoch: int
-    what: ChangeEvent | Lost | None
+    event: ChangeEvent | Lost | None
     """None if nothing happened: the message shows that the node is alive."""
 
 
-class QueuedNews:
+class BacklogAccount:
     """Charges an account for the messages in its watchers' queues: once, however many queues share one."""
 
     def __init__(self, budget: Budget, account: str) -> None:
@@ -68,11 +68,11 @@ class QueuedNews:
     def room(self) -> int:
         return self._budget.room(self._account)
 
-    def count(self, news: News, size: int, change: int) -> None:
+    def count(self, notification: Notification, size: int, change: int) -> None:
         """Records that the message has entered a queue (`change` is 1) or left one (-1)."""
-        before = self._places.pop(id(news), 0)
+        before = self._places.pop(id(notification), 0)
         if before + change:
-            self._places[id(news)] = before + change
+            self._places[id(notification)] = before + change
         is_shared = before and before + change
         self._budget.charge(self._account, change * (PLACE_BYTES if is_shared else PLACE_BYTES + size))
 
@@ -84,18 +84,20 @@ class Backlog:
     dropped, and the watcher is told so.
     """
 
-    def __init__(self, on_news: Callable[[], object], memory: QueuedNews, size: int = MAX_BACKLOG) -> None:
+    def __init__(
+        self, on_news: Callable[[], object], memory: BacklogAccount, size: int = MAX_BACKLOG
+    ) -> None:
         self._on_news = on_news
         self._memory = memory
         self._size = size
         self._bytes = 0
-        self._waiting: deque[News] = deque()
-        self._lost: dict[str, News] = {}
+        self._waiting: deque[Notification] = deque()
+        self._lost: dict[str, Notification] = {}
         self._sequences: Counter[str] = Counter()
 
-    def add(self, news: News) -> None:
-        self._waiting.append(news)
-        self._count(news, 1)
+    def add(self, notification: Notification) -> None:
+        self._waiting.append(notification)
+        self._count(notification, 1)
         # The newest stays in any case: a watcher without heartbeats would take the node for dead.
         while len(self._waiting) > self._size or (
             len(self._waiting) > 1 and self._bytes > self._memory.room()
@@ -107,44 +109,44 @@ class Backlog:
         while self._waiting:
             self._pop()
 
-    def take(self) -> tuple[News, int] | None:
+    def take(self) -> tuple[Notification, int] | None:
         """Returns the next message and its sequence number for its node; None if the queue is empty."""
         if self._lost:
-            news = self._lost.pop(next(iter(self._lost)))
+            notification = self._lost.pop(next(iter(self._lost)))
         elif self._waiting:
-            news = self._pop()
+            notification = self._pop()
         else:
             return None
-        match news.what:
+        match notification.event:
             case ChangeEvent():
-                self._sequences[news.node_id] += 1
+                self._sequences[notification.node_id] += 1
             case Lost(count):
-                self._sequences[news.node_id] += count
-        return news, self._sequences[news.node_id]
+                self._sequences[notification.node_id] += count
+        return notification, self._sequences[notification.node_id]
 
-    def _pop(self) -> News:
-        news = self._waiting.popleft()
-        self._count(news, -1)
-        return news
+    def _pop(self) -> Notification:
+        notification = self._waiting.popleft()
+        self._count(notification, -1)
+        return notification
 
-    def _count(self, news: News, change: int) -> None:
-        what = news.what
-        size = NEWS_BYTES + (text_bytes(what.name) if isinstance(what, ChangeEvent) else 0)
+    def _count(self, notification: Notification, change: int) -> None:
+        event = notification.event
+        size = NOTIFICATION_BYTES + (text_bytes(event.name) if isinstance(event, ChangeEvent) else 0)
         self._bytes += change * size
-        self._memory.count(news, size, change)
+        self._memory.count(notification, size, change)
 
-    def _lose(self, news: News) -> None:
-        match news.what:
+    def _lose(self, notification: Notification) -> None:
+        match notification.event:
             case ChangeEvent():
                 count = 1
             case Lost(lost):
                 count = lost
             case None:
                 return
-        before = self._lost.get(news.node_id)
-        if before is not None and isinstance(before.what, Lost):
-            count += before.what.events
-        self._lost[news.node_id] = news._replace(what=Lost(count))
+        before = self._lost.get(notification.node_id)
+        if before is not None and isinstance(before.event, Lost):
+            count += before.event.events
+        self._lost[notification.node_id] = notification._replace(event=Lost(count))
 
 
 class Events:
@@ -159,13 +161,13 @@ class Events:
         """Watchers by the key prefixes that they watch."""
         self._budget = shard.budgets.add("watchers", MAX_WATCHER_BYTES)
         self._backlogs = shard.budgets.add("watch events", MAX_BACKLOG_BYTES)
-        self._queued: dict[str, QueuedNews] = {}
+        self._queued: dict[str, BacklogAccount] = {}
         """By account."""
 
     def backlog(self, on_news: Callable[[], object], account: str = UNRESTRICTED) -> Backlog:
         """Returns a new queue, whose messages are charged to the account."""
         if account not in self._queued:
-            self._queued[account] = QueuedNews(self._backlogs, account)
+            self._queued[account] = BacklogAccount(self._backlogs, account)
         return Backlog(on_news, self._queued[account])
 
     @contextmanager
@@ -196,28 +198,28 @@ class Events:
             if not self._watchers:
                 self._shard.changes.listeners.remove(self)
 
-    def alive(self) -> News:
+    def alive(self) -> Notification:
         """Returns a message that nothing else has happened until now."""
         return self._news(None)
 
     def invalidated(self, fence: Fence) -> None:
         """Reports an invalidation. Must be called when everything that the fence covers has been removed."""
-        news = self._news(ChangeEvent(fence.kind, fence.pattern, fence.version))
+        notification = self._news(ChangeEvent(fence.kind, fence.pattern, fence.version))
         for prefixes, backlogs in self._watchers.items():
             if fence.kind is FenceKind.TAG or any(_overlap(prefix, fence.pattern) for prefix in prefixes):
                 for backlog in backlogs:
-                    backlog.add(news)
+                    backlog.add(notification)
 
     def key_changed(self, key: str, version: int) -> None:
-        news = None
+        notification = None
         for prefixes, backlogs in self._watchers.items():
             if key.startswith(prefixes):
-                news = news or self._news(ChangeEvent(None, key, version))
+                notification = notification or self._news(ChangeEvent(None, key, version))
                 for backlog in backlogs:
-                    backlog.add(news)
+                    backlog.add(notification)
 
-    def _news(self, what: ChangeEvent | None) -> News:
-        return News(self._node_id, self._clock.now_ms(), self._ring_epoch(), what)
+    def _news(self, event: ChangeEvent | None) -> Notification:
+        return Notification(self._node_id, self._clock.now_ms(), self._ring_epoch(), event)
 
 
 def _overlap(one: str, other: str) -> bool:

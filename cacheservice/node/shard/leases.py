@@ -16,7 +16,7 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
-from cacheservice.node.operations import Failure, Lease
+from cacheservice.node.operations import Lease, LoadFailure
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.ring import Ring
 
@@ -46,7 +46,7 @@ MAX_EARLIER_TOKENS = 4
 LATE_MS = 600_000
 """Time after the end of a lease that nobody has requested since, during which its token may store a value."""
 DROPPED_AT_A_TIME = 500
-"""Maximum number of leases that one call of `upkeep` drops."""
+"""Maximum number of leases that one call of `maintain` drops."""
 
 _TOKEN_VERSION_BYTES = 8
 _TOKEN_RANDOM_BITS = 64
@@ -115,7 +115,7 @@ class Leases:
 
     def take(
         self, key: str, next_version: Callable[[], int], lease_ms: int, limit: LoadLimit | None = None
-    ) -> Lease | Failure | None:
+    ) -> Lease | LoadFailure | None:
         """Grants the lease; returns None if another caller has it.
 
         Returns a Failure if nobody may load the value yet, also if `limit` does not allow it. `next_version`
@@ -127,7 +127,7 @@ class Leases:
             return None
         failed = self._failed.rows.get(key)
         if failed is not None and now < failed.retry_at:
-            return Failure(failed.error, failed.retry_at - now)
+            return LoadFailure(failed.error, failed.retry_at - now)
         if limit is not None and (wait_ms := limit.wait_ms(now)):
             return self._delay(key, wait_ms)
         earlier: tuple[bytes, ...] = ()
@@ -164,7 +164,7 @@ class Leases:
         self._put(key, held)
         return True
 
-    def upkeep(self) -> bool:
+    def maintain(self) -> bool:
         """Drops some leases that expired LATE_MS ago or earlier; returns whether there may be more.
 
         One can stay longer behind a lease that was granted before it for a longer time.
@@ -228,12 +228,12 @@ class Leases:
     def _put(self, key: str, held: _Held) -> None:
         self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + TOKEN_BYTES * len(held.earlier))
 
-    def _delay(self, key: str, wait_ms: int) -> Failure:
+    def _delay(self, key: str, wait_ms: int) -> LoadFailure:
         if key not in self._delayed.rows:
             self.stats.delayed += 1
         self._delayed.put(key, None, key, LEASE_BYTES + text_bytes(key))
         self._delayed.trim()
-        return Failure(TOO_MANY_LOADS, wait_ms, may_wait=True)
+        return LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
 
     def _note_failure(self, key: str, error: str, now: int, retry_ms: int) -> None:
         before = self._failed.rows.get(key)

@@ -17,13 +17,13 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 
-MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024
+MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
 """Default maximum size of an answer, in bytes."""
 ROW_BYTES: Final = 256
 """Maximum size of a key's part of an answer, without the value, and of an error in its place."""
 
 
-def beyond(sizes: Sequence[int], max_bytes: int) -> list[int]:
+def overflowing_positions(sizes: Sequence[int], max_bytes: int) -> list[int]:
     """Returns the positions of the values that do not fit into one answer, given the sizes of all values.
 
     The first value larger than ROW_BYTES always fits, so that a caller who asks again for the rest makes
@@ -50,7 +50,7 @@ def is_pop(operation: Operation) -> bool:
     return isinstance(operation, WriteCollection) and operation.is_pop
 
 
-def answer_bytes(operation: Operation, answer: Result) -> int:
+def result_bytes(operation: Operation, answer: Result) -> int:
     """Returns the approximate size of the values or elements in the answer to the operation."""
     if isinstance(answer, GetResult):
         return len(answer.value)
@@ -98,14 +98,14 @@ def end_of_part(operations: Sequence[Operation], start: int, max_pops: int) -> i
     return len(operations)
 
 
-def within(operations: Sequence[Operation], answers: list[Result], max_bytes: int) -> list[Result]:
+def fit_results(operations: Sequence[Operation], answers: list[Result], max_bytes: int) -> list[Result]:
     """Replaces the reads that do not fit into one answer with errors. Popped elements always stay."""
-    sizes = [answer_bytes(operation, answer) for operation, answer in zip(operations, answers, strict=True)]
+    sizes = [result_bytes(operation, answer) for operation, answer in zip(operations, answers, strict=True)]
     if sum(sizes) + ROW_BYTES * len(sizes) > max_bytes:
         reads = [row for row, answer in enumerate(answers) if isinstance(answer, (GetResult, CollectionRead))]
         read_sizes = [sizes[row] for row in reads]
         # The answers to writes come first, as a single value.
         room = max_bytes - ROW_BYTES * (len(answers) - len(reads) - 1)
-        for position in beyond([sum(sizes) - sum(read_sizes), *read_sizes], room):
+        for position in overflowing_positions([sum(sizes) - sum(read_sizes), *read_sizes], room):
             answers[reads[position - 1]] = too_large()
     return answers

@@ -23,7 +23,7 @@ from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.stored import (
     ID_SECONDS,
     NO_IDS,
-    Held,
+    StoredCollection,
     expire_with_fields,
     own_expiry,
     start_of,
@@ -39,13 +39,13 @@ from cacheservice.node.operations import (
     Delete,
     DeleteOutcome,
     DeleteResult,
-    Failure,
     Get,
     GetOutcome,
     GetResult,
     Increment,
     IncrementResult,
     Lease,
+    LoadFailure,
     NotStored,
     Operation,
     ReadCollection,
@@ -67,22 +67,21 @@ from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.response_size import MAX_ANSWER_BYTES, ROW_BYTES, beyond, is_pop
+from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES, ROW_BYTES, is_pop, overflowing_positions
 from cacheservice.node.shard.stats.hot_keys import HOT_MS, HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
 from cacheservice.node.shard.tombstones import Fence, Fences, Tombstones
 from cacheservice.store import (
     VIEWED_BYTES,
+    CompressedEntry,
     Entry,
     Freshness,
-    HeldEntry,
     Packed,
     PartitionedStore,
     Store,
     dead_before,
     freshness,
-    held_values,
     is_absent,
     is_collection,
     is_fresh_for_loads,
@@ -91,6 +90,7 @@ from cacheservice.store import (
     pack,
     parted,
     plain_values,
+    stored_values,
     tags_of,
     ttl_of,
     unpack,
@@ -117,12 +117,12 @@ class Shard:
         clock: Clock,
         namespaces: Namespaces,
         random: Random,
-        max_answer_bytes: int = MAX_ANSWER_BYTES,
+        max_response_bytes: int = MAX_RESPONSE_BYTES,
         max_collection_bytes: int = MAX_COLLECTION_BYTES,
         compression: Compression | None = None,
         budgets: Budgets | None = None,
     ) -> None:
-        """`max_answer_bytes` limits the size of the values in one answer."""
+        """`max_response_bytes` limits the size of the values in one answer."""
         self.store = store
         self.compression = compression or Compression(store, namespaces)
         """Expands what is read from the store. Version, times and tags can be read without it."""
@@ -135,7 +135,7 @@ class Shard:
         """Notes them, if any namespace has a journal."""
         self._clock = clock
         self._versions = HybridLogicalClock(clock)
-        self.max_answer_bytes = max_answer_bytes
+        self.max_response_bytes = max_response_bytes
         self.max_collection_bytes = max_collection_bytes
         self._random = random
         self._node_id = node_id
@@ -161,11 +161,11 @@ class Shard:
                     raise error
                 packed = None
             outcome, packed, granted = self._judge(operation.key, packed, now, wanted=operation.lease)
-            whole = None if packed is None else self.compression.expand(packed)
+            whole = None if packed is None else self.compression.decompress(packed)
             result = self._result(outcome, whole, now, operation.known_version)
             if packed is not None and whole is not packed:
                 result.held_bytes = value_size(packed)
-            if isinstance(granted, Failure):
+            if isinstance(granted, LoadFailure):
                 result.load_failure = granted
             else:
                 result.lease = granted
@@ -177,23 +177,29 @@ class Shard:
         return result
 
     def get_many(
-        self, keys: list[str], *, values_only: bool = False, lease: bool = False, as_held: bool = False
+        self,
+        keys: list[str],
+        *,
+        values_only: bool = False,
+        lease: bool = False,
+        keep_compressed: bool = False,
     ) -> Reads:
         """Reads the keys like `get` and returns columns, with as many values as fit into one answer.
 
-        With `as_held`, compressed values stay so. They still count with the size that they were written with.
+        With `keep_compressed`, compressed values stay so. They still count with the size that they were
+        written with.
         """
         now = self._clock.now_ms()
         held = self.store.get_many(keys, now)
-        size = (ROW_BYTES + self.compression.most_growth) * len(held)
+        size = (ROW_BYTES + self.compression.max_bytes_saved) * len(held)
         for entry in held:
             if entry is not None:
                 size += len(entry)
-        left_out = self._leave_out(held) if size > self.max_answer_bytes else []
-        if as_held:
-            found, plain = cast("list[Packed | None]", held), held_values(held)
+        left_out = self._leave_out(held) if size > self.max_response_bytes else []
+        if keep_compressed:
+            found, plain = cast("list[Packed | None]", held), stored_values(held)
         else:
-            found = self.compression.expand_all(held)
+            found = self.compression.decompress_all(held)
             plain = plain_values(found)
         others = [row for row, value in enumerate(plain) if value is None] if not all(plain) else ()
         reads = Reads([_HIT] * len(found), cast("list[bytes]", plain))
@@ -214,7 +220,7 @@ class Shard:
             )
             if usable is None:
                 reads.values[row], found[row] = b"", None
-            if isinstance(granted, Failure):
+            if isinstance(granted, LoadFailure):
                 reads.load_failures[row] = granted
             elif granted:
                 reads.leases[row] = granted
@@ -233,7 +239,7 @@ class Shard:
             # For a missing key, the other owners would have to ask the first one each time.
             reads.hot = tuple(row for row, key in enumerate(keys) if key in hot and found[row] is not None)
             reads.hot_ms = HOT_MS if reads.hot else 0
-        if as_held:
+        if keep_compressed:
             reads.compressed = self.compression.dictionaries_of(found)
         if left_out:
             reads.leave_out(left_out)
@@ -262,7 +268,7 @@ class Shard:
     def _leave_out(self, found: list[bytes | None]) -> list[int]:
         """Replaces entries that do not fit into one answer by an empty one, before they are copied; returns
         their positions."""
-        left_out = beyond(self.compression.sizes(found), self.max_answer_bytes)
+        left_out = overflowing_positions(self.compression.sizes(found), self.max_response_bytes)
         for row in left_out:
             found[row] = _LEFT_OUT
         return left_out
@@ -339,21 +345,21 @@ class Shard:
 
     def _judge(
         self, key: str, packed: bytes | None, now: int, *, wanted: int
-    ) -> tuple[GetOutcome, bytes | None, Lease | Failure | None]:
+    ) -> tuple[GetOutcome, bytes | None, Lease | LoadFailure | None]:
         """Returns what a reader of this entry gets: the outcome, the entry if it is usable, and the lease or
         the reason why nobody gets one. For `wanted`, see Get.lease."""
         outcome = _outcome_of(packed, now)
         lease = self._lease(key, packed, outcome, now, wanted) if wanted else None
         if packed is not None and outcome is GetOutcome.MISS:
-            if isinstance(lease, Failure):
+            if isinstance(lease, LoadFailure):
                 return GetOutcome.STALE, packed, lease
-            self.store.was_missed(key)
+            self.store.recount_as_miss(key)
             packed = None
         return outcome, packed, lease
 
     def _lease(
         self, key: str, packed: bytes | None, outcome: GetOutcome, now: int, wanted: int
-    ) -> Lease | Failure | None:
+    ) -> Lease | LoadFailure | None:
         """Returns the lease, if the value should be loaded and no other caller has it; or the failure that
         prevents loading."""
         policy = self.namespaces.of(key)
@@ -429,7 +435,7 @@ class Shard:
         ):
             return NotStored.CONDITION
         token = operation.lease_token
-        return self.why_void(operation.key, token, operation.tags) if token else None
+        return self.check_lease(operation.key, token, operation.tags) if token else None
 
     def _release(self, operation: Release) -> ReleaseResult:
         key = operation.key
@@ -444,7 +450,7 @@ class Shard:
             outcome = GetOutcome.STALE
         if packed is None or outcome is GetOutcome.MISS:
             return ReleaseResult(released)
-        return ReleaseResult(released, self._result(outcome, self.compression.expand(packed), now))
+        return ReleaseResult(released, self._result(outcome, self.compression.decompress(packed), now))
 
     def _delete(self, operation: Delete) -> tuple[DeleteResult, Change | None]:
         now = self._clock.now_ms()
@@ -462,7 +468,7 @@ class Shard:
     def _touch(self, operation: Touch) -> tuple[TouchResult, Change | None]:
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
-        current = unpack(self.compression.expand(packed)) if packed else None
+        current = unpack(self.compression.decompress(packed)) if packed else None
         if current is None or current.absent or not current.is_fresh(now):
             return TouchResult(False), None
         expires, _, _ = self._terms(operation.key, operation.ttl_ms, 0, now)
@@ -477,7 +483,7 @@ class Shard:
         packed = self.store.peek(operation.key, now)
         if packed and is_collection(packed) and (error := self._collections.no_plain_value(packed)):
             raise error
-        held = unpack(self.compression.expand(packed)) if packed else None
+        held = unpack(self.compression.decompress(packed)) if packed else None
         current = held if held is not None and held.is_fresh(now) and not held.absent else None
         if current is None and operation.if_present:
             return IncrementResult(0, 0), None
@@ -562,7 +568,7 @@ class Shard:
             self.tombstones.written(key, version)
             return 0
         tombstones = self.tombstones
-        removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.keeps else 0
+        removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0
         if removed_at >= version:
             return removed_at
         if current is not None and not self._wins(version, packed, current):
@@ -576,7 +582,7 @@ class Shard:
                 # The sender then sends the whole entry.
                 return 0 if current is None else version_of(current)
         try:
-            self.put(key, version, packed, cold, change.held)
+            self.put(key, version, packed, cold, change.compressed)
         except ResourceExhausted:
             # The older entry must not be served once the newer one is acknowledged elsewhere.
             self.store.delete(key)
@@ -592,7 +598,7 @@ class Shard:
         dead = dead_before(self._clock.now_ms() + 1)
         held = [packed for _, packed in found]
         versions = versions_of(held)
-        entries = self.compression.expand_all_later(held)
+        entries = self.compression.attach_dictionaries(held)
         return [
             Change(item[0], versions[place], entries[place])
             for place, item in enumerate(found)
@@ -608,7 +614,7 @@ class Shard:
         """Returns what a replica needs to hold the same for `key`; None if nothing is known about it."""
         packed = self.store.peek(key, self._clock.now_ms())
         if packed is not None:
-            return Change(key, version_of(packed), self.compression.expand_later(packed))
+            return Change(key, version_of(packed), self.compression.attach_dictionary(packed))
         removed_at = self.tombstones.version(key)
         return Change(key, removed_at, None) if removed_at else None
 
@@ -617,7 +623,7 @@ class Shard:
         """No write, removal or invalidation that this node has seen has a higher version."""
         return self._versions.latest
 
-    def reading(self) -> int:
+    def next_version(self) -> int:
         """Returns a version above all that were assigned or seen here."""
         return self._versions.next()
 
@@ -647,7 +653,7 @@ class Shard:
         held = versions_of([peek(key, now) for key in keys])
         return [version or self.tombstones.version(key) for key, version in zip(keys, held, strict=True)]
 
-    def why_void(self, key: str, token: bytes, tags: Sequence[str]) -> NotStored | None:
+    def check_lease(self, key: str, token: bytes, tags: Sequence[str]) -> NotStored | None:
         """Returns why a value that was loaded with this lease must not be stored, or None."""
         given = version_in(token)
         if given <= max(
@@ -660,7 +666,7 @@ class Shard:
         """Drops an entry that other nodes own, if it still has that version. Leaves no tombstone."""
         return self._held_version(key) == version and self.store.drop(key)
 
-    def let_go(self, key: str, version: int) -> bool:
+    def drop_unowned(self, key: str, version: int) -> bool:
         """Like `drop`, for an entry that this node does not own any longer.
 
         Whatever happens to it from now on is not reported here, so it must not come back from the journal.
@@ -702,26 +708,26 @@ class Shard:
         return Change(change.key, newer, self.put(change.key, newer, pack(replace(entry, version=newer))))
 
     def put(
-        self, key: str, version: int, packed: Packed, cold: bool = False, sent: HeldEntry | None = None
-    ) -> Packed | HeldEntry:
+        self, key: str, version: int, packed: Packed, cold: bool = False, sent: CompressedEntry | None = None
+    ) -> Packed | CompressedEntry:
         """Stores an entry with a new version, and returns it as it is held.
 
-        For `sent`, see Compression.press. Raises EntryTooLarge, and then has changed nothing.
+        For `sent`, see Compression.compress. Raises EntryTooLarge, and then has changed nothing.
         """
         compression = self.compression
-        held = compression.press(key, packed, sent) if compression.is_on else packed
+        held = compression.compress(key, packed, sent) if compression.is_on else packed
         self.store.set(key, held, cold)
         # The key has a value again, so its tombstone and a lease to load it are obsolete.
         if self.tombstones.may_exist:
             self.tombstones.forget(key)
-        if self.tombstones.keeps:
+        if self.tombstones.is_retaining:
             self.tombstones.written(key, version)
         if self.leases.may_exist:
             self.leases.settle(key)
         if self.journal is not None:
             self.journal.wrote(key, packed)
         self.changes.key_changed(key, version)
-        return packed if held is packed else compression.expand_later(held)
+        return packed if held is packed else compression.attach_dictionary(held)
 
     def remove(self, key: str, version: int) -> None:
         """Removes the entry, if there is one, at a new version."""
@@ -747,7 +753,7 @@ class Shard:
         held = version_of(current)
         if version != held:
             return version > held
-        return packed is None or value_of(packed) > value_of(self.compression.expand(current))
+        return packed is None or value_of(packed) > value_of(self.compression.decompress(current))
 
 
 class Collections:
@@ -828,7 +834,7 @@ class Collections:
         error.metadata["age_ms"] = str(max(0, now - unpack(parted(packed)[0]).created))
         return error
 
-    def _why_not(self, operation: WriteCollection, held: Held) -> CollectionOutcome | None:
+    def _why_not(self, operation: WriteCollection, held: StoredCollection) -> CollectionOutcome | None:
         """Returns why the write must not take place, or None."""
         if held.has_done(operation.request_id):
             return CollectionOutcome.ALREADY_DONE
@@ -836,12 +842,12 @@ class Collections:
         if is_other or (operation.if_present and not held.version):
             return CollectionOutcome.CONFLICT
         token = operation.lease_token
-        if token and self._shard.why_void(operation.key, token, operation.tags):
+        if token and self._shard.check_lease(operation.key, token, operation.tags):
             self._shard.leases.refuse(operation.key, token)
             return CollectionOutcome.LEASE_VOID
         return None
 
-    def _missed(self, operation: WriteCollection, held: Held, now: int) -> Change | None:
+    def _missed(self, operation: WriteCollection, held: StoredCollection, now: int) -> Change | None:
         """Handles a write that changed nothing because there is no collection.
 
         A load in progress may have read the origin before the write, so the key gets a version above that of
@@ -851,7 +857,7 @@ class Collections:
             ids = held.ids_with(b"")
             return self._put(operation, held, ids, now)[0] if ids else self._remove(operation.key)
         if self._shard.changes.listeners:
-            self._shard.changes.key_changed(operation.key, self._shard.reading())
+            self._shard.changes.key_changed(operation.key, self._shard.next_version())
         return None
 
     def _voids_load(self, operation: WriteCollection) -> bool:
@@ -866,15 +872,17 @@ class Collections:
         return operation.if_version is None and not leases.is_primary(operation.key)
 
     def _remove(self, key: str) -> Change:
-        version = self._shard.reading()
+        version = self._shard.next_version()
         self._shard.remove(key, version)
         return Change(key, version, None)
 
-    def _put(self, operation: WriteCollection, held: Held, parts: list[Part], now: int) -> tuple[Change, int]:
+    def _put(
+        self, operation: WriteCollection, held: StoredCollection, parts: list[Part], now: int
+    ) -> tuple[Change, int]:
         """Stores the new value. Returns the change for the replicas, and the number of rows."""
         key = operation.key
         edit = Edit(held.packed, parts)
-        version = version_in(operation.lease_token) or self._shard.reading()
+        version = version_in(operation.lease_token) or self._shard.next_version()
         entry = self._entry(operation, held, version, now)
         head = pack(entry)
         packed = Packed(edit.value(head))
@@ -893,10 +901,10 @@ class Collections:
         if held.entry_version:
             patch = Patch.of(held.entry_version, parts, held.value_start)
             if patch.size < edit.size // 2:
-                change.brief = Change(key, version, head, patch)
+                change.delta = Change(key, version, head, patch)
         return change, size
 
-    def _entry(self, operation: WriteCollection, held: Held, version: int, now: int) -> Entry:
+    def _entry(self, operation: WriteCollection, held: StoredCollection, version: int, now: int) -> Entry:
         """Returns the new entry without its value."""
         if held.version and not _sets_ttl(operation, held, now):
             expires = _own_expiry(held, now)
@@ -913,36 +921,38 @@ class Collections:
         change = self._shard.change(key)
         if change is not None and change.packed is not None:
             head, _ = parted(change.packed)
-            change.brief = Change(key, change.version, head, Patch(change.version, [(0, 0)], [b""]))
+            change.delta = Change(key, change.version, head, Patch(change.version, [(0, 0)], [b""]))
         return change
 
-    def _written(self, response: object, outcome: CollectionOutcome, held: Held) -> CollectionWritten:
+    def _written(
+        self, response: object, outcome: CollectionOutcome, held: StoredCollection
+    ) -> CollectionWritten:
         """Returns the answer to a write that has left the collection as it was."""
         return CollectionWritten(
             response, outcome, held.version, count_in(held.packed, held.start) if held.version else 0
         )
 
-    def _held(self, packed: bytes | None, now: int) -> Held:
+    def _held(self, packed: bytes | None, now: int) -> StoredCollection:
         wall_ms = self._clock.wall_ms()
         if packed is None or not (is_collection(packed) or _is_present(packed, now)):
-            return Held(b"", 0, 0, wall_ms, self._random)
+            return StoredCollection(b"", 0, 0, wall_ms, self._random)
         if not is_collection(packed):
             raise wrong_kind("value", "collection")
-        return Held(
+        return StoredCollection(
             packed, value_start(packed), version_of(packed), wall_ms, self._random, ttl_of(packed, now)
         )
 
 
-def _own_expiry(held: Held, now: int) -> int:
+def _own_expiry(held: StoredCollection, now: int) -> int:
     return own_expiry(now + held.ttl_ms if held.ttl_ms else 0, load_ms_of(held.packed))
 
 
-def _sets_ttl(operation: WriteCollection, held: Held, now: int) -> bool:
+def _sets_ttl(operation: WriteCollection, held: StoredCollection, now: int) -> bool:
     """Whether the write's time to live applies to an existing collection: if it renews, or there is none."""
     return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(held, now))
 
 
-def _unchanged_ms(held: Held) -> int:
+def _unchanged_ms(held: StoredCollection) -> int:
     """Returns the time until the collection expires, or one of its fields; 0 for never."""
     ttl_ms = held.ttl_ms
     if held.packed[held.start] != HASH:

@@ -98,7 +98,7 @@ class Sweeps:
             for position, key, packed in found:
                 if not lists(key):
                     continue
-                whole = self._compression.expand(packed)
+                whole = self._compression.decompress(packed)
                 entry = unpack(whole)
                 if entry.collection and start_of(entry.value, 0) == len(entry.value):
                     continue  # It has become empty, and only the ids of its last writes are left.

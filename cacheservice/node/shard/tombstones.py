@@ -19,7 +19,7 @@ MAX_TOMBSTONE_BYTES = 32 << 20
 TOMBSTONE_BYTES = 400
 """Approximate size of a tombstone without its key."""
 MAX_KEPT_BYTES = 32 << 20
-"""Maximum size of what `Tombstones.keep` remembers."""
+"""Maximum size of what `Tombstones.retain` remembers."""
 KEPT_BYTES = 100
 """Approximate size of that for one key, without the key."""
 
@@ -29,7 +29,7 @@ _NOTHING = (0, 0)
 class Tombstones:
     """The tombstones of the last ten minutes.
 
-    While entries may still come from snapshots, more is kept; see `keep`.
+    While entries may still come from snapshots, more is kept; see `retain`.
     """
 
     def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
@@ -45,8 +45,8 @@ class Tombstones:
         """Version and time of each removal."""
         self._expires_at = 0
         """No tombstone expires before this time."""
-        self.keeps = False
-        """Whether `keep` was called, and `release` not yet."""
+        self.is_retaining = False
+        """Whether `retain` was called, and `release` not yet."""
         self._kept: dict[str, int] = {}
         """By key: the version up to which entries are out of date."""
         self._kept_bytes = 0
@@ -66,11 +66,11 @@ class Tombstones:
         self._found.put(key, (version, now), key, TOMBSTONE_BYTES + text_bytes(key))
         self._found.trim()
         self.may_exist = True
-        self.outdate(key, version)
+        self.mark_outdated(key, version)
 
     def version(self, key: str) -> int:
         """Returns the version of the key's removal; 0 if there is no tombstone."""
-        kept = self._kept.get(key, 0) if self.keeps else 0
+        kept = self._kept.get(key, 0) if self.is_retaining else 0
         if not self.may_exist:
             return kept
         self._expire(self._clock.now_ms())
@@ -88,31 +88,31 @@ class Tombstones:
             if now >= self._expires_at:
                 self._found.remove(key)
 
-    def keep(self, since: int) -> None:
+    def retain(self, since: int) -> None:
         """From now on no new tombstone is forgotten, and each write above version `since` leaves one for the
         entries before it: its own may be evicted or expire before those are read from a snapshot."""
-        self.keeps = True
+        self.is_retaining = True
         self._since = since
 
     def release(self) -> None:
-        """Ends `keep`."""
-        self.keeps = False
+        """Ends `retain`."""
+        self.is_retaining = False
         self._kept, self._kept_bytes = {}, 0
 
     @property
-    def has_kept_all(self) -> bool:
-        """Whether nothing was forgotten since `keep`."""
-        return self.keeps and self._kept_bytes <= MAX_KEPT_BYTES
+    def has_retained_all(self) -> bool:
+        """Whether nothing was forgotten since `retain`."""
+        return self.is_retaining and self._kept_bytes <= MAX_KEPT_BYTES
 
     def written(self, key: str, version: int) -> None:
-        """Must be called for each write while it `keeps`, whether that is stored or not."""
+        """Must be called for each write while it `is_retaining`, whether that is stored or not."""
         if version > self._since:
-            self.outdate(key, version - 1)
+            self.mark_outdated(key, version - 1)
 
-    def outdate(self, key: str, version: int) -> None:
+    def mark_outdated(self, key: str, version: int) -> None:
         """Remembers until `release` that the key's entries up to that version are out of date."""
         known = self._kept.get(key, 0)
-        if version > known and (known or self.has_kept_all):
+        if version > known and (known or self.has_retained_all):
             self._kept[key] = version
             self._kept_bytes += 0 if known else KEPT_BYTES + text_bytes(key)
 

@@ -14,7 +14,7 @@ from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet, intersection, union
 from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet, ScoreRange
-from cacheservice.node.collections.stored import Held
+from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.operations import (
     CollectionOutcome,
     CollectionRead,
@@ -59,7 +59,7 @@ MAX_REQUEST_ID_BYTES: Final = 64
 ROW_BYTES: Final = 12
 """Approximate size of a row of a response beside its texts."""
 
-_Write: TypeAlias = Callable[[Held], tuple[Edit | None, Any]]
+_Write: TypeAlias = Callable[[StoredCollection], tuple[Edit | None, Any]]
 
 
 def operation(request: pb.CollectionOperation) -> ReadCollection | WriteCollection:
@@ -87,7 +87,7 @@ def fill_result(result: pb.CollectionResult, answer: CollectionRead | Collection
     _complete(copy, answer)
 
 
-def answer_from_proto(result: pb.CollectionResult) -> CollectionRead | CollectionWritten:
+def result_from_proto(result: pb.CollectionResult) -> CollectionRead | CollectionWritten:
     kind = result.WhichOneof("result")
     if kind is None:
         raise InvalidArgument.of("result", "present", "none")
@@ -130,7 +130,7 @@ def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
         raise InvalidArgument.of("rule", "a ScoreRule, 0 to 4", str(request.rule))
     rule, keep = AddRule(request.rule), _keep(request)
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         edit, added, changed = _sorted_set(held).add(scores, rule, keep=keep)
         return edit, pb.SortedSetAddResponse(added=added, changed=changed)
 
@@ -140,11 +140,11 @@ def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
 def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollection:
     member, delta, keep = _name("member", request.member), _score("delta", request.delta), _keep(request)
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         edit, [score] = _sorted_set(held).increment({member: delta}, keep=keep)
         return edit, pb.SortedSetIncrementResponse(score=score)
 
-    def show(held: Held) -> Any:
+    def show(held: StoredCollection) -> Any:
         [score] = _sorted_set(held).scores_of([member])
         return pb.SortedSetIncrementResponse(score=score or 0.0)
 
@@ -162,7 +162,7 @@ def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
     else:
         raise InvalidArgument.of("which", "members, ranks or scores", "none")
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         edit, removed = remove(_sorted_set(held))
         return edit, pb.SortedSetRemoveResponse(removed=removed)
 
@@ -188,7 +188,7 @@ class _Range:
         self._scores = _score_range(request.scores) if which == "scores" else None
         self._start, self._stop = _ranks(request.ranks) if which == "ranks" else (0, None)
 
-    def read(self, held: Sequence[Held]) -> tuple[Any, int]:
+    def read(self, held: Sequence[StoredCollection]) -> tuple[Any, int]:
         found, descending = _sorted_set(held[0]), self._descending
         response: Any = pb.SortedSetRangeResponse()
         if self._scores is None:
@@ -212,7 +212,7 @@ class _Range:
 def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
     members = _names("members", request.members)
 
-    def read(held: Held) -> tuple[Any, int]:
+    def read(held: StoredCollection) -> tuple[Any, int]:
         found = _sorted_set(held)
         rows = zip(found.scores_of(members), found.ranks_of(members), strict=True)
         scores = [
@@ -233,7 +233,7 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
     }
     if_absent = request.if_absent
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         now = held.now
         values = {
             name: (value, now + ttl_ms if ttl_ms else NEVER) for name, (value, ttl_ms) in fields.items()
@@ -247,7 +247,7 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
 def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
     wanted = _names("names", request.names) if request.names else None
 
-    def read(held: Held) -> tuple[Any, int]:
+    def read(held: StoredCollection) -> tuple[Any, int]:
         found, now = _hash(held), held.now
         fields, size = [], 0
         for name, content in found.items() if wanted is None else found.get(wanted).items():
@@ -264,7 +264,7 @@ def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
 def _hash_remove(request: pb.HashRemoveRequest) -> WriteCollection:
     names = _names("names", request.names)
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         edit, removed = _hash(held).remove(names)
         return edit, pb.HashRemoveResponse(removed=removed)
 
@@ -274,11 +274,11 @@ def _hash_remove(request: pb.HashRemoveRequest) -> WriteCollection:
 def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
     name, delta, initial = _name("name", request.name), request.delta, request.initial
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         edit, [value] = _hash(held).increment({name: delta}, initial)
         return edit, pb.HashIncrementResponse(value=value)
 
-    def show(held: Held) -> Any:
+    def show(held: StoredCollection) -> Any:
         _, [value] = _hash(held).increment({name: 0}, initial)
         return pb.HashIncrementResponse(value=value)
 
@@ -289,7 +289,7 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
     _check_length("elements", request.elements)
     elements, keep, at_front = list(request.elements), request.keep_newest, request.at_front
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         found = _list(held)
         push = found.push_front if at_front else found.push_back
         return push(elements, keep=keep), pb.ListPushResponse()
@@ -301,7 +301,7 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
     count, at_front = _limit("count", request.count or 1), request.at_front
     max_bytes: int = request.max_bytes or DEFAULT_POP_BYTES
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         found = _list(held)
         edit, elements = (found.pop_front if at_front else found.pop_back)(count)
         if not elements:
@@ -335,7 +335,7 @@ def _count_fitting(elements: list[bytes], max_bytes: int) -> int:
 def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
     first, count = request.first, _limit("count", request.count, request.unlimited)
 
-    def read(held: Held) -> tuple[Any, int]:
+    def read(held: StoredCollection) -> tuple[Any, int]:
         found = _list(held)
         start = first if first >= 0 else max(0, found.size + first)
         elements = found.elements(start, start + count)
@@ -349,7 +349,7 @@ def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
 def _set_add(request: pb.SetAddRequest) -> WriteCollection:
     members = _names("members", request.members)
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         edit, added = _set(held).add(members)
         return edit, pb.SetAddResponse(added=added)
 
@@ -359,7 +359,7 @@ def _set_add(request: pb.SetAddRequest) -> WriteCollection:
 def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
     members = _names("members", request.members)
 
-    def write(held: Held) -> tuple[Edit | None, Any]:
+    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
         edit, removed = _set(held).remove(members)
         return edit, pb.SetRemoveResponse(removed=removed)
 
@@ -369,7 +369,7 @@ def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
 def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
     members = _names("members", request.members)
 
-    def read(held: Held) -> tuple[Any, int]:
+    def read(held: StoredCollection) -> tuple[Any, int]:
         found = _set(held)
         response = pb.SetContainsResponse(
             found=found.contains(members), size=found.size, version=held.version
@@ -384,7 +384,7 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
     if after and at_random:
         raise InvalidArgument.of("after", "empty where at_random is true", repr(request.after[:64]))
 
-    def read(held: Held) -> tuple[Any, int]:
+    def read(held: StoredCollection) -> tuple[Any, int]:
         found = _set(held)
         members = found.sample(limit, held.random) if at_random else found.page(limit + 1, after)
         has_more = found.size > limit if at_random else len(members) > limit
@@ -407,7 +407,7 @@ def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
     combine: Any = union if request.combination == pb.SET_COMBINATION_ANY else intersection
     limit = _limit("limit", request.limit)
 
-    def read(held: Sequence[Held]) -> tuple[Any, int]:
+    def read(held: Sequence[StoredCollection]) -> tuple[Any, int]:
         members = combine([_set(one) for one in held])
         response = pb.SetCombineResponse(
             members=members[:limit], size=len(members), has_more=len(members) > limit
@@ -417,28 +417,28 @@ def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
     return ReadCollection(keys[0], read, request, tuple(keys[1:]))
 
 
-def _sorted_set(held: Held) -> PackedSortedSet:
+def _sorted_set(held: StoredCollection) -> PackedSortedSet:
     return PackedSortedSet(held.packed, held.start)
 
 
-def _hash(held: Held) -> PackedHash:
+def _hash(held: StoredCollection) -> PackedHash:
     return PackedHash(held.packed, held.start, now=held.now)
 
 
-def _list(held: Held) -> PackedList:
+def _list(held: StoredCollection) -> PackedList:
     return PackedList(held.packed, held.start)
 
 
-def _set(held: Held) -> PackedSet:
+def _set(held: StoredCollection) -> PackedSet:
     return PackedSet(held.packed, held.start)
 
 
-def _read(request: Any, read: Callable[[Held], tuple[Any, int]]) -> ReadCollection:
+def _read(request: Any, read: Callable[[StoredCollection], tuple[Any, int]]) -> ReadCollection:
     return ReadCollection(key_(request.key), lambda held: read(held[0]), request, for_copy=request.for_copy)
 
 
 def _write(
-    request: Any, write: _Write, *, idempotent: bool, show: Callable[[Held], Any] | None = None
+    request: Any, write: _Write, *, idempotent: bool, show: Callable[[StoredCollection], Any] | None = None
 ) -> WriteCollection:
     """`idempotent`: whether the write is idempotent if it has neither conditions nor a request_id."""
     kind = _RESPONSES[type(request)]

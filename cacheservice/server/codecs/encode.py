@@ -11,9 +11,9 @@ from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
     DeleteResult,
-    Failure,
     GetResult,
     IncrementResult,
+    LoadFailure,
     ReleaseResult,
     RenewResult,
     SetResult,
@@ -91,7 +91,7 @@ def fill_get(response: pb.GetResponse, result: GetResult) -> None:
         response.load_failure.CopyFrom(load_failure(result.load_failure))
 
 
-def load_failure(failure: Failure) -> pb.LoadFailure:
+def load_failure(failure: LoadFailure) -> pb.LoadFailure:
     return pb.LoadFailure(
         error=failure.error, retry_after_ms=failure.retry_after_ms, may_wait=failure.may_wait
     )

@@ -10,13 +10,13 @@ from cacheservice.node.operations import (
     Delete,
     DeleteOutcome,
     DeleteResult,
-    Failure,
     Get,
     GetOutcome,
     GetResult,
     Increment,
     IncrementResult,
     Lease,
+    LoadFailure,
     NotStored,
     Operation,
     ReadCollection,
@@ -96,7 +96,7 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             collections.fill_operation(message.collection, operation.request)
 
 
-def answer_from_proto(result: peer_pb2.OperationResult) -> Result:
+def result_from_proto(result: peer_pb2.OperationResult) -> Result:
     match result.WhichOneof("result"):
         case "get":
             return _get_from_proto(result.get)
@@ -118,7 +118,7 @@ def answer_from_proto(result: peer_pb2.OperationResult) -> Result:
         case "renewed":
             return RenewResult(result.renewed)
         case "collection":
-            return collections.answer_from_proto(result.collection)
+            return collections.result_from_proto(result.collection)
         case _:
             return from_status(result.error)
 
@@ -135,7 +135,7 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
         get.hops,
         get.from_replica,
         Lease(get.lease_token, get.lease_ms) if get.lease_token else None,
-        None if failure is None else Failure(failure.error, failure.retry_after_ms, failure.may_wait),
+        None if failure is None else LoadFailure(failure.error, failure.retry_after_ms, failure.may_wait),
         get.hot_ms,
         get.held_bytes,
     )

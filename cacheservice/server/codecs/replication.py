@@ -18,9 +18,9 @@ from cacheservice.node.operations import Change
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import are_plain, dictionaries_in, listed
 from cacheservice.store import (
+    CompressedEntry,
     Dictionary,
     Entry,
-    HeldEntry,
     Packed,
     dead_before,
     is_collection,
@@ -189,7 +189,7 @@ def _from_other(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
     return change
 
 
-class CopyCompressor:
+class ReplicaCompressor:
     """The sender's side of one stream."""
 
     def __init__(self) -> None:
@@ -204,7 +204,7 @@ class CopyCompressor:
         positions: list[int] = []
         has_room = True
         for position, change in enumerate(changes):
-            held = change.held
+            held = change.compressed
             if held is None:
                 continue
             number, dictionary = held.number, held.dictionary
@@ -231,7 +231,7 @@ def _described(dictionary: Dictionary, number: int, is_new: bool) -> pb.Dictiona
     return message
 
 
-class CopyExpander:
+class ReplicaDecompressor:
     """The receiver's side of one stream. Streams share the dictionaries that are in `known`."""
 
     def __init__(
@@ -244,7 +244,7 @@ class CopyExpander:
         self._received: dict[int, Dictionary] = {}
         """By number."""
 
-    def expand(self, changes: list[Change | None], message: pb.CompressedValues) -> None:
+    def decompress(self, changes: list[Change | None], message: pb.CompressedValues) -> None:
         """Replaces the changes that the message names by those that were written, and by None if that cannot
         be done, or gives too large a value.
 
@@ -258,7 +258,7 @@ class CopyExpander:
                 raise InvalidArgument.of("compressed.positions", f"below {len(changes)}", str(position))
             change = changes[position]
             if change is not None:
-                changes[position] = change = self._expanded(change, dictionaries)
+                changes[position] = change = self._decompressed(change, dictionaries)
                 left -= 0 if change is None else change.size
             if left < 0:
                 raise InvalidArgument.of("copies", f"at most {self._max_bytes} bytes when expanded", "more")
@@ -280,7 +280,7 @@ class CopyExpander:
             raise Unavailable(f"this stream has not brought the dictionary {message.id:x}")
         return dictionary
 
-    def _expanded(self, change: Change, dictionaries: dict[int, Dictionary]) -> Change | None:
+    def _decompressed(self, change: Change, dictionaries: dict[int, Dictionary]) -> Change | None:
         packed = change.packed
         try:
             if packed is None or is_collection(packed):
@@ -288,11 +288,11 @@ class CopyExpander:
             start = value_start(packed)
             compressed = packed[start:]
             dictionary = dictionaries[dictionary_number(compressed)]
-            value = dictionary.expander.expand_checked(compressed)
+            value = dictionary.decompressor.decompress_checked(compressed)
             if len(value) > self._max_value_bytes:
                 raise ValueError(f"its value must have at most {self._max_value_bytes} bytes")
         except (ValueError, LookupError) as error:
             _log.warning("rejected a replicated entry that is compressed: %r", error)
             return None
-        held = HeldEntry.of(Packed(packed[:start] + value), compressed, dictionary)
+        held = CompressedEntry.of(Packed(packed[:start] + value), compressed, dictionary)
         return Change(change.key, change.version, held)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.shard.events import ChangeEvent, Lost, News
+from cacheservice.node.shard.events import ChangeEvent, Lost, Notification
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.server.codecs.decode import key_
 from cacheservice.v1 import cache_pb2 as pb
@@ -20,11 +20,14 @@ def prefixes(request: pb.WatchRequest) -> Sequence[str]:
     return [key_(prefix, f"prefixes[{index}]") for index, prefix in enumerate(request.prefixes)]
 
 
-def to_proto(news: News, sequence: int) -> pb.WatchResponse:
+def to_proto(notification: Notification, sequence: int) -> pb.WatchResponse:
     message = pb.WatchResponse(
-        node=news.node_id, sequence=sequence, moment_ms=news.at_ms, ring_epoch=news.ring_epoch
+        node=notification.node_id,
+        sequence=sequence,
+        moment_ms=notification.at_ms,
+        ring_epoch=notification.ring_epoch,
     )
-    match news.what:
+    match notification.event:
         case None:
             message.heartbeat.SetInParent()
         case Lost(count):
@@ -42,7 +45,7 @@ def to_proto(news: News, sequence: int) -> pb.WatchResponse:
     return message
 
 
-def what_of(message: pb.WatchResponse) -> ChangeEvent | Lost | None:
+def event_of(message: pb.WatchResponse) -> ChangeEvent | Lost | None:
     """Decodes the message's event; None for a heartbeat."""
     match message.WhichOneof("event"):
         case "gap":

@@ -13,7 +13,7 @@ from cacheservice.membership import Member
 from cacheservice.server.config import Settings
 
 
-class OtherReplicas:
+class OtherPods:
     """The wait for them. It has an end, because they may be unable to run at all."""
 
     def __init__(self, settings: Settings, workers: Collection[str], clock: Clock) -> None:

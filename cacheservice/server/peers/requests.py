@@ -32,8 +32,8 @@ from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.columns import listed
-from cacheservice.server.codecs.peer import answer_from_proto, fill_operation
-from cacheservice.server.codecs.replication import CopyCompressor
+from cacheservice.server.codecs.peer import fill_operation, result_from_proto
+from cacheservice.server.codecs.replication import ReplicaCompressor
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import from_status
 
@@ -57,7 +57,7 @@ class PeerRequest:
     Requests with the same `kind` can be sent together; those with an empty `kind` are sent alone. `size` is
     the approximate payload in bytes. `to_request` creates the message from the rows of all requests in it,
     and `rows_of` returns the answer to each row, in order (or the whole answer, if `kind` is empty).
-    `failed`, if given, handles errors instead of raising them from `answer`. With `has_copies`, the rows are
+    `failed`, if given, handles errors instead of raising them from `answer`. With `has_changes`, the rows are
     changes, whose values may be sent compressed.
     """
 
@@ -65,7 +65,7 @@ class PeerRequest:
         "answer",
         "deadline",
         "failed",
-        "has_copies",
+        "has_changes",
         "kind",
         "rows",
         "rows_of",
@@ -85,7 +85,7 @@ class PeerRequest:
         to_request: Callable[[list[Any]], peer_pb2.PeerServiceExchangeRequest],
         rows_of: Callable[[peer_pb2.PeerServiceExchangeResponse], list[Any]],
         failed: Callable[[PeerRequest, Exception], None] | None = None,
-        has_copies: bool = False,
+        has_changes: bool = False,
     ) -> None:
         self.kind = kind
         self.rows = rows
@@ -97,7 +97,7 @@ class PeerRequest:
         self.was_sent = False
         self.traces = TRACES.get()
         self.failed = failed
-        self.has_copies = has_copies
+        self.has_changes = has_changes
         self.deadline = 0.0
         """When the request times out, by the event loop's clock."""
 
@@ -169,7 +169,7 @@ class RequestBatcher:
         self._expiry: asyncio.TimerHandle | None = None
         """Fires at `_expires_at`, which is no later than any deadline. A timer for each would cost more."""
         self._expires_at = inf
-        self._compressor: CopyCompressor | None = None
+        self._compressor: ReplicaCompressor | None = None
         """Exists once the peer has said on this stream that it takes compressed copies."""
         self._last_id = 0
         self._is_woken = False
@@ -263,7 +263,7 @@ class RequestBatcher:
             call.cancel()
 
     def _message(self, first: PeerRequest, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
-        if self._compressor is None or not first.has_copies:
+        if self._compressor is None or not first.has_changes:
             return first.to_request(rows)
         compressed = cache_pb2.CompressedValues()
         message = first.to_request(self._compressor.compress(rows, compressed))
@@ -309,11 +309,11 @@ class RequestBatcher:
             error = from_status(response.error)
         elif requests:
             rows = requests[0].rows_of(response)
-        if error is not None and requests and requests[0].has_copies:
+        if error is not None and requests and requests[0].has_changes:
             # The request may have had a dictionary.
             self._compressor = None
         elif self._compressor is None and response.takes_compressed:
-            self._compressor = CopyCompressor()
+            self._compressor = ReplicaCompressor()
         start = 0
         for request in requests:
             end = start + len(request.rows) if request.kind else len(rows)
@@ -378,7 +378,7 @@ _COPIES = "replicate"
 """Kind of requests that carry copies."""
 
 
-class CopyRequests:
+class ReplicateRequests:
     """Creates requests that carry copies to a node."""
 
     def __init__(self, headers: PeerHeaders, clock: Clock) -> None:
@@ -496,4 +496,4 @@ class ForwardRequests:
 
 
 def _answers(response: peer_pb2.PeerServiceExchangeResponse) -> list[Result]:
-    return [answer_from_proto(result) for result in listed(response.forward.results)]
+    return [result_from_proto(result) for result in listed(response.forward.results)]

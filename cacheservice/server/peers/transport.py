@@ -25,10 +25,10 @@ from cacheservice.server.codecs import topics as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.requests import (
-    CopyRequests,
     ForwardRequests,
     PeerHeaders,
     PeerRequest,
+    ReplicateRequests,
     StreamEnded,
     unreachable,
 )
@@ -74,7 +74,7 @@ class GrpcTransport:
         self._clock = clock
         self._addresses: dict[str, str] = {}
         self._headers = PeerHeaders(cluster_id, node_id)
-        self._copy_requests = CopyRequests(self._headers, clock)
+        self._replicate_requests = ReplicateRequests(self._headers, clock)
         self._forwards = ForwardRequests(self._headers)
         self.topics = GrpcTopicTransport(self._headers, partial(self._ask_or_give_up, purpose=TOPICS))
 
@@ -142,7 +142,7 @@ class GrpcTransport:
     def replicate(
         self, node_id: str, changes: Sequence[Change], *, timeout_ms: int
     ) -> asyncio.Future[list[int]]:
-        request = self._copy_requests.of(node_id, changes, timeout_ms)
+        request = self._replicate_requests.of(node_id, changes, timeout_ms)
         if self._awaits_disk is not None:
             self._set_apart(request, [change.key for change in changes])
         return self._send(node_id, COPIES, request)
@@ -194,7 +194,7 @@ class GrpcTransport:
             replication.fill(request.hand_over.copies, rows, self._clock.now_ms())
             return request
 
-        request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows, has_copies=True)
+        request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows, has_changes=True)
         return await self._ask_or_give_up(node_id, request)
 
     async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
@@ -208,7 +208,7 @@ class GrpcTransport:
         request = PeerRequest("", [], 0, timeout_ms, to_request, _no_rows)
         await self._ask_or_give_up(node_id, request)
 
-    async def reading(self, node_id: str, *, timeout_ms: int) -> int:
+    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
             return peer_pb2.PeerServiceExchangeRequest(
                 reading=peer_pb2.ReadingRequest(header=self._headers.to(node_id))

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.node.shard.compression import Learning
+from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import MemoryLimiter, NodeBuffers, resident_bytes
 from cacheservice.store import PartitionedStore, Store
@@ -37,9 +37,9 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
 async def maintain_store(shard: Shard, clock: Clock) -> None:
     """Removes entries and leases that have expired, and dictionaries that no entry needs any more."""
     while True:
-        more = shard.store.upkeep(clock.now_ms())
-        more |= shard.leases.upkeep()
-        shard.compression.upkeep()
+        more = shard.store.maintain(clock.now_ms())
+        more |= shard.leases.maintain()
+        shard.compression.maintain()
         await asyncio.sleep(0 if more else _IDLE_SECONDS)
 
 
@@ -62,23 +62,23 @@ class TrainingThread:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "dictionaries")
 
-    def learn(self, learning: Learning, then: Callable[[bytes | None], None]) -> None:
-        """Calls `learning` in the thread, and `then` in the event loop with its result; None if it raises."""
+    def run_training(self, job: TrainingJob, then: Callable[[bytes | None], None]) -> None:
+        """Calls `job` in the thread, and `then` in the event loop with its result; None if it raises."""
 
         def is_done(done: asyncio.Future[bytes | None]) -> None:
             if not done.cancelled():
                 then(done.result())
 
-        asyncio.get_running_loop().run_in_executor(self._thread, _tried, learning).add_done_callback(is_done)
+        asyncio.get_running_loop().run_in_executor(self._thread, _tried, job).add_done_callback(is_done)
 
     def close(self) -> None:
         """Waits for the dictionary that is being learned, and gives up the others."""
         self._thread.shutdown(cancel_futures=True)
 
 
-def _tried(learning: Learning) -> bytes | None:
+def _tried(job: TrainingJob) -> bytes | None:
     try:
-        return learning()
+        return job()
     except Exception:
         _log.exception("could not learn a dictionary")
         return None

@@ -379,7 +379,7 @@ class NodeMetrics:
             "cacheservice.handoff.dropped",
             "{entry}",
             "Entries dropped because other nodes own and have them.",
-            handoff.let_go,
+            handoff.dropped_unowned,
         )
         series.gauge(
             "cacheservice.hint.pending",

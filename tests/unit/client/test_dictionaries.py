@@ -18,7 +18,7 @@ from cacheservice.client.sync.direct_reads import FIRST_READS
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.operations import Delete
-from cacheservice.node.shard.compression import MAX_NAMESPACES, learn_at_once
+from cacheservice.node.shard.compression import MAX_NAMESPACES, train_inline
 from cacheservice.server.app import NodeServer
 from cacheservice.store import Dictionary, is_compressed, number_in
 from cacheservice.testing.relay import Relay
@@ -52,7 +52,7 @@ class Compressing:
         self.address = address_of(server)
         self.shard = server._node.shard
         self.compression = self.shard.compression
-        self.compression._learn = learn_at_once
+        self.compression._run_training = train_inline
         self.compression._sample_bytes = SAMPLE_BYTES
 
     def fill(self, prefix: str = "a:", kind: str = "person") -> dict[str, bytes]:
@@ -68,8 +68,8 @@ class Compressing:
         assert is_compressed(held)
         return self.compression._dictionaries[number_in(held)]
 
-    def stop_learning(self) -> None:
-        self.compression._learn = lambda _learning, _then: None
+    def stop_training(self) -> None:
+        self.compression._run_training = lambda _training, _then: None
 
     def forget(self, entries: dict[str, bytes]) -> None:
         """Deletes the entries of a namespace, and has their dictionaries dropped."""
@@ -77,7 +77,7 @@ class Compressing:
             self.shard.apply(Delete(key))
         self.compression._similar.clear()
         self.compression._wants_search = True
-        while self.compression.upkeep():
+        while self.compression.maintain():
             pass
         assert not self.compression.dictionaries
 
@@ -175,7 +175,7 @@ async def test_a_dictionary_is_taken_though_its_answer_comes_too_late(
     def answer(request: pb.ExchangeRequest) -> Answer:
         response = hits(request)
         response.batch_id = request.batch_id
-        response.get.values[:] = node.shard.get_many(list(request.get.keys), as_held=True).values
+        response.get.values[:] = node.shard.get_many(list(request.get.keys), keep_compressed=True).values
         response.get.compressed.append(0)
         message = pb.Dictionary(number=dictionary.number, data=dictionary.data)
         return [pb.ExchangeResponse(dictionary=message), response] if "a:0" in request.get.keys else response
@@ -196,8 +196,8 @@ async def test_answers_are_cut_by_the_size_of_the_expanded_values(
     node: Compressing, connect: Connect
 ) -> None:
     entries = node.fill()
-    node.shard.max_answer_bytes = sum(map(len, entries.values()))
-    reads = node.shard.get_many(list(entries), as_held=True)
+    node.shard.max_response_bytes = sum(map(len, entries.values()))
+    reads = node.shard.get_many(list(entries), keep_compressed=True)
     assert reads.compressed
     assert reads.errors.keys() == set(range(COUNT)) - reads.compressed.keys() != set()
     assert await (await connect(node.address)).get_many(entries) == entries
@@ -221,7 +221,7 @@ async def test_a_thread_that_reads_alone_has_dictionaries_of_its_own(
                 cache.get("missing")
             assert lone.read(["a:0"]) == [entries["a:0"]]
             assert lone.read([*entries, "missing"]) == [*entries.values(), None]
-            received = lone._calls[node.address]._dictionaries._expanders
+            received = lone._calls[node.address]._dictionaries._decompressors
             assert len(received) >= 2 if expands else not received
 
     await asyncio.to_thread(read)
@@ -322,6 +322,6 @@ async def test_a_dictionary_is_only_for_those_who_may_read_all_that_it_was_learn
     found = await cache.get_many(["forbidden:1", *entries, *own], return_errors=True)
     found.pop("forbidden:1", None)
     assert found == entries | own
-    received = cache._router()._streams[node.address]._dictionaries._expanders
+    received = cache._router()._streams[node.address]._dictionaries._decompressors
     assert node.dictionary_of("own:0").number in received
     assert (node.dictionary_of(f"{prefix}0").number in received) is gets_it

@@ -24,7 +24,7 @@ from tests.unit.node.no_transport import NoTransport
 
 NAMES = ("n1", "n2", "n3", "n4")
 RING = Ring([RingMember(name) for name in NAMES])
-VIEW = ClusterView(RING, stays=dict.fromkeys(NAMES, 1), absences=dict.fromkeys(NAMES, 0))
+VIEW = ClusterView(RING, membership_generations=dict.fromkeys(NAMES, 1), absences=dict.fromkeys(NAMES, 0))
 TIMEOUT_MS = 4_000
 NO_NAMESPACES = Namespaces()
 
@@ -144,9 +144,9 @@ class _Transport(NoTransport):
     async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
         self._cluster.nodes[node_id].handed_over(self._source, ring_epoch, absences)
 
-    async def reading(self, node_id: str, *, timeout_ms: int) -> int:
+    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         self._call(node_id, 1)
-        return self._cluster.nodes[node_id].shard.reading()
+        return self._cluster.nodes[node_id].shard.next_version()
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
         self._call(node_id, len(fences))

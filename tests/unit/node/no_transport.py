@@ -54,7 +54,7 @@ class NoTransport(Transport):
     ) -> list[int]:
         raise AssertionError
 
-    async def reading(self, node_id: str, *, timeout_ms: int) -> int:
+    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         raise AssertionError
 
     async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:

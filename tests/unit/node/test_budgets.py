@@ -64,7 +64,7 @@ def fail(shard: Shard, key: str) -> None:
 
 
 def invalidate(shard: Shard, pattern: str, kind: FenceKind = FenceKind.PREFIX) -> None:
-    shard.fence(Fence(kind, pattern, shard.reading()))
+    shard.fence(Fence(kind, pattern, shard.next_version()))
 
 
 def test_the_longest_prefix_decides_the_account() -> None:
@@ -121,11 +121,11 @@ def test_fences_of_one_application_neither_displace_others_nor_void_their_loads(
     for number in range(MANY):
         invalidate(shard, f"greedy:{number}:", kind)
     assert shard.fences.above("shop:old", ["shop:old"])
-    assert shard.why_void("shop:1", tokens["shop:1"], ["shop:tag"]) is None
+    assert shard.check_lease("shop:1", tokens["shop:1"], ["shop:tag"]) is None
     assert not shard.fences.above("greedy:0:1", ["greedy:0:"])
-    assert shard.why_void("greedy:0:1", tokens["greedy:0:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
+    assert shard.check_lease("greedy:0:1", tokens["greedy:0:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
     if kind is FenceKind.TAG:
-        assert shard.why_void("shop:1", tokens["shop:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
+        assert shard.check_lease("shop:1", tokens["shop:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
 
 
 def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Shard) -> None:
@@ -140,10 +140,10 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
 
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
-    "leases": lambda shard, key: shard.leases.take(key, shard.reading, 1_000),
+    "leases": lambda shard, key: shard.leases.take(key, shard.next_version, 1_000),
     "failed loads": lambda shard, key: shard.leases._note_failure(key, key[::-1], 0, 1_000),
     "fences": invalidate,
-    "tombstones": lambda shard, key: shard.add_tombstone(key, shard.reading()),
+    "tombstones": lambda shard, key: shard.add_tombstone(key, shard.next_version()),
 }
 
 
@@ -177,14 +177,14 @@ def test_slow_watchers_lose_only_their_own_events(shard: Shard, budgets: Budgets
     source = Events("n1", shard, ManualClock(), lambda: 1)
     slow = [source.backlog(lambda: None, "greedy") for _ in range(20)]
     for number in range(MANY):
-        slow[number % 20].add(source.alive()._replace(what=ChangeEvent(None, "x" * 1_000, number)))
+        slow[number % 20].add(source.alive()._replace(event=ChangeEvent(None, "x" * 1_000, number)))
     assert budgets.by_resource["watch events"].total <= LIMIT * 3 // 4
     shop = source.backlog(lambda: None, "shop")
     with source.watched(["shop:"], shop, "shop"):
         for number in range(20):
             shard.apply(Delete(f"shop:{number}"))
-    assert [type(news.what) for news, _ in iter(shop.take, None)] == [ChangeEvent] * 20
-    assert type(next(iter(slow[0].take, None))[0].what) is Lost
+    assert [type(news.event) for news, _ in iter(shop.take, None)] == [ChangeEvent] * 20
+    assert type(next(iter(slow[0].take, None))[0].event) is Lost
     for backlog in slow:
         backlog.clear()
     assert not budgets.by_resource["watch events"].total
@@ -197,7 +197,7 @@ def test_an_event_for_many_watchers_is_charged_once(shard: Shard, budgets: Budge
         backlog.add(news)
     for backlog in backlogs[1:]:
         backlog.take()
-    assert budgets.by_resource["watch events"].total == events.NEWS_BYTES + events.PLACE_BYTES
+    assert budgets.by_resource["watch events"].total == events.NOTIFICATION_BYTES + events.PLACE_BYTES
 
 
 def test_long_prefixes_and_relays_take_more_room(shard: Shard, budgets: Budgets) -> None:

@@ -213,7 +213,9 @@ async def test_who_owned_a_key_before_stands_in_for_nobody() -> None:
     """It has been asked as who it is, and counts once."""
     names = tuple(f"n{number}" for number in range(1, 7))
     ring, before = (Ring(map(RingMember, some), replication_factor=3) for some in (names, names[:-1]))
-    view = ClusterView(ring, before=before, stays=dict.fromkeys(names, 1), absences=dict.fromkeys(names, 0))
+    view = ClusterView(
+        ring, before=before, membership_generations=dict.fromkeys(names, 1), absences=dict.fromkeys(names, 0)
+    )
     for key in map(str, range(100)):
         owner, *others = ring.owners(key, 3)
         if "n6" not in others:

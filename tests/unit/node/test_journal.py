@@ -56,7 +56,7 @@ KEYS = ["cart:1", "cart:2", "seen:1", "seen:2", "page:1", "page:2"]
 def node_at(clock: ManualClock) -> Node:
     """A node that owns every key, and has no journal yet."""
     shard = Shard("n1", Store(1 << 24), clock, NAMESPACES, Random(1))
-    view = ClusterView(Ring([RingMember("n1")]), stays={"n1": 1})
+    view = ClusterView(Ring([RingMember("n1")]), membership_generations={"n1": 1})
     return Node(NodeConfig("n1"), shard, clock, NoTransport(), view)
 
 
@@ -173,7 +173,7 @@ def test_another_process_has_what_was_flushed_last(
                 case int():
                     clock.advance(step)
                 case Fence():
-                    fence = step._replace(version=node.shard.reading())
+                    fence = step._replace(version=node.shard.next_version())
                     # Its end waits for the disk.
                     in_flight.add(asyncio.create_task(node.invalidations.take([fence])))
                     for _ in range(10):
@@ -192,7 +192,7 @@ def test_another_process_has_what_was_flushed_last(
             for name, entry in moved.items()
             if not entry.expires or entry.expires + entry.kept_ms > began
         }
-        assert again.shard.reading() > max([0, *(entry.version for entry in disk.expected.values())])
+        assert again.shard.next_version() > max([0, *(entry.version for entry in disk.expected.values())])
 
     asyncio.run(story())
 

@@ -19,7 +19,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
-from cacheservice.node.rebalancing.ownership import DOUBT_MS, REFUSE_MS, STILL_MS
+from cacheservice.node.rebalancing.ownership import READ_REPAIR_AFTER_PAUSE_MS, REFUSE_MS, STILL_MS
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry
@@ -38,7 +38,7 @@ def cluster() -> Cluster:
 
 def settle(node: Node, view: ClusterView = VIEW) -> None:
     node.set_view(view)
-    for other in view.stays:
+    for other in view.membership_generations:
         node.handed_over(other, view.ring.epoch, 0)
     assert node.is_settled
 
@@ -87,7 +87,7 @@ async def test_a_fill_gives_way_to_a_write_that_the_owner_missed(cluster: Cluste
     [read] = await do(cluster.nodes["n2"], Get(KEY, lease=True))
     assert isinstance(read, GetResult)
     assert read.lease is not None
-    missed = Entry(b"newer", replica.reading() + 1, 0)
+    missed = Entry(b"newer", replica.next_version() + 1, 0)
     replica.merge(Change.of(KEY, missed))
     [filled] = await do(cluster.nodes["n2"], Set(KEY, b"older", lease_token=read.lease.token))
     assert filled == SetResult(False, missed.version, reason=NotStored.LEASE_VOID)
@@ -128,7 +128,7 @@ async def test_for_a_while_it_asks_the_others_what_it_missed(cluster: Cluster) -
     assert missed is not None
     assert value(await cluster.one("n2", Get(KEY))) == b"missed"
     assert ("n2", "n3", 1) in cluster.calls
-    await run_for(cluster, DOUBT_MS - STILL_MS)
+    await run_for(cluster, READ_REPAIR_AFTER_PAUSE_MS - STILL_MS)
     cluster.calls.clear()
     await cluster.one("n2", Get(KEY))
     assert cluster.calls == [("n2", "n3", 1)]
@@ -144,8 +144,14 @@ async def test_it_asks_also_when_it_has_not_settled_since_the_ring_changed(clust
     more = Ring([RingMember(name) for name in (*NAMES, "n5")])
     key = next(key for key in map(str, range(10_000)) if is_owned_by_n2_then_n3(key, more))
     await cluster.one("n2", Set(key, b"old"))
-    stays = dict.fromkeys((*NAMES, "n5"), 1)
-    cluster.nodes["n2"].set_view(ClusterView(more, stays=stays, absences=dict.fromkeys(stays, 0)))
+    membership_generations = dict.fromkeys((*NAMES, "n5"), 1)
+    cluster.nodes["n2"].set_view(
+        ClusterView(
+            more,
+            membership_generations=membership_generations,
+            absences=dict.fromkeys(membership_generations, 0),
+        )
+    )
     cluster.calls.clear()
     assert value((await do(cluster.nodes["n2"], Get(key)))[0]) == b"old"
     assert cluster.calls == []

@@ -38,7 +38,11 @@ def test_what_a_member_is_in_each_state_and_phase(builder: ViewBuilder, state: S
     before = view.ring if view.before is None else view.before
     assert ("n2" in ids(view.ring), "n2" in ids(before)) == (owns, owned)
     assert (view.before is None) is (owns == owned)
-    assert view.stays.keys() == view.absences.keys() == ({"n1", "n2"} if owns or owned else {"n1"})
+    assert (
+        view.membership_generations.keys()
+        == view.absences.keys()
+        == ({"n1", "n2"} if owns or owned else {"n1"})
+    )
     assert view.suspects == ({"n2"} if owns and state is State.SUSPECT else set())
     assert view.dead == ({"n2"} if state is State.DEAD else set())
     assert view.others("n1") == (["n2"] if owns or owned else [])
@@ -77,8 +81,8 @@ def test_the_same_nodes_with_another_replication_factor_place_keys_otherwise() -
     def view(factor: int) -> ClusterView:
         return ClusterView(Ring([RingMember("n1")], replication_factor=factor))
 
-    assert not view(2).places_as(view(3))
-    assert view(2).places_as(view(2))
+    assert not view(2).has_same_placement(view(3))
+    assert view(2).has_same_placement(view(2))
 
 
 def test_an_unchanged_ring_is_not_computed_again(builder: ViewBuilder) -> None:
@@ -93,19 +97,19 @@ def test_an_unchanged_ring_is_not_computed_again(builder: ViewBuilder) -> None:
     )
     assert again.ring is first.ring is builder.ring
     assert again.before is first.before
-    assert again.places_as(first)
+    assert again.has_same_placement(first)
 
 
 def test_who_comes_or_goes_moves_keys(builder: ViewBuilder) -> None:
     alone = builder.view_of([member("n1")])
     both = builder.view_of([member("n1"), member("n2", Phase.WARMING)])
-    assert not both.places_as(alone)
-    assert builder.view_of([member("n1"), member("n2")]).places_as(both)
+    assert not both.has_same_placement(alone)
+    assert builder.view_of([member("n1"), member("n2")]).has_same_placement(both)
     leaving = builder.view_of([member("n1"), member("n2", Phase.LEAVING)])
-    assert not leaving.places_as(both)
+    assert not leaving.has_same_placement(both)
     left = builder.view_of([member("n1"), member("n2", state=State.LEFT)])
     assert left.ring.epoch == leaving.ring.epoch
-    assert not left.places_as(leaving)
+    assert not left.has_same_placement(leaving)
 
 
 @pytest.mark.parametrize("changed", [{"epoch": 2}, {"absences": 1}])
@@ -114,9 +118,9 @@ def test_who_may_have_missed_something_has_another_stay(
 ) -> None:
     first = builder.view_of([member("n1"), member("n2")])
     second = builder.view_of([member("n1"), replace(member("n2"), **changed)])  # type: ignore[arg-type]
-    assert second.stays["n1"] == first.stays["n1"]
-    assert second.stays["n2"] not in first.stays.values()
-    assert not second.places_as(first)
+    assert second.membership_generations["n1"] == first.membership_generations["n1"]
+    assert second.membership_generations["n2"] not in first.membership_generations.values()
+    assert not second.has_same_placement(first)
     assert second.ring is first.ring
     assert second.absences == {"n1": 0, "n2": changed.get("absences", 0)}
 
@@ -127,7 +131,7 @@ def test_who_was_gone_has_another_stay(builder: ViewBuilder, gone: State | None)
     builder.view_of([member("n1"), *([member("n2", state=gone)] if gone else [])])
     second = builder.view_of([member("n1"), member("n2")])
     assert second.ring.epoch == first.ring.epoch
-    assert second.stays["n2"] not in first.stays.values()
+    assert second.membership_generations["n2"] not in first.membership_generations.values()
 
 
 NAMES = ("n1", "n2", "n3")
@@ -156,14 +160,14 @@ def test_stays_beside_a_model(steps: list[list[Member | None]]) -> None:
         for each in seen:
             if not each.is_reachable or each.phase is Phase.JOINING:
                 continue
-            sign, stay = (each.epoch, each.absences), view.stays[each.node_id]
+            sign, stay = (each.epoch, each.absences), view.membership_generations[each.node_id]
             if each.node_id in known and known[each.node_id][0] == sign:
                 assert stay == known[each.node_id][1]
             else:
                 assert (each.node_id, stay) not in used
                 used.add((each.node_id, stay))
             now[each.node_id] = sign, stay
-        assert view.stays.keys() == now.keys()
+        assert view.membership_generations.keys() == now.keys()
         known = now
 
 

@@ -34,7 +34,7 @@ class Life:
 
     async def set(self, key: str, size: int = 100) -> None:
         """Writes an entry, and waits for the journal."""
-        version = self.node.shard.reading()
+        version = self.node.shard.next_version()
         entry = Entry(Random(key).randbytes(size), version, SystemClock().now_ms())
         self.node.shard.merge(Change(key, version, pack(entry)))
         if self.snapshots._journal is not None:
@@ -57,7 +57,7 @@ async def life(data_dir: Path, *, workers: int = 0, **changed: Any) -> AsyncIter
     settings = _SETTINGS.model_copy(update={"data_dir": data_dir, "journal": "write", **changed})
     name, clock = settings.node_id, SystemClock()
     shard = Shard(name, Store(int(settings.max_memory)), clock, namespaces_of(settings), Random(1))
-    view = ClusterView(Ring([RingMember(name)]), stays={name: 1})
+    view = ClusterView(Ring([RingMember(name)]), membership_generations={name: 1})
     node = Node(NodeConfig(name), shard, clock, NoTransport(), view)
     snapshots = Snapshots(persistence_config(settings), clock, workers)
     try:

@@ -37,7 +37,9 @@ MAX_BYTES = 1 << 18
 
 
 def view_of(*names: str) -> ClusterView:
-    return ClusterView(Ring([RingMember(name) for name in names]), stays=dict.fromkeys(names, 1))
+    return ClusterView(
+        Ring([RingMember(name) for name in names]), membership_generations=dict.fromkeys(names, 1)
+    )
 
 
 class Starting:
@@ -76,12 +78,12 @@ class Starting:
 
     def copy(self, value: bytes = b"new", tags: tuple[str, ...] = ()) -> Change:
         """A write of the first key on another node."""
-        return Change.of(KEYS[0], Entry(value, self.shard.reading(), self.clock.now_ms(), tags=tags))
+        return Change.of(KEYS[0], Entry(value, self.shard.next_version(), self.clock.now_ms(), tags=tags))
 
 
 def copy_is_invalid(at: Starting) -> None:
     change = at.copy(tags=("red",))
-    at.shard.fence(Fence(FenceKind.TAG, "red", at.shard.reading()))
+    at.shard.fence(Fence(FenceKind.TAG, "red", at.shard.next_version()))
     at.shard.merge(change)
 
 
@@ -90,7 +92,7 @@ def copy_is_invalid(at: Starting) -> None:
     [
         copy_is_invalid,
         lambda at: at.shard.merge(at.copy(bytes(MAX_BYTES))),
-        lambda at: at.node.replica.put_back([at.copy(bytes(MAX_BYTES))]),
+        lambda at: at.node.replica.restore([at.copy(bytes(MAX_BYTES))]),
         lambda at: at.shard.get(Get(KEYS[0], lease=TO_LOAD)),
     ],
     ids=["invalid copy", "large copy", "no room in a handoff", "lease"],
@@ -110,7 +112,7 @@ async def test_a_later_value_counts_that_is_not_stored(happen: Callable[[Startin
         lambda at: at.clock.advance(MAX_BACKGROUND_MS),
         lambda at: setattr(at, "superseded_by", "n2"),
         lambda at: at.node.set_view(replace(view_of("n1"), dead=frozenset({"n2"}))),
-        lambda at: at.node.set_view(replace(view_of("n1", "n2"), stays={"n1": 2, "n2": 1})),
+        lambda at: at.node.set_view(replace(view_of("n1", "n2"), membership_generations={"n1": 2, "n2": 1})),
     ],
     ids=["time", "outlived", "partition", "declared dead"],
 )
@@ -121,7 +123,7 @@ async def test_it_stops_when_in_doubt(happen: Callable[[Starting], object]) -> N
     await late.run()
     assert late.stop_reason
     assert not len(at.shard.store)
-    assert not at.node.handoff.is_held
+    assert not at.node.handoff.is_paused
 
 
 async def test_keys_stay_out_that_others_owned_for_a_while() -> None:
@@ -169,7 +171,7 @@ async def test_late_entries_evict_nothing() -> None:
     at.blocks = [at.block([f"cold:{number}" for number in range(1_000)], at.version)]
     late = await at.serve()
     while not at.store.stats.evictions:
-        at.shard.apply(Set(f"new:{at.shard.reading()}", bytes(100)))
+        at.shard.apply(Set(f"new:{at.shard.next_version()}", bytes(100)))
     evictions = at.store.stats.evictions
     await late.run()
     assert at.store.stats.evictions == evictions

@@ -124,7 +124,7 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
                 again.shard.merge(Change.of(change.key, Entry(b"late", change.version, began)))
                 assert not again.shard.holds(change.key)
         assert set(again.shard.fences) == set(node.shard.fences)
-        assert again.shard.reading() > max([0, *(entry.version for entry in entries.values())])
+        assert again.shard.next_version() > max([0, *(entry.version for entry in entries.values())])
 
     asyncio.run(story())
 

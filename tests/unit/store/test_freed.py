@@ -30,7 +30,7 @@ def test_the_memory_of_expired_entries_is_sorted_on_the_way(tmp_path: Path) -> N
     for number in range(ENTRIES):
         # Every other entry stays, so that the freed ones leave holes.
         store.set(f"key:{number}", pack(Entry(bytes(2_000 + number % 97 * 16), 1, 0, number % 2 * 10_000)))
-    steps = iter(partial(store.upkeep, 20_000), False)
+    steps = iter(partial(store.maintain, 20_000), False)
     # Looking sorts the memory, too, so there are many steps between two looks.
     most = max(pieces_to_sort(tmp_path / "malloc.xml") for _ in islice(steps, 99, None, 100))
     assert len(store) == ENTRIES // 2

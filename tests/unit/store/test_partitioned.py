@@ -93,7 +93,7 @@ def test_a_scan_can_go_on_from_any_entry(store: PartitionedStore, prefix: str) -
 def test_upkeep_works_on_every_part(store: PartitionedStore) -> None:
     for key in ("user:1", "session:1", "x"):
         store.set(key, packed(expires=1_000))
-    while store.upkeep(10_000):
+    while store.maintain(10_000):
         pass
     assert len(store) == 0
 

@@ -23,10 +23,10 @@ from tests.unit.store.naive import key_at
 PLAIN = pack(Entry(b"", 1, 0))
 
 
-def upkeep(store: Store, now: int) -> int:
+def maintain(store: Store, now: int) -> int:
     """Runs it dry; tells how many slices that took."""
     slices = 0
-    while store.upkeep(now):
+    while store.maintain(now):
         slices += 1
     return slices
 
@@ -167,7 +167,7 @@ def test_when_the_limit_is_lowered_the_upkeep_evicts_down_to_it() -> None:
     for number in range(3_000):
         store.set(str(number), PLAIN)
     store.limit = 500
-    assert upkeep(store, 0) == 2_500 // MAX_EVICTIONS
+    assert maintain(store, 0) == 2_500 // MAX_EVICTIONS
     assert len(store) == 500
     store.set("new", PLAIN)
     assert len(store) == 500
@@ -184,7 +184,7 @@ def test_compacting_changes_nothing(policy: str) -> None:
     assert sum(1 for _ in store.compact()) == len(list(places(store)))
     assert {key: store.peek(key, 0) for key in store} == held
     check_books(store)
-    upkeep(store, 6_000)
+    maintain(store, 6_000)
     assert sum(map(len, store.invalidate_tag("red", 1))) == len(held) - store.stats.expired_unseen > 0
     assert store.bytes == len(store) == 0
 
@@ -203,7 +203,7 @@ def test_no_more_entries_than_allowed(policy: str) -> None:
 def test_stale_entries_are_kept_until_their_window_closes() -> None:
     store = Store(1 << 20)
     store.set("a", pack(Entry(b"v", 1, 0, expires=1_000, stale_ms=5_000)))
-    upkeep(store, 5_999)
+    maintain(store, 5_999)
     assert store.get("a", 5_999) is not None
     assert store.get("a", 6_000) is None
     assert store.stats.expired_on_access == 1
@@ -214,7 +214,7 @@ def test_a_shorter_time_to_live_takes_effect(first: int, second: int) -> None:
     store = Store(1 << 20)
     store.set("a", pack(Entry(b"", 1, 0, expires=first)))
     store.set("a", pack(Entry(b"", 2, 0, expires=second)))
-    upkeep(store, second + TICK_MS)
+    maintain(store, second + TICK_MS)
     assert len(store) == 0
     assert store.stats.expired_unseen == 1
 
@@ -224,7 +224,7 @@ def test_a_longer_time_to_live_takes_effect(first: int, second: int) -> None:
     store = Store(1 << 20)
     store.set("a", pack(Entry(b"", 1, 0, expires=first)))
     store.set("a", pack(Entry(b"", 2, 0, expires=second)))
-    upkeep(store, 59_999)
+    maintain(store, 59_999)
     assert store.get("a", 59_999) is not None
 
 
@@ -233,11 +233,11 @@ def test_many_that_expire_at_once_are_removed_in_slices() -> None:
     for number in range(20_000):
         store.set(f"short{number}", pack(Entry(b"", 1, 0, expires=500)))
         store.set(f"long{number}", PLAIN)
-    assert upkeep(store, TICK_MS - 1) == 0
+    assert maintain(store, TICK_MS - 1) == 0
     assert store.get("short7", TICK_MS - 1) is None
     left = len(store)
     slices = 0
-    while store.upkeep(TICK_MS):
+    while store.maintain(TICK_MS):
         slices += 1
         assert 0 < left - len(store) <= EXPIRED_AT_A_TIME
         left = len(store)
@@ -259,7 +259,7 @@ def test_every_entry_goes_soon_after_its_death_however_far_off_that_was() -> Non
             key = f"key{random.randrange(4_000)}"
             dies[key] = now + random.choice([random.randrange(1, 600_000), random.randrange(1, 20_000)])
             store.set(key, pack(Entry(b"", 1, now, dies[key])))
-        upkeep(store, now)
+        maintain(store, now)
         held = set(store)
         assert {key for key, end in dies.items() if end > now} <= held
         assert [key for key in held if dies[key] <= now - 5_000] == []
@@ -273,7 +273,7 @@ def test_what_was_neglected_for_long_is_made_up_for_in_one_go() -> None:
     store = Store(1 << 30)
     for number in range(3_000):
         store.set(str(number), pack(Entry(b"", 1, 0, expires=1 + number * 1_000)))
-    upkeep(store, 3_000_000)
+    maintain(store, 3_000_000)
     assert len(store) == 0
 
 
@@ -283,7 +283,7 @@ def test_there_is_nothing_to_do_in_an_idle_store_until_an_entry_dies() -> None:
     store.set("b", pack(Entry(b"", 1, 0, expires=300_000)))
     busy = []
     for now in range(0, 600_000, 1_000):
-        while store.upkeep(now):
+        while store.maintain(now):
             busy.append(now)
     assert busy == [300_000 + TICK_MS]
 
@@ -296,8 +296,8 @@ def test_upkeep_looks_at_so_many_segments_at_a_time_and_then_goes_on(
     for number in range(20_000):
         store.set(str(number), PLAIN)
     segments = len(store._segments)
-    upkeep(store, 0)
-    assert [store.upkeep(0) for _ in range(2 * (segments // 3 + 1))] == 2 * (
+    maintain(store, 0)
+    assert [store.maintain(0) for _ in range(2 * (segments // 3 + 1))] == 2 * (
         [True] * (segments // 3) + [False]
     )
 
@@ -316,11 +316,11 @@ def test_a_huge_entry_evicts_some_at_once_and_the_upkeep_the_rest() -> None:
     slices = 0
     while store.bytes > store.max_bytes:
         evictions = store.stats.evictions
-        assert store.upkeep(0)
+        assert store.maintain(0)
         assert store.stats.evictions - evictions <= MAX_EVICTIONS
         slices += 1
     assert slices > 2
-    assert not store.upkeep(0)
+    assert not store.maintain(0)
     assert store.peek("huge", 0) is not None
     assert store.bytes > store.max_bytes - 200
     check_books(store)
@@ -361,7 +361,7 @@ def test_however_many_huge_entries_come_the_overdraft_is_bounded(
         most = max(most, store.bytes - store.max_bytes)
         if number % 500 == 499:
             check_books(store)
-            upkeep(store, 0)
+            maintain(store, 0)
             assert store.bytes <= store.max_bytes
     assert 0 < most <= 50_000 + 200_000, "an eighth of the bound, and the largest entry"
     assert refused > 0

@@ -111,9 +111,9 @@ class StoreAgainstDict(RuleBasedStateMachine):
         self.now = min((end for end in ends if self.now < end < MAX_TIME), default=self.now)
 
     @rule()
-    def upkeep(self) -> None:
+    def maintain(self) -> None:
         held, removed = self.held(), self.store.stats.expired_unseen
-        while self.store.upkeep(self.now):
+        while self.store.maintain(self.now):
             pass
         kept = self.held()
         assert self.store.stats.expired_unseen - removed == len(held) - len(kept)
@@ -303,7 +303,7 @@ def take_a_step(machine: StoreAgainstDict, random: Random) -> None:
         (2, lambda: machine.walk_on_from_each_step(0)),
         (3, machine.wait_for_the_next_death),
         (1, lambda: machine.wait(random.choice([1_000, LONG_MS // 2]))),
-        (3, machine.upkeep),
+        (3, machine.maintain),
         (1, lambda: machine.invalidate_tag(tag, random.randrange(3))),
         (1, lambda: machine.invalidate_prefix(f"{prefix}{random.randrange(8)}", random.randrange(3))),
         (2, lambda: machine.scan_by_pages(prefix, random.randrange(1, 6))),

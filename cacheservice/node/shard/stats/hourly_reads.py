@@ -76,7 +76,7 @@ class HourlyReads:
             before -= 1
         return _unpacked(self._past[before]) if before < len(self._past) else []
 
-    def put_back(self, hours: Sequence[HourOfReads], shift: int) -> None:
+    def restore(self, hours: Sequence[HourOfReads], shift: int) -> None:
         """Goes on from what `hours` has returned in an earlier process, with all times moved by `shift`."""
         if not hours:
             return

@@ -333,7 +333,7 @@ class SlowBatches:
         nearest: bool,
         lease: bool,
         wait_ms: int,
-        as_held: bool,
+        keep_compressed: bool,
     ) -> MaybeDeferred[Reads]:
         self.timeouts_ms[keys[0]] = timeout_ms
         if keys == ["large"]:

@@ -9,14 +9,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.stored import ID_SECONDS, MAX_IDS, MAX_IDS_BYTES, Held, find_id, start_of
+from cacheservice.node.collections.stored import (
+    ID_SECONDS,
+    MAX_IDS,
+    MAX_IDS_BYTES,
+    StoredCollection,
+    find_id,
+    start_of,
+)
 
 HEAD = b"the entry's header"
 IDS = st.integers(0, 5).map(lambda number: b"%d" % number)
 
 
 def after(value: bytes, now: int, request_id: bytes) -> bytes:
-    held = Held(HEAD + value, len(HEAD), 1, now, Random(0))
+    held = StoredCollection(HEAD + value, len(HEAD), 1, now, Random(0))
     return Edit(held.packed, held.ids_with(request_id)).value()
 
 
@@ -28,7 +35,7 @@ def test_an_id_counts_for_its_time(writes: list[tuple[bytes, int]], wanted: byte
         value = after(value, 1_000 * now, request_id)
         if request_id:
             noted[request_id] = now
-        held = Held(HEAD + value, len(HEAD), 1, 1_000 * now, Random(0))
+        held = StoredCollection(HEAD + value, len(HEAD), 1, 1_000 * now, Random(0))
         is_noted = wanted in noted and noted[wanted] > now - ID_SECONDS
         assert held.has_done(wanted) is is_noted
         assert held.version == 0
@@ -40,7 +47,7 @@ def test_the_latest_are_kept() -> None:
     for number in range(MAX_IDS + 10):
         value = after(value, now, b"%d" % number)
     assert len(value) == MAX_IDS_BYTES
-    held = Held(value, 0, 1, now, Random(0))
+    held = StoredCollection(value, 0, 1, now, Random(0))
     assert [held.has_done(b"%d" % number) for number in (9, 10, MAX_IDS + 9)] == [False, True, True]
 
 

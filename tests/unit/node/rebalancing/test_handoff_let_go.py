@@ -28,7 +28,7 @@ async def test_it_lets_go_once_nobody_is_coming() -> None:
     giver.see(["n1", "n2"])
     await asyncio.sleep(5)
     assert keys_of(giver.shard) == sorted(giver.owned("n1"))
-    assert giver.handoff.let_go == len(giver.owned("n2"))
+    assert giver.handoff.dropped_unowned == len(giver.owned("n2"))
     assert giver.shard.tombstones.keys() == []
 
 
@@ -123,7 +123,7 @@ async def test_it_lets_go_of_strays_that_come_later() -> None:
     giver.fill([stray])
     await asyncio.sleep(5)
     assert keys_of(giver.shard) == [stray]
-    giver.handoff.stray_came()
+    giver.handoff.unowned_entry_stored()
     await asyncio.sleep(5)
     assert (keys_of(giver.shard), keys_of(giver.others["n2"])) == ([], [stray])
 

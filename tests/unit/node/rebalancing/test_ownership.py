@@ -15,9 +15,11 @@ KEYS = list(map(str, range(100)))
 def view(*names: str, leaving: Sequence[str] = (), stay: int = 1, absences: int = 0) -> ClusterView:
     """With that stay, and so many absences, of n1."""
     ring = Ring([RingMember(name) for name in names], 16, 1)
-    stays = dict.fromkeys((*names, *leaving), 1)
+    membership_generations = dict.fromkeys((*names, *leaving), 1)
     return ClusterView(
-        ring, stays={**stays, "n1": stay}, absences={**dict.fromkeys(stays, 0), "n1": absences}
+        ring,
+        membership_generations={**membership_generations, "n1": stay},
+        absences={**dict.fromkeys(membership_generations, 0), "n1": absences},
     )
 
 
@@ -164,16 +166,16 @@ def test_a_new_node_doubts_what_it_got_from_those_who_may_have_missed_writes(
     seen = view("n1", "n2")
     warmup = Warmup("n1", seen)
     mine = sorted(owned("n1", "n2"))
-    warmup.doubt(mine[:2])
+    warmup.mark_unverified(mine[:2])
     assert sure_of(warmup) == set(mine[2:])
     assert warmup.had_latest(mine[2:])
     assert not warmup.had_latest(mine[1:])
-    monkeypatch.setattr(settling_module, "MAX_DOUBTFUL", 2)
-    warmup.doubt(mine[2:3])
+    monkeypatch.setattr(settling_module, "MAX_UNVERIFIED_KEYS", 2)
+    warmup.mark_unverified(mine[2:3])
     assert not sure_of(warmup)
     settle(warmup, seen)
     assert sure_of(warmup) == set(mine)
-    warmup.doubt(mine)
+    warmup.mark_unverified(mine)
     assert sure_of(warmup) == set(mine)
 
 

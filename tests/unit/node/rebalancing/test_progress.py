@@ -19,10 +19,10 @@ RINGS = [Ring([RingMember(name)], 1) for name in ("n1", "n2")]
 def view(number: int) -> ClusterView:
     """A view of that number; two of one number are equal, but not the same object."""
     ring, stay = divmod(number, 2)
-    return ClusterView(RINGS[ring], stays={"n1": stay})
+    return ClusterView(RINGS[ring], membership_generations={"n1": stay})
 
 
-Held = dict[int, int | None]
+StoredCollection = dict[int, int | None]
 """The number of the view for which each position has been handed over."""
 
 POSITIONS = st.integers(0, LAST)
@@ -30,10 +30,14 @@ STEPS = st.lists(st.tuples(POSITIONS, POSITIONS, st.integers(0, 3)), max_size=40
 
 
 def number_of(found: ClusterView | None) -> int | None:
-    return None if found is None else next(number for number in range(4) if view(number).places_as(found))
+    return (
+        None
+        if found is None
+        else next(number for number in range(4) if view(number).has_same_placement(found))
+    )
 
 
-def held(progress: HandoffProgress) -> Held:
+def held(progress: HandoffProgress) -> StoredCollection:
     """What the parts say of each position, after a check that they are well formed."""
     parts = progress.parts()
     assert parts[0][0] == 0
@@ -60,7 +64,7 @@ def advance(progress: HandoffProgress, one: int, other: int, number: int) -> ran
 @given(STEPS)
 def test_the_parts_beside_a_dict(steps: list[tuple[int, int, int]]) -> None:
     progress = HandoffProgress()
-    model: Held = dict.fromkeys(range(LAST + 1))
+    model: StoredCollection = dict.fromkeys(range(LAST + 1))
     for one, other, number in steps:
         for position in advance(progress, one, other, number):
             model[position] = number
@@ -74,7 +78,7 @@ def test_with_too_many_parts_some_count_as_not_handed_over(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(progress_module, "MAX_PARTS", most)
         progress = HandoffProgress()
-        model: Held = dict.fromkeys(range(LAST + 1))
+        model: StoredCollection = dict.fromkeys(range(LAST + 1))
         for one, other, number in steps:
             done = advance(progress, one, other, number)
             model.update(dict.fromkeys(done, number))

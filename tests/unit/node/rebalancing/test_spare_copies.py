@@ -6,7 +6,7 @@ from collections import Counter
 from random import Random
 
 from cacheservice.node.operations import Set
-from cacheservice.node.rebalancing.spare_replicas import LOOKED_AT_PER_ENTRY, MOST_SEGMENTS, SpareCopies
+from cacheservice.node.rebalancing.spare_replicas import LOOKED_AT_PER_ENTRY, MOST_SEGMENTS, SpareReplicas
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import PartitionedStore, Store
@@ -34,36 +34,36 @@ def test_the_coldest_spare_copies_go_and_nothing_else() -> None:
     shard = full(Store(200_000), "")
     [(_, hottest)] = shard.store.walk()
     before = [key for key, _ in reversed(hottest)]
-    spare_copies = SpareCopies(shard, lambda key: "spare" in key)
-    spare_copies.make_room("new", 1_000)
+    spare_replicas = SpareReplicas(shard, lambda key: "spare" in key)
+    spare_replicas.make_room("new", 1_000)
     assert shard.store.has_room("new", 1_000)
     gone = set(before) - set(shard.store)
     spare = [key for key in before if "spare" in key]
     assert gone == set(spare[: len(gone)])
-    assert 0 < spare_copies.dropped == len(gone) < len(spare) / 2
+    assert 0 < spare_replicas.dropped == len(gone) < len(spare) / 2
 
 
 def test_without_spare_copies_nothing_goes() -> None:
     shard = full(Store(200_000), "")
     before = list(shard.store)
-    SpareCopies(shard, lambda _: False).make_room("new", 1_000)
+    SpareReplicas(shard, lambda _: False).make_room("new", 1_000)
     assert list(shard.store) == before
 
 
 def test_new_spare_copies_are_refused_only_until_the_node_has_left() -> None:
-    spare_copies = SpareCopies(full(Store(200_000), ""), lambda _: False)
+    spare_replicas = SpareReplicas(full(Store(200_000), ""), lambda _: False)
     for is_moving in (True, False):
-        spare_copies.view_changed(is_moving=is_moving)
-        assert not spare_copies.are_refused("new")
-        spare_copies.make_room("new", 1_000)
-        assert spare_copies.are_refused("new") == is_moving
+        spare_replicas.view_changed(is_moving=is_moving)
+        assert not spare_replicas.are_refused("new")
+        spare_replicas.make_room("new", 1_000)
+        assert spare_replicas.are_refused("new") == is_moving
 
 
 def test_a_namespace_with_memory_of_its_own_makes_its_own_room() -> None:
     store = PartitionedStore(Store(100_000), {"a": Store(100_000)})
     shard = full(store, "a:", "")
     others = [key for key in store if not key.startswith("a:")]
-    SpareCopies(shard, lambda key: "spare" in key).make_room("a:new", 1_000)
+    SpareReplicas(shard, lambda key: "spare" in key).make_room("a:new", 1_000)
     assert store.has_room("a:new", 1_000)
     assert [key for key in store if not key.startswith("a:")] == others
 
@@ -78,10 +78,10 @@ def test_where_spare_copies_are_rare_few_entries_are_looked_at() -> None:
         asked[is_rare] += 1
         return is_rare
 
-    spare_copies = SpareCopies(shard, is_spare)
+    spare_replicas = SpareReplicas(shard, is_spare)
     for number in range(5_000):
-        spare_copies.make_room(f"new{number}", 1_000)
+        spare_replicas.make_room(f"new{number}", 1_000)
         if shard.store.has_room(f"new{number}", 1_000):
             shard.apply(Set(f"new{number}", bytes(1_000)))
-    assert spare_copies.dropped > 0
+    assert spare_replicas.dropped > 0
     assert asked.total() < 5_000 * LOOKED_AT_PER_ENTRY + MOST_SEGMENTS * MAX_ENTRIES

@@ -134,7 +134,7 @@ async def test_each_is_told_what_it_lacks_and_no_more(cluster: Cluster) -> None:
 async def test_who_was_away_gets_all_that_is_remembered(cluster: Cluster) -> None:
     for tag in ("one", "two", "three"):
         await invalidate(cluster, "n1", FenceKind.TAG, tag)
-    away = replace(VIEW, stays={**VIEW.stays, "n4": 2})
+    away = replace(VIEW, membership_generations={**VIEW.membership_generations, "n4": 2})
     cluster.nodes["n1"].set_view(away)
     cluster.nodes["n4"] = cluster._make("n4", RING)
     cluster.calls.clear()
@@ -156,8 +156,13 @@ async def test_many_go_some_at_a_time(cluster: Cluster, monkeypatch: pytest.Monk
 
 async def test_who_died_of_late_is_named(cluster: Cluster) -> None:
     survivors = Ring([RingMember(name) for name in ("n1", "n2", "n3")])
-    stays = dict.fromkeys(("n1", "n2", "n3"), 1)
-    view = ClusterView(survivors, dead=frozenset({"n4"}), stays=stays, absences=dict.fromkeys(stays, 0))
+    membership_generations = dict.fromkeys(("n1", "n2", "n3"), 1)
+    view = ClusterView(
+        survivors,
+        dead=frozenset({"n4"}),
+        membership_generations=membership_generations,
+        absences=dict.fromkeys(membership_generations, 0),
+    )
     node = cluster.nodes["n1"]
     node.set_view(view)
     assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
@@ -256,7 +261,7 @@ async def test_a_new_node_learns_from_the_first_that_answers(cluster: Cluster) -
 async def test_with_nobody_who_answers_nothing_is_learnt(cluster: Cluster) -> None:
     cluster.down |= {"n2", "n3", "n4"}
     assert not await cluster.nodes["n1"].invalidations.learn(TIMEOUT_MS)
-    alone = ClusterView(Ring([RingMember("n1")]), stays={"n1": 1}, absences={"n1": 0})
+    alone = ClusterView(Ring([RingMember("n1")]), membership_generations={"n1": 1}, absences={"n1": 0})
     cluster.nodes["n1"].set_view(alone)
     assert await cluster.nodes["n1"].invalidations.learn(TIMEOUT_MS)
 
@@ -264,7 +269,7 @@ async def test_with_nobody_who_answers_nothing_is_learnt(cluster: Cluster) -> No
 @pytest.mark.parametrize("told", [False, True], ids=["asked", "told"])
 async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Cluster, told: bool) -> None:
     invalidations = cluster.nodes["n1"].invalidations
-    fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.reading())
+    fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
     work = invalidations.take([fence]) if told else invalidations.invalidate(FenceKind.TAG, "t", TIMEOUT_MS)
     caller = asyncio.create_task(work)
     while not len(cluster.nodes["n1"].shard.fences):
@@ -277,7 +282,7 @@ async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Clust
 
 
 async def test_the_same_fence_removes_nothing_twice(cluster: Cluster) -> None:
-    fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.reading())
+    fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
     here = sum(RING.owners(key, 1) == ("n1",) for key in KEYS)
     assert await cluster.nodes["n1"].invalidations.take([fence]) == here > 0
     assert await cluster.nodes["n1"].invalidations.take([fence]) == 0
@@ -286,7 +291,7 @@ async def test_the_same_fence_removes_nothing_twice(cluster: Cluster) -> None:
 class Hanging(NoTransport):
     """Nobody answers, and nobody refuses."""
 
-    async def reading(self, node_id: str, *, timeout_ms: int) -> int:
+    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         return await self._hang(node_id, timeout_ms)
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Delete, Get, Set
-from cacheservice.node.shard.compression import MAX_NAMESPACES, Learning
+from cacheservice.node.shard.compression import MAX_NAMESPACES, TrainingJob
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Dictionary
@@ -30,26 +30,26 @@ def dictionary_of(at: Fixture, namespace: str = "a") -> Dictionary:
     return dictionary
 
 
-def having_learned(kind: str = "person") -> Fixture:
+def after_training(kind: str = "person") -> Fixture:
     at = Fixture()
     at.write("a", range(20), kind)
     return at
 
 
 def test_a_new_node_holds_its_first_entry_as_the_sender_has_compressed_it() -> None:
-    sender, receiver = having_learned(), Fixture()
+    sender, receiver = after_training(), Fixture()
     receiver.write("b", range(20))
     copy("a:19", sender, receiver)
     sent, own = dictionary_of(sender), dictionary_of(receiver)
     assert (own.data, own.rank) == (sent.data, sent.rank)
     assert own.number != sent.number
     assert own._compressor is None
-    assert receiver.is_pressed("a:19")
+    assert receiver.is_held_compressed("a:19")
     assert receiver.shard.get(Get("a:19")).value == record(19)
 
 
 def test_nodes_that_have_learned_at_the_same_time_agree_on_one_dictionary() -> None:
-    nodes = [having_learned(kind) for kind in ("person", "place", "thing")]
+    nodes = [after_training(kind) for kind in ("person", "place", "thing")]
     best = max(dictionary_of(at).rank for at in nodes)
     for number, sender in enumerate(nodes, 100):
         sender.write("a", range(number, number + 1))
@@ -59,7 +59,7 @@ def test_nodes_that_have_learned_at_the_same_time_agree_on_one_dictionary() -> N
 
 
 def test_a_dictionary_for_other_values_replaces_the_first_everywhere() -> None:
-    sender, receiver = having_learned(), Fixture()
+    sender, receiver = after_training(), Fixture()
     copy("a:19", sender, receiver)
     sender.write("a", range(100, 500), "animal")
     for key in ("a:499", "a:18"):
@@ -70,8 +70,8 @@ def test_a_dictionary_for_other_values_replaces_the_first_everywhere() -> None:
 
 def test_a_node_without_compression_holds_the_value_as_it_was_written() -> None:
     receiver = Fixture(Namespaces())
-    copy("a:19", having_learned(), receiver)
-    assert not receiver.is_pressed("a:19")
+    copy("a:19", after_training(), receiver)
+    assert not receiver.is_held_compressed("a:19")
     assert receiver.shard.get(Get("a:19")).value == record(19)
 
 
@@ -80,14 +80,14 @@ def test_excerpts_of_one_namespace_never_get_into_the_dictionary_of_another() ->
     for number in range(MAX_NAMESPACES):
         sender.write(f"tenant{number}", range(1))
     sender.write("a", range(100))
-    assert sender.is_pressed("a:99")
+    assert sender.is_held_compressed("a:99")
     copy("a:99", sender, receiver)
     assert receiver.compression.dictionary_for("a") is None
     assert receiver.shard.get(Get("a:99")).value == record(99)
 
 
 def test_a_dictionary_that_was_given_up_is_not_taken_back() -> None:
-    at = having_learned()
+    at = after_training()
     given_up, random = dictionary_of(at), Random(1)
     for number in range(200):
         at.shard.apply(Set(f"a:{number}", random.randbytes(300)))
@@ -96,33 +96,33 @@ def test_a_dictionary_that_was_given_up_is_not_taken_back() -> None:
 
 
 def test_what_is_learned_after_another_dictionary_has_arrived_is_not_used() -> None:
-    waiting: list[tuple[Learning, Callable[[bytes | None], None]]] = []
-    sender, at = having_learned(), Fixture(learn=lambda *work: waiting.append(work))
+    waiting: list[tuple[TrainingJob, Callable[[bytes | None], None]]] = []
+    sender, at = after_training(), Fixture(run_training=lambda *work: waiting.append(work))
     at.write("a", range(100, 120))
     copy("a:19", sender, at)
-    [(learning, then)] = waiting
-    then(learning())
+    [(job, then)] = waiting
+    then(job())
     assert dictionary_of(at).rank == dictionary_of(sender).rank
 
 
 def test_other_nodes_dictionaries_leave_room_for_those_of_new_namespaces() -> None:
-    at = having_learned()
+    at = after_training()
     for generation in range(2, 100):
         at.compression.adopt(Dictionary(record(generation), 0, "a", generation))
     assert at.compression.dictionaries == MAX_DICTIONARIES // 2 + 1
     at.write("b", range(20))
-    assert at.is_pressed("b:19")
+    assert at.is_held_compressed("b:19")
 
 
 def test_all_namespaces_come_to_the_dictionaries_of_others_though_their_entries_stay() -> None:
     names = [f"tenant{number}" for number in range(MAX_NAMESPACES)]
-    at, rivals = Fixture(learn=lambda _learning, _then: None), {}
+    at, rivals = Fixture(run_training=lambda _training, _then: None), {}
     for name in names:
         both = [Dictionary(record(number) * 2, 0, name, 1) for number in range(2)]
         first, rivals[name] = sorted(both, key=lambda each: each.rank)
         at.compression.adopt(first)
         at.write(name, range(20))
-        assert at.is_pressed(f"{name}:19")
+        assert at.is_held_compressed(f"{name}:19")
     for _ in range(2):
         for rival in rivals.values():
             at.compression.adopt(rival)
@@ -136,7 +136,7 @@ def test_all_namespaces_come_to_the_dictionaries_of_others_though_their_entries_
 
 
 async def test_a_snapshot_has_no_dictionary_of_a_namespace_without_entries() -> None:
-    at = having_learned()
+    at = after_training()
     at.write("b", range(20))
     for number in range(20):
         at.shard.apply(Delete(f"a:{number}"))
@@ -168,7 +168,7 @@ def test_every_copy_can_be_read_whatever_was_learned_and_dropped(
             key = f"{namespace}:{number}"
             copy(key, nodes[sender], nodes[receiver])
             held[sender][key] = held[receiver][key] = record(number, kind)
-            nodes[receiver].compression.upkeep()
+            nodes[receiver].compression.maintain()
     for at, values in zip(nodes, held, strict=True):
         at.search()
         assert {key: at.shard.get(Get(key)).value for key in at.store} == values

@@ -13,7 +13,7 @@ from cacheservice.errors import AnswerTooLarge
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Get, GetResult, Set
 from cacheservice.node.shard.columns import Reads
-from cacheservice.node.shard.response_size import ROW_BYTES, beyond
+from cacheservice.node.shard.response_size import ROW_BYTES, overflowing_positions
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster
 
 READS = 300
@@ -23,7 +23,7 @@ MAX_ANSWER = 4 * len(VALUE) + 1_000 + (1 + READS) * ROW_BYTES
 
 @given(st.lists(st.integers(0, 5_000), max_size=20), st.integers(0, 20_000))
 def test_what_is_kept_fits_in_but_for_a_first_value_that_does_not(sizes: list[int], most: int) -> None:
-    left_out = set(beyond(sizes, most))
+    left_out = set(overflowing_positions(sizes, most))
     kept = [size for position, size in enumerate(sizes) if position not in left_out]
     room = most - ROW_BYTES * len(sizes)
     large = [size for size in kept if size > ROW_BYTES]
@@ -36,7 +36,7 @@ def test_what_is_kept_fits_in_but_for_a_first_value_that_does_not(sizes: list[in
 def cluster() -> Cluster:
     made = Cluster()
     for node in made.nodes.values():
-        node.shard.max_answer_bytes = MAX_ANSWER
+        node.shard.max_response_bytes = MAX_ANSWER
     return made
 
 

@@ -25,9 +25,9 @@ from cacheservice.node.shard.compression import (
     MOST_SAMPLED,
     OTHERS,
     Compression,
-    Learning,
-    LearnThen,
-    learn_at_once,
+    TrainingJob,
+    TrainingRunner,
+    train_inline,
 )
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -51,12 +51,12 @@ class Fixture:
     def __init__(
         self,
         namespaces: Namespaces = COMPRESSED,
-        learn: LearnThen = learn_at_once,
+        run_training: TrainingRunner = train_inline,
         max_bytes: int = 1 << 24,
     ) -> None:
         self.clock = ManualClock()
         self.store = Store(max_bytes)
-        self.compression = Compression(self.store, namespaces, learn, SAMPLE_BYTES, rarer=2)
+        self.compression = Compression(self.store, namespaces, run_training, SAMPLE_BYTES, rarer=2)
         self.shard = Shard("n1", self.store, self.clock, namespaces, Random(1), compression=self.compression)
 
     def write(self, namespace: str, numbers: range, kind: str = "person") -> None:
@@ -64,14 +64,14 @@ class Fixture:
         _, errors, _ = self.shard.set_many(rows, with_changes=False)
         assert not errors
 
-    def is_pressed(self, key: str) -> bool:
+    def is_held_compressed(self, key: str) -> bool:
         held = self.store.peek(key, self.clock.now_ms())
         assert held is not None
         return is_compressed(held)
 
     def search(self) -> None:
         """Until all dictionaries that are not needed are dropped."""
-        while self.compression.upkeep():
+        while self.compression.maintain():
             pass
 
 
@@ -127,14 +127,14 @@ def test_nobody_can_tell_whether_values_are_compressed(
         assert outcome(pressed.shard, operation) == outcome(plain.shard, operation)
         for at in (pressed, plain):
             at.clock.advance(pause_ms)
-        pressed.compression.upkeep()
+        pressed.compression.maintain()
     keys = ["a:1", "a:2", "a:3", "b:1", "plain:1", "bare", "missing"]
     assert pressed.shard.get_many(keys) == plain.shard.get_many(keys)
-    as_held = pressed.shard.get_many(keys, as_held=True)
-    for row, dictionary in (as_held.compressed or {}).items():
-        as_held.values[row] = dictionary.expander.expand(as_held.values[row])
-    as_held.compressed = None
-    assert as_held == plain.shard.get_many(keys)
+    keep_compressed = pressed.shard.get_many(keys, keep_compressed=True)
+    for row, dictionary in (keep_compressed.compressed or {}).items():
+        keep_compressed.values[row] = dictionary.decompressor.decompress(keep_compressed.values[row])
+    keep_compressed.compressed = None
+    assert keep_compressed == plain.shard.get_many(keys)
     assert pressed.shard.sizes([Get(key) for key in keys]) == plain.shard.sizes([Get(key) for key in keys])
     held = [
         {
@@ -153,10 +153,10 @@ def test_similar_values_take_less_memory_and_others_as_much(at: Fixture) -> None
     for each in (at, plain):
         each.write("a", range(1_000))
     assert at.store.bytes < 0.75 * plain.store.bytes
-    assert not at.is_pressed("a:0")
-    assert at.is_pressed("a:999")
+    assert not at.is_held_compressed("a:0")
+    assert at.is_held_compressed("a:999")
     at.write("plain", range(100))
-    assert not at.is_pressed("plain:99")
+    assert not at.is_held_compressed("plain:99")
 
 
 def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,7 +191,7 @@ def test_a_dictionary_is_given_up_when_it_saves_too_little(at: Fixture) -> None:
     for number in range(200):
         at.shard.apply(Set(f"a:{number}", random.randbytes(300)))
     at.shard.apply(Set("a:late", record(1)))
-    assert not at.is_pressed("a:late")
+    assert not at.is_held_compressed("a:late")
 
 
 def test_other_values_get_another_dictionary_and_the_first_lives_as_long_as_it_is_needed(
@@ -246,11 +246,11 @@ async def test_a_snapshot_has_the_values_that_were_there_all_the_time_as_they_we
 def test_what_was_written_before_there_was_a_dictionary_is_compressed_later(at: Fixture) -> None:
     at.write("plain", range(5))
     at.write("a", range(100))
-    assert not at.is_pressed("a:0")
+    assert not at.is_held_compressed("a:0")
     order, size, sets = list(at.store.ranked_keys()), at.store.bytes, at.store.stats.sets
     at.search()
-    assert all(at.is_pressed(f"a:{number}") for number in range(100))
-    assert not at.is_pressed("plain:0")
+    assert all(at.is_held_compressed(f"a:{number}") for number in range(100))
+    assert not at.is_held_compressed("plain:0")
     assert at.store.bytes < size
     assert (list(at.store.ranked_keys()), at.store.stats.sets) == (order, sets)
     assert at.shard.get(Get("a:0")).value == record(0)
@@ -261,12 +261,12 @@ def test_namespaces_beyond_the_limit_share_a_dictionary(at: Fixture) -> None:
     for number in range(3 * MAX_NAMESPACES):
         at.write(f"tenant{number}", range(1 if number < MAX_NAMESPACES else 20))
     assert [each.namespace for each in at.compression.in_use()] == [OTHERS]
-    assert at.is_pressed(f"tenant{3 * MAX_NAMESPACES - 1}:19")
+    assert at.is_held_compressed(f"tenant{3 * MAX_NAMESPACES - 1}:19")
 
 
 def test_samples_have_a_limit() -> None:
-    waiting: list[Learning] = []
-    at = Fixture(learn=lambda learning, _: waiting.append(learning))
+    waiting: list[TrainingJob] = []
+    at = Fixture(run_training=lambda job, _: waiting.append(job))
     for number in range(MAX_NAMESPACES):
         at.write(f"tenant{number}", range(5))
     assert at.compression._sampled < (1 + MOST_SAMPLED) * SAMPLE_BYTES
@@ -274,36 +274,36 @@ def test_samples_have_a_limit() -> None:
 
 
 def test_writes_go_on_while_a_dictionary_is_learned() -> None:
-    waiting: list[tuple[Learning, object]] = []
-    at = Fixture(learn=lambda *work: waiting.append(work))
+    waiting: list[tuple[TrainingJob, object]] = []
+    at = Fixture(run_training=lambda *work: waiting.append(work))
     at.write("a", range(200))
-    assert at.compression.is_learning_first
-    [(learning, then)] = waiting
+    assert at.compression.is_training_first
+    [(job, then)] = waiting
     assert callable(then)
-    then(learning())
-    assert not at.compression.is_learning_first
+    then(job())
+    assert not at.compression.is_training_first
     at.write("a", range(200, 201))
-    assert at.is_pressed("a:200")
-    assert not at.is_pressed("a:199")
+    assert at.is_held_compressed("a:200")
+    assert not at.is_held_compressed("a:199")
 
 
 def test_of_two_entries_with_one_version_the_larger_value_wins(at: Fixture) -> None:
     at.write("a", range(100))
     held = at.shard.change("a:99")
     assert held is not None
-    assert at.is_pressed("a:99")
+    assert at.is_held_compressed("a:99")
     for value, wins in ((record(98), False), (record(99) + b"!", True)):
         at.shard.merge(Change.of("a:99", Entry(value, held.version, 0)))
         assert (at.shard.get(Get("a:99")).value == value) is wins
 
 
 def test_an_answer_is_limited_by_what_values_take_when_they_are_expanded(at: Fixture) -> None:
-    at.shard.max_answer_bytes = 100_000
+    at.shard.max_response_bytes = 100_000
     at.write("a", range(100))
     keys = [f"a:{number}" for number in range(20)]
     for key in keys:
         at.shard.apply(Set(key, record(1) * 100))
-    assert all(map(at.is_pressed, keys))
+    assert all(map(at.is_held_compressed, keys))
     reads = at.shard.get_many(keys)
     assert 0 < sum(map(len, reads.values)) <= 100_000
     assert reads.errors
@@ -311,5 +311,5 @@ def test_an_answer_is_limited_by_what_values_take_when_they_are_expanded(at: Fix
 
 async def test_the_largest_value_has_the_size_that_was_written(at: Fixture) -> None:
     at.write("a", range(101))
-    assert at.is_pressed("a:100")
+    assert at.is_held_compressed("a:100")
     assert await Sweeps(at.store, at.compression, at.clock).largest(1) == [("a:100", len(record(100)))]

@@ -14,7 +14,7 @@ from cacheservice.errors import EntryTooLarge, Overloaded
 from cacheservice.node.budgets import Budget
 from cacheservice.node.operations import Change, Delete, Get, Increment, Operation, Set, Touch
 from cacheservice.node.shard import events as events_module
-from cacheservice.node.shard.events import Backlog, ChangeEvent, Events, Lost, News
+from cacheservice.node.shard.events import Backlog, ChangeEvent, Events, Lost, Notification
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -48,7 +48,7 @@ def at() -> Fixture:
 def told(backlog: Backlog) -> list[tuple[ChangeEvent | Lost | None, int]]:
     found = []
     while (taken := backlog.take()) is not None:
-        found.append((taken[0].what, taken[1]))
+        found.append((taken[0].event, taken[1]))
     return found
 
 
@@ -127,7 +127,7 @@ def test_a_watcher_is_told_of_its_prefixes_alone(at: Fixture) -> None:
             at.events.invalidated(Fence(FenceKind.PREFIX, pattern, 1))
 
     def names(backlog: Backlog) -> list[str]:
-        return [what.name for what, _ in told(backlog) if isinstance(what, ChangeEvent)]
+        return [event.name for event, _ in told(backlog) if isinstance(event, ChangeEvent)]
 
     assert names(everything) == [
         "user:1",
@@ -173,8 +173,8 @@ def test_news_have_the_moment_and_the_ring(at: Fixture) -> None:
         at.clock.advance(10)
         backlog.add(at.events.alive())
     now = at.clock.now_ms()
-    assert backlog.take() == (News("n1", now - 10, 7, key("a", version)), 1)
-    assert backlog.take() == (News("n1", now, 7, None), 1)
+    assert backlog.take() == (Notification("n1", now - 10, 7, key("a", version)), 1)
+    assert backlog.take() == (Notification("n1", now, 7, None), 1)
 
 
 WHAT = st.one_of(st.none(), st.just(key("k", 1)), st.builds(Lost, st.integers(0, 3)))
@@ -187,9 +187,9 @@ def test_nothing_is_lost_in_silence(
 ) -> None:
     """Of each node the events told and those told to be lost are all there were, and numbered so; news of a
     node come in order, and a gap before whatever follows it."""
-    backlog = Backlog(lambda: None, events_module.QueuedNews(Budget("events", 1 << 20), ""), size)
-    added: dict[str, list[News]] = {"n1": [], "n2": []}
-    seen: dict[str, list[tuple[News, int]]] = {"n1": [], "n2": []}
+    backlog = Backlog(lambda: None, events_module.BacklogAccount(Budget("events", 1 << 20), ""), size)
+    added: dict[str, list[Notification]] = {"n1": [], "n2": []}
+    seen: dict[str, list[tuple[Notification, int]]] = {"n1": [], "n2": []}
 
     def take() -> bool:
         taken = backlog.take()
@@ -201,25 +201,27 @@ def test_nothing_is_lost_in_silence(
         if step is None:
             take()
         else:
-            node_id, what = step
-            news = News(node_id, moment, 1, what)
-            added[node_id].append(news)
-            backlog.add(news)
+            node_id, event = step
+            notification = Notification(node_id, moment, 1, event)
+            added[node_id].append(notification)
+            backlog.add(notification)
     waiting = 0
     while take():
         waiting += 1
     assert waiting <= size + 2
     for node_id, news_of_node in added.items():
         total = 0
-        for news, sequence in seen[node_id]:
-            total += _count(news.what)
+        for notification, sequence in seen[node_id]:
+            total += _count(notification.event)
             assert sequence == total
-        assert total == sum(_count(news.what) for news in news_of_node)
-        moments = [news.at_ms for news, _ in seen[node_id]]
+        assert total == sum(_count(notification.event) for notification in news_of_node)
+        moments = [notification.at_ms for notification, _ in seen[node_id]]
         assert moments == sorted(moments)
-        gaps_added = any(isinstance(news.what, Lost) for news in news_of_node)
-        assert not gaps_added or any(isinstance(news.what, Lost) for news, _ in seen[node_id])
+        gaps_added = any(isinstance(notification.event, Lost) for notification in news_of_node)
+        assert not gaps_added or any(
+            isinstance(notification.event, Lost) for notification, _ in seen[node_id]
+        )
 
 
-def _count(what: ChangeEvent | Lost | None) -> int:
-    return what.events if isinstance(what, Lost) else int(what is not None)
+def _count(event: ChangeEvent | Lost | None) -> int:
+    return event.events if isinstance(event, Lost) else int(event is not None)

@@ -59,7 +59,7 @@ class HoursBesideAModel(RuleBasedStateMachine):
         self.now += shift
         self.began += shift
         self.hours = self.empty()
-        self.hours.put_back(kept, shift)
+        self.hours.restore(kept, shift)
 
     @invariant()
     def each_hour_has_the_keys_that_were_read_most(self) -> None:

@@ -54,11 +54,11 @@ def test_a_late_token_counts_for_a_while_and_is_then_forgotten() -> None:
     assert isinstance(renewed, Lease)
     assert isinstance(late, Lease)
     clock.advance(LEASE_MS + LATE_MS - 1)
-    assert not leases.upkeep()
+    assert not leases.maintain()
     assert leases.is_held_with("late", late.token)
     assert leases.renew("renewed", renewed.token, LEASE_MS)
     clock.advance(1)
-    assert not leases.upkeep()
+    assert not leases.maintain()
     assert not leases.is_held("late")
     assert leases.is_held_with("renewed", renewed.token)
 
@@ -69,7 +69,7 @@ async def test_upkeep_drops_long_expired_leases_in_short_steps() -> None:
     for number in range(3 * DROPPED_AT_A_TIME):
         leases.take(f"k{number}", lambda: 1, LEASE_MS)
     at.clock.advance(LEASE_MS + LATE_MS)
-    assert leases.upkeep()
+    assert leases.maintain()
     assert leases.held == 2 * DROPPED_AT_A_TIME
     keeping = asyncio.create_task(maintain_store(at.shard, at.clock))
     await until(lambda: not leases.held)

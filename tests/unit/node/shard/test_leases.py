@@ -8,10 +8,10 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import (
-    Failure,
     Get,
     GetOutcome,
     Lease,
+    LoadFailure,
     NotStored,
     ReleaseResult,
     Renew,
@@ -103,11 +103,11 @@ def test_a_fill_whose_condition_fails_ends_the_lease(at: Fixture) -> None:
 
 def test_the_second_failure_in_a_row_keeps_everybody_from_loading_for_a_while(at: Fixture) -> None:
     at.release(at.token(), "first")
-    assert at.read().load_failure == Failure("first", FIRST_PAUSE_MS)
+    assert at.read().load_failure == LoadFailure("first", FIRST_PAUSE_MS)
     at.clock.advance(FIRST_PAUSE_MS)
     at.release(at.token(), "second")
     failed = at.read()
-    assert (failed.outcome, failed.load_failure) == (GetOutcome.MISS, Failure("second", RETRY_MS))
+    assert (failed.outcome, failed.load_failure) == (GetOutcome.MISS, LoadFailure("second", RETRY_MS))
     assert not failed.is_awaited
     tokens = 0
     for _ in range(10 * RETRY_MS // 100):
@@ -121,7 +121,7 @@ def test_the_second_failure_in_a_row_keeps_everybody_from_loading_for_a_while(at
     assert at.set(lease_token=at.token(), ttl_ms=1_000).stored
     at.clock.advance(1_000)
     at.release(at.token(), "once")
-    assert at.read().load_failure == Failure("once", FIRST_PAUSE_MS)
+    assert at.read().load_failure == LoadFailure("once", FIRST_PAUSE_MS)
 
 
 def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() -> None:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.operations import TO_COPY, Failure, Get, GetOutcome, GetResult
+from cacheservice.node.operations import TO_COPY, Get, GetOutcome, GetResult, LoadFailure
 from cacheservice.node.shard.leases import SLACK_MS, TOO_MANY_LOADS, LoadLimit, LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, RingMember
@@ -82,7 +82,7 @@ def at() -> Fixture:
 def test_the_others_wait_for_their_turn(at: Fixture) -> None:
     waiting = at.read("a")
     assert (waiting.outcome, waiting.lease, waiting.is_awaited) == (GetOutcome.MISS, None, True)
-    assert waiting.load_failure == Failure(TOO_MANY_LOADS, PAUSE_MS - SLACK_MS, may_wait=True)
+    assert waiting.load_failure == LoadFailure(TOO_MANY_LOADS, PAUSE_MS - SLACK_MS, may_wait=True)
     at.read("a")
     at.read("b")
     at.clock.advance(PAUSE_MS)

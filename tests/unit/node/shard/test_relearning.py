@@ -9,27 +9,27 @@ import pytest
 
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Delete, Get, Set
-from cacheservice.node.shard.compression import ENTRIES_PER_PAUSE, LEAST_PAUSE, MAX_NAMESPACES, Learning
+from cacheservice.node.shard.compression import ENTRIES_PER_PAUSE, LEAST_PAUSE, MAX_NAMESPACES, TrainingJob
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.store import Dictionary, learned
-from tests.unit.node.shard.test_adoption import dictionary_of, having_learned
+from cacheservice.store import Dictionary, train
+from tests.unit.node.shard.test_adoption import after_training, dictionary_of
 from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.store.books import check_books
 
 NAMES = [f"tenant{number}" for number in range(MAX_NAMESPACES)]
-DATA = learned([record(number) for number in range(100)], None) or b""
+DATA = train([record(number) for number in range(100)], None) or b""
 
 
-def never(_learning: Learning, _then: Callable[[bytes | None], None]) -> None:
+def never(_training: TrainingJob, _then: Callable[[bytes | None], None]) -> None:
     """For nodes that have only the dictionaries that the test gives them."""
 
 
 def calls_until_search(at: Fixture) -> int | None:
-    return next((calls for calls in range(1, 3 * LEAST_PAUSE) if at.compression.upkeep()), None)
+    return next((calls for calls in range(1, 3 * LEAST_PAUSE) if at.compression.maintain()), None)
 
 
 def with_an_earlier_dictionary(entries: int) -> Fixture:
-    at = Fixture(learn=never)
+    at = Fixture(run_training=never)
     at.compression.adopt(Dictionary(DATA, 0, "a", 1))
     at.write("a", range(entries))
     at.compression.adopt(Dictionary(record(1, "animal"), 0, "a", 2))
@@ -60,7 +60,7 @@ def test_entries_give_up_earlier_dictionaries_when_numbers_run_short() -> None:
     for name in NAMES:
         at.write(name, range(100, 260), "animal")
     at.write("new", range(20))
-    assert at.is_pressed("new:19")
+    assert at.is_held_compressed("new:19")
     at.search()
     assert at.compression.dictionaries == len(at.compression.in_use())
     for name in NAMES:
@@ -77,10 +77,10 @@ def test_entries_are_expanded_if_the_number_of_a_dictionary_that_was_given_up_is
     for name in names[:-1]:
         at.compression.adopt(Dictionary(DATA, 0, name, 1))
     at.write("tenant0", range(1))
-    assert at.is_pressed("tenant0:0")
+    assert at.is_held_compressed("tenant0:0")
     write_random(at, "tenant0")
     at.search()
-    assert not at.is_pressed("tenant0:0")
+    assert not at.is_held_compressed("tenant0:0")
     assert at.shard.get(Get("tenant0:0")).value == record(0)
     at.compression.adopt(Dictionary(DATA, 0, names[-1], 1))
     assert at.compression.dictionary_for(names[-1])
@@ -94,7 +94,7 @@ def write_random(at: Fixture, namespace: str) -> None:
 
 
 def test_a_dictionary_that_got_no_number_is_learned_again_as_soon_as_before() -> None:
-    at = having_learned()
+    at = after_training()
     for generation in range(2, MAX_DICTIONARIES):
         at.compression.adopt(Dictionary(DATA, 0, "a", generation))
     before = dictionary_of(at)
@@ -109,20 +109,20 @@ def test_a_dictionary_that_got_no_number_is_learned_again_as_soon_as_before() ->
 def test_a_namespace_learns_sooner_if_its_values_shrink_less_than_they_did(
     kind: str, is_sooner: bool
 ) -> None:
-    learnings: list[Learning] = []
+    jobs: list[TrainingJob] = []
 
-    def learn(learning: Learning, then: Callable[[bytes | None], None]) -> None:
-        learnings.append(learning)
-        then(None if len(learnings) > 1 else DATA)
+    def run_training(job: TrainingJob, then: Callable[[bytes | None], None]) -> None:
+        jobs.append(job)
+        then(None if len(jobs) > 1 else DATA)
 
-    at = Fixture(learn=learn)
+    at = Fixture(run_training=run_training)
     for number in range(1_000):
         at.write("a", range(number % 100, number % 100 + 1))
-        if len(learnings) == 6:
+        if len(jobs) == 6:
             break
     # The next time would be after 64 times the samples, some 800 records.
     at.write("a", range(550), kind)
-    assert len(learnings) == 6 + is_sooner
+    assert len(jobs) == 6 + is_sooner
 
 
 def saving(part: float) -> list[bytes]:
@@ -135,27 +135,27 @@ def saving(part: float) -> list[bytes]:
 @pytest.mark.parametrize(("part", "is_worth_it"), [(0.22, False), (0.38, True)])
 def test_a_dictionary_is_learned_and_kept_only_if_it_saves_a_quarter(part: float, is_worth_it: bool) -> None:
     values = saving(part)
-    assert (learned(values, None) is not None) == is_worth_it
-    at = Fixture(learn=never)
+    assert (train(values, None) is not None) == is_worth_it
+    at = Fixture(run_training=never)
     at.compression.adopt(Dictionary(values[0], 0, "a", 1))
     for value in values[1:]:
         at.shard.apply(Set("a:1", value))
-    assert at.is_pressed("a:1") == is_worth_it
+    assert at.is_held_compressed("a:1") == is_worth_it
 
 
 def test_a_namespace_for_which_no_number_will_be_free_learns_ever_more_rarely() -> None:
     names = [f"tenant{number}" for number in range(MAX_DICTIONARIES + 1)]
-    learnings: list[Learning] = []
+    jobs: list[TrainingJob] = []
 
-    def learn(learning: Learning, then: Callable[[bytes | None], None]) -> None:
-        learnings.append(learning)
+    def run_training(job: TrainingJob, then: Callable[[bytes | None], None]) -> None:
+        jobs.append(job)
         then(DATA)
 
-    at = Fixture(Namespaces(by_name=dict.fromkeys(names, NamespacePolicy(is_compressed=True))), learn)
+    at = Fixture(Namespaces(by_name=dict.fromkeys(names, NamespacePolicy(is_compressed=True))), run_training)
     for name in names[:-1]:
         at.compression.adopt(Dictionary(DATA, 0, name, 1))
     at.search()
     for _ in range(100):
         at.write(names[-1], range(20))
-    assert 0 < len(learnings) < 10
-    assert not at.compression.upkeep()
+    assert 0 < len(jobs) < 10
+    assert not at.compression.maintain()

@@ -329,7 +329,7 @@ def test_what_is_handed_over_comes_in_if_there_is_room_or_it_need_not_ask() -> N
     assert at.shard.accept_handoff(Change.of("b", entry), if_room=True) == 0
     assert (at.value("a"), at.value("b")) == (bytes(8_000), None)
     assert at.shard.accept_handoff(Change.of("b", Entry(b"small", 9, 0)), if_room=True) == 9
-    later = at.shard.reading()
+    later = at.shard.next_version()
     assert at.shard.accept_handoff(Change("a", later, None), if_room=True) == later
     at.set("c", bytes(8_000))
     assert at.shard.accept_handoff(Change.of("d", entry), if_room=False) == 9

@@ -10,9 +10,9 @@ from cacheservice.node.operations import (
     Delete,
     DeleteOutcome,
     DeleteResult,
-    Failure,
     Get,
     GetOutcome,
+    LoadFailure,
     NotStored,
     Release,
     Set,
@@ -55,7 +55,7 @@ def test_an_entry_kept_for_errors_is_missing_until_its_load_fails(at: Fixture) -
     assert (released.fallback.outcome, released.fallback.value) == (GetOutcome.STALE, b"old")
     waiting = at.read()
     assert (waiting.outcome, waiting.value, waiting.lease) == (GetOutcome.STALE, b"old", None)
-    assert waiting.load_failure == Failure("the database is down", FIRST_PAUSE_MS)
+    assert waiting.load_failure == LoadFailure("the database is down", FIRST_PAUSE_MS)
     assert at.shard.get(Get("a")).outcome is GetOutcome.MISS
 
 
@@ -118,7 +118,7 @@ def test_the_namespace_says_how_long_entries_are_stale_and_kept() -> None:
     failed = at.shard.get_many(["a", "b"], lease=True)
     assert failed.outcomes == [GetOutcome.STALE] * 2
     assert failed.values == [b"v", b"v"]
-    assert failed.load_failures[1] == Failure("down", FIRST_PAUSE_MS)
+    assert failed.load_failures[1] == LoadFailure("down", FIRST_PAUSE_MS)
 
 
 def test_columns_say_what_single_reads_say(at: Fixture) -> None:

@@ -39,7 +39,7 @@ def test_what_was_invalidated_during_a_load_longer_than_fences_last_is_refused(
     at: Fixture, kind: FenceKind
 ) -> None:
     token = at.token()
-    at.shard.fence(Fence(kind, "t" if kind is FenceKind.TAG else "a", at.shard.reading()))
+    at.shard.fence(Fence(kind, "t" if kind is FenceKind.TAG else "a", at.shard.next_version()))
     for _ in range(2 * FENCE_MS // LEASE_MS):
         at.clock.advance(LEASE_MS)
         at.do(Renew("a", token))
@@ -53,10 +53,10 @@ VOIDING: list[Callable[[Fixture], object]] = [
     lambda at: at.do(Increment("a")),
     lambda at: at.shard.apply(Delete("a")),
     lambda at: at.shard.set_many([("a", b"newer", 0, 0)], with_changes=False),
-    lambda at: at.shard.merge(Change("a", at.shard.reading(), None)),
-    lambda at: at.shard.merge(Change.of("a", Entry(b"newer", at.shard.reading(), 0))),
-    lambda at: at.shard.fence(Fence(FenceKind.TAG, "t", at.shard.reading())),
-    lambda at: at.shard.fence(Fence(FenceKind.PREFIX, "", at.shard.reading())),
+    lambda at: at.shard.merge(Change("a", at.shard.next_version(), None)),
+    lambda at: at.shard.merge(Change.of("a", Entry(b"newer", at.shard.next_version(), 0))),
+    lambda at: at.shard.fence(Fence(FenceKind.TAG, "t", at.shard.next_version())),
+    lambda at: at.shard.fence(Fence(FenceKind.PREFIX, "", at.shard.next_version())),
 ]
 
 
@@ -124,7 +124,7 @@ class LoadersBesideModel(RuleBasedStateMachine):
             self.at.set(str(self.origin).encode(), ttl_ms=2_000)
         else:
             kind, pattern = (FenceKind.TAG, "t") if how == "tag" else (FenceKind.PREFIX, "a")
-            fence = Fence(kind, pattern, shard.reading())
+            fence = Fence(kind, pattern, shard.next_version())
             shard.fence(fence)
             list(
                 shard.store.invalidate_prefix("a", fence.version)

@@ -99,7 +99,7 @@ async def test_a_false_address_gets_nothing(start: Start, files_of: FilesOf, sta
 
     async def request() -> None:
         one._transport.set_addresses({"n2": impostor})
-        await one._transport.reading("n2", timeout_ms=20_000)
+        await one._transport.next_version("n2", timeout_ms=20_000)
 
     for ask in (gossip, request):
         with pytest.raises((NodeIdMismatch, PeerUnreachable, ConnectFailed), match=r"n3\.nodes\.test"):

@@ -14,9 +14,9 @@ from cacheservice import Client
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.node.operations import Change, Get
-from cacheservice.server.codecs.replication import CopyCompressor, CopyExpander
+from cacheservice.server.codecs.replication import ReplicaCompressor, ReplicaDecompressor
 from cacheservice.server.peers.requests import RequestBatcher
-from cacheservice.store import Dictionary, Entry, HeldEntry, pack
+from cacheservice.store import CompressedEntry, Dictionary, Entry, pack
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from tests.unit.client.test_dictionaries import COUNT, Compressing, value
@@ -30,13 +30,13 @@ MiB = 1 << 20
 
 def held_change(kind: str, number: int, tags: tuple[str, ...] = ()) -> Change:
     dictionary = Dictionary(value(0, kind), number, "a", 1)
-    held = dictionary.press(pack(Entry(value(1, kind), 7, 0, tags=tags)))
-    return Change(f"a:{kind}", 7, HeldEntry(held, dictionary))
+    held = dictionary.compress(pack(Entry(value(1, kind), 7, 0, tags=tags)))
+    return Change(f"a:{kind}", 7, CompressedEntry(held, dictionary))
 
 
 def sent(changes: Sequence[Change]) -> tuple[list[Change | None], pb.CompressedValues]:
     message = pb.CompressedValues()
-    return [*CopyCompressor().compress(changes, message)], message
+    return [*ReplicaCompressor().compress(changes, message)], message
 
 
 CHANGES = st.one_of(
@@ -49,24 +49,24 @@ CHANGES = st.one_of(
 def test_copies_arrive_as_they_were_written_however_numbers_are_used_again(
     requests: list[list[Change]],
 ) -> None:
-    compressor, expander = CopyCompressor(), CopyExpander({}, MiB, MiB)
+    compressor, decompressor = ReplicaCompressor(), ReplicaDecompressor({}, MiB, MiB)
     for changes in requests:
         message = pb.CompressedValues()
         arrived: list[Any] = compressor.compress(changes, message)
         assert sum(bool(each.data) for each in message.dictionaries) <= 1
-        assert bool(message.positions) == any(change.held for change in changes)
-        expander.expand(arrived, message)
+        assert bool(message.positions) == any(change.compressed for change in changes)
+        decompressor.decompress(arrived, message)
         assert [(each.key, each.packed) for each in arrived] == [(each.key, each.packed) for each in changes]
-        assert all(arrived[place].held for place in message.positions)
+        assert all(arrived[place].compressed for place in message.positions)
 
 
 def test_a_dictionary_that_has_not_arrived_is_not_mistaken_for_the_one_before() -> None:
-    compressor, expander = CopyCompressor(), CopyExpander({}, MiB, MiB)
+    compressor, decompressor = ReplicaCompressor(), ReplicaDecompressor({}, MiB, MiB)
     first, lost, later = (pb.CompressedValues() for _ in range(3))
-    expander.expand([*compressor.compress([held_change("person", 0)], first)], first)
+    decompressor.decompress([*compressor.compress([held_change("person", 0)], first)], first)
     compressor.compress([held_change("place", 0)], lost)
     with pytest.raises(Unavailable):
-        expander.expand([*compressor.compress([held_change("place", 0)], later)], later)
+        decompressor.decompress([*compressor.compress([held_change("place", 0)], later)], later)
 
 
 def test_streams_share_the_dictionaries_that_they_bring() -> None:
@@ -74,8 +74,8 @@ def test_streams_share_the_dictionaries_that_they_bring() -> None:
     dictionaries = set()
     for number in range(3):
         changes, message = sent([held_change("person", number)])
-        CopyExpander(known, MiB, MiB).expand(changes, message)
-        dictionaries |= {change.held.dictionary for change in changes if change and change.held}
+        ReplicaDecompressor(known, MiB, MiB).decompress(changes, message)
+        dictionaries |= {change.compressed.dictionary for change in changes if change and change.compressed}
     assert len(dictionaries) == 1
 
 
@@ -93,15 +93,15 @@ def test_a_request_beyond_a_limit_is_refused(spoil: Callable[[pb.CompressedValue
     changes, message = sent([held_change("person", 0)])
     spoil(message)
     with pytest.raises(InvalidArgument, match="compressed"):
-        CopyExpander({}, MiB, MiB).expand(changes, message)
+        ReplicaDecompressor({}, MiB, MiB).decompress(changes, message)
 
 
 def test_limits_are_for_values_as_they_were_written() -> None:
     size = len(value(1))
     changes, message = sent([held_change("person", 0)] * 3)
     with pytest.raises(InvalidArgument, match="when expanded"):
-        CopyExpander({}, MiB, 2 * size).expand(list(changes), message)
-    CopyExpander({}, size - 1, MiB).expand(changes, message)
+        ReplicaDecompressor({}, MiB, 2 * size).decompress(list(changes), message)
+    ReplicaDecompressor({}, size - 1, MiB).decompress(changes, message)
     assert changes == [None] * 3
 
 
@@ -110,7 +110,7 @@ def test_a_copy_that_cannot_be_expanded_is_rejected_alone(other: bytes | None) -
     good = held_change("person", 0)
     changes, message = sent([good, Change("b", 1, None if other is None else pack(Entry(other, 1, 0)))])
     message.positions.append(1)
-    CopyExpander({}, MiB, MiB).expand(changes, message)
+    ReplicaDecompressor({}, MiB, MiB).decompress(changes, message)
     assert [change and change.packed for change in changes] == [good.packed, None]
 
 
@@ -148,7 +148,7 @@ async def test_replicas_get_small_values_and_come_to_the_same_dictionary(
     )
     assert nodes[0].dictionary_of("a:0").id != nodes[1].dictionary_of("a:0").id
     for node in nodes:
-        node.stop_learning()
+        node.stop_training()
     cache = await stack.enter_async_context(Client(nodes[0].address, timeout=60))
     for _ in range(3):
         await cache.set_many(entries)

@@ -13,8 +13,8 @@ from cacheservice.errors import CacheServiceError, NotReady, Unavailable
 from cacheservice.node.operations import Change
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.server.codecs.replication import CopyExpander
-from cacheservice.server.peers.requests import CopyRequests, PeerHeaders, RequestBatcher
+from cacheservice.server.codecs.replication import ReplicaDecompressor
+from cacheservice.server.peers.requests import PeerHeaders, ReplicateRequests, RequestBatcher
 from cacheservice.store import Dictionary
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
@@ -32,7 +32,7 @@ class Link:
         self.open()
 
     def open(self) -> None:
-        self.call, self.expander = Call(self.batcher.receive), CopyExpander(self.known, MiB, MiB)
+        self.call, self.decompressor = Call(self.batcher.receive), ReplicaDecompressor(self.known, MiB, MiB)
         self.in_flight: list[tuple[list[Change], asyncio.Future[list[Any]]]] = []
         self.batcher.opened(self.call)
 
@@ -43,7 +43,7 @@ class Link:
         self.open()
 
     def send(self, changes: list[Change]) -> None:
-        request = CopyRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 600_000)
+        request = ReplicateRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 600_000)
         request.kind = ""  # So that it does not wait for those before it, as if they were slow.
         self.in_flight.append((changes, self.batcher.ask(request)))
         self.batcher._send()
@@ -56,7 +56,7 @@ class Link:
         )
         try:
             if refusal is None:
-                self.expander.expand(arrived, request.compressed)
+                self.decompressor.decompress(arrived, request.compressed)
         except Unavailable as error:
             refusal = error
         response = peer_pb2.PeerServiceExchangeResponse(request_id=request.request_id, takes_compressed=True)
@@ -66,8 +66,8 @@ class Link:
         if answer.exception():
             return None
         assert [(each.key, each.packed) for each in arrived] == [(each.key, each.packed) for each in changes]
-        for held in (each.held for each in arrived if each.held):
-            assert held.dictionary.expand(held.numbered(0)) == held.expanded()
+        for held in (each.compressed for each in arrived if each.compressed):
+            assert held.dictionary.decompress(held.numbered(0)) == held.decompressed()
         return arrived
 
 
@@ -78,7 +78,7 @@ async def test_a_dictionary_is_sent_again_after_its_request_was_refused() -> Non
         arrived = link.answer(refusal)
         assert (arrived is None) == (refusal is not None)
     assert arrived
-    assert arrived[0].held
+    assert arrived[0].compressed
 
 
 STEPS = st.one_of(st.lists(CHANGES, min_size=1, max_size=4), st.sampled_from(["accept", "refuse", "lose"]))
@@ -103,6 +103,6 @@ def test_every_accepted_copy_can_be_read_and_copies_are_accepted_again_in_the_en
             link.send(last)
             arrived = link.answer()
             assert arrived
-        assert any(each.held for each in arrived or ()) == any(each.held for each in last)
+        assert any(each.compressed for each in arrived or ()) == any(each.compressed for each in last)
 
     asyncio.run(story())

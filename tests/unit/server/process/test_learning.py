@@ -24,10 +24,10 @@ async def test_it_learns_in_another_thread_and_tells_the_result_in_that_of_the_l
     thread: TrainingThread,
 ) -> None:
     told: asyncio.Future[tuple[bytes | None, int]] = asyncio.get_running_loop().create_future()
-    thread.learn(lambda: b"%d" % get_ident(), lambda data: told.set_result((data, get_ident())))
-    learned_in, told_in = await asyncio.wait_for(told, 20)
-    assert learned_in is not None
-    assert int(learned_in) != told_in == get_ident()
+    thread.run_training(lambda: b"%d" % get_ident(), lambda data: told.set_result((data, get_ident())))
+    trained_in, told_in = await asyncio.wait_for(told, 20)
+    assert trained_in is not None
+    assert int(trained_in) != told_in == get_ident()
 
 
 async def test_a_namespace_learns_again_after_a_failure(
@@ -36,11 +36,11 @@ async def test_a_namespace_learns_again_after_a_failure(
     def fail(*_: object) -> None:
         raise MemoryError
 
-    at = Fixture(learn=thread.learn)
+    at = Fixture(run_training=thread.run_training)
     with monkeypatch.context() as patch:
-        patch.setattr("cacheservice.node.shard.compression.learned", fail)
+        patch.setattr("cacheservice.node.shard.compression.train", fail)
         at.write("a", range(20))
-    await until(lambda: not at.compression.is_learning_first)
+    await until(lambda: not at.compression.is_training_first)
     assert "could not learn a dictionary" in caplog.text
     at.write("a", range(100))
     await until(at.compression.in_use)
