@@ -21,7 +21,7 @@ from starlette.responses import Response
 from starlette.types import Message, Scope, Send
 
 from cacheservice.client.loading.load import CachingOptions, Load
-from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, Inputs, ObservedState, state_digests
+from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, Inputs
 from cacheservice.contrib.response_cache.policy import (
     CREDENTIALS,
     INCIDENTAL,
@@ -29,6 +29,7 @@ from cacheservice.contrib.response_cache.policy import (
     Policy,
     RequestSnapshot,
 )
+from cacheservice.contrib.response_cache.state import OPAQUE, ObservedState, StateSnapshot
 from cacheservice.contrib.response_cache.stored_response import (
     Headers,
     StoredResponse,
@@ -68,6 +69,7 @@ class _Lookup:
     incidental: frozenset[bytes]
     """The INCIDENTAL headers in its key."""
     options: CachingOptions
+    state: StateSnapshot
     dependencies: Response
     """The response on which FastAPI lets dependencies, decorators and the endpoint set headers."""
     before: Headers
@@ -81,8 +83,8 @@ class _Lookup:
     is_from_cache: bool = False
     takes_dependency_headers: bool = False
     has_read_body: bool = False
-    state: Mapping[str, str] = field(default_factory=dict)
-    """As in StoredResponse."""
+    state_read: Mapping[str, str] = field(default_factory=dict)
+    """Digests of the values in `request.state` that the endpoint has read, by name."""
     returned: tuple[Headers, bytes | None] | None = None
     """Headers and body of the `Response` that the endpoint has returned, if it returned one."""
 
@@ -95,7 +97,9 @@ class _Lookup:
 class Exchange:
     """The cache's state for one HTTP request."""
 
-    def __init__(self, scope: Scope, send: Send, *, blind_spot: str) -> None:
+    def __init__(
+        self, scope: Scope, send: Send, *, blind_spot: str, lifespan_state: Mapping[str, Any]
+    ) -> None:
         """`blind_spot` says why middleware may have seen the request already; "" if none has."""
         self.scope = scope
         """The scope as the innermost router got it."""
@@ -105,6 +109,7 @@ class Exchange:
         """The policy of `ResponseCache.dependency`, and the response on which dependencies set headers."""
         self._send = send
         self._blind_spot = blind_spot
+        self._lifespan_state = lifespan_state
         self._inputs = Inputs()
         self._arrived = RequestSnapshot.of(scope) if scope["method"] == "GET" else None
         self._bypass = ""
@@ -166,14 +171,11 @@ class Exchange:
             placeholder = Response(lookup.response.body, lookup.response.status)
             placeholder.raw_headers += [h for h in lookup.response.headers if h[0].lower() == b"content-type"]
             return placeholder
-        state, digests, reads = self.scope.get("state"), state_digests(self.scope), set[str]()
-        if isinstance(state, ObservedState):
-            state.reads = reads
         try:
             result = await endpoint()
         finally:
             lookup.after = len(dependencies.raw_headers)
-            lookup.state = {name: digests[name] for name in reads.intersection(digests)}
+            lookup.state_read = lookup.state.digests_read()
         lookup.takes_dependency_headers = not isinstance(result, Response)
         if isinstance(result, Response):
             lookup.returned = list(result.raw_headers), getattr(result, "body", None)
@@ -210,7 +212,10 @@ class Exchange:
         except (LookupError, AttributeError, TypeError, ValueError) as error:
             _warn_of_tags(endpoint, policy.options.tags, type(error).__name__)
             return "its tags do not fit the route's parameters"
-        return _Lookup(policy, endpoint, requests, incidental, options, dependencies, headers, len(headers))
+        state = StateSnapshot(self.scope.get("state", {}), self._lifespan_state)
+        return _Lookup(
+            policy, endpoint, requests, incidental, options, state, dependencies, headers, len(headers)
+        )
 
     def _incidental(self, policy: Policy, response_headers: Headers) -> frozenset[bytes]:
         """Returns the INCIDENTAL headers that belong in the key, by the reads so far and by Vary."""
@@ -240,7 +245,7 @@ class Exchange:
         """Chooses a response that another request has made, unless it does not fit this request."""
         if response is None:
             return False
-        if response.state and not response.state.items() <= state_digests(self.scope).items():
+        if not lookup.state.matches(response.state):
             self._status = _explained("fwd=miss", "the route reads a value in request.state that has changed")
             return False
         if response.takes_dependency_headers and names_of(response.headers) & names_of(
@@ -296,6 +301,9 @@ class Exchange:
         policy = lookup.policy
         if reason := self._unkeyed_input(lookup, [*sent.headers, *lookup.dependency_headers]):
             return reason
+        if policy.is_shared and OPAQUE in lookup.state_read.values():
+            # Without `shared`, the key covers the parts of the request that the object was derived from.
+            return "the route may read an object in request.state, which cannot be compared"
         if policy.is_shared and sent.status == 200 and _is_changed(lookup, sent):
             return "a wrapper of the route changes the response"
         headers = list(sent.headers)
@@ -313,7 +321,7 @@ class Exchange:
             sent.body,
             lookup.takes_dependency_headers,
             self._inputs.as_vary(),
-            lookup.state,
+            lookup.state_read,
         )
         return own.without(b"set-cookie")
 
@@ -335,7 +343,7 @@ class Exchange:
         lookup = self._lookup
         if lookup is None or lookup.response is not None:
             return False
-        failure = _RouteFailed(None) if self._unkeyed_input(lookup, ()) else error
+        failure = _RouteFailed(None) if self._unkeyed_input(lookup, ()) or lookup.state_read else error
         stale = await self._stale(lookup, failure, "fwd=stale")
         if stale is not None:
             _log.error("the route failed, and a stale response was sent", exc_info=error)

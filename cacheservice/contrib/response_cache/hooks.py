@@ -8,9 +8,10 @@ bypasses the cache.
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from contextvars import ContextVar
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 from starlette.applications import Starlette
 from starlette.routing import Router
@@ -30,11 +31,15 @@ class Installer:
 
     def __init__(self, app: ASGIApp) -> None:
         self.app = app
+        self.lifespan_state: Mapping[str, Any] = {}
+        """The objects that the application's lifespan provides to every request."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if _SCOPE_KEY in scope:
             await self.app(scope, receive, send)
             return
+        if scope["type"] == "lifespan":
+            self.lifespan_state = scope.get("state", {})
         application = scope.get("app", self.app)
         if not isinstance(application, Starlette):
             raise RuntimeError(
@@ -44,18 +49,19 @@ class Installer:
         if application.middleware_stack is not None and not isinstance(
             application.middleware_stack, OuterHook
         ):
-            application.middleware_stack = OuterHook(application.middleware_stack)
+            application.middleware_stack = OuterHook(application.middleware_stack, self)
         # This request is past the new hook already.
         first = [middleware.cls for middleware in application.user_middleware[:1]]
         is_first = application is self.app or first == [Installer]  # type: ignore[comparison-overlap]
-        await OuterHook(self.app, is_first=is_first)(scope, receive, send)
+        await OuterHook(self.app, self, is_first=is_first)(scope, receive, send)
 
 
 class OuterHook:
     """ASGI middleware around all other middleware. It begins and ends the request's Exchange."""
 
-    def __init__(self, app: ASGIApp, *, is_first: bool = True) -> None:
+    def __init__(self, app: ASGIApp, installer: Installer, *, is_first: bool = True) -> None:
         self.app = app
+        self._installer = installer
         self._is_first = is_first
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -66,7 +72,9 @@ class OuterHook:
         if "router" in scope:
             _warn_of_mounting()
             blind_spot = "the outermost application lacks the middleware"
-        exchange = scope[_SCOPE_KEY] = Exchange(scope, send, blind_spot=blind_spot)
+        exchange = scope[_SCOPE_KEY] = Exchange(
+            scope, send, blind_spot=blind_spot, lifespan_state=self._installer.lifespan_state
+        )
         try:
             await self.app(scope, receive, exchange.send_to_client)
         finally:

@@ -3,14 +3,15 @@
 No framework is consulted. The headers in the scope are replaced by equal objects that notice their use. Code
 that looks for one header compares each name with the wanted one, which reveals that name even if the request
 lacks the header. Any other use, such as decoding all names or building a dict, counts as reading everything.
+
+Functions written in C, such as `str(name, "latin-1")`, read bytes without calling a method. So a name that is
+taken out of its header and then not compared also counts as reading everything.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from hashlib import sha256
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
-from uuid import UUID
 
 from starlette.types import Scope
 
@@ -22,19 +23,26 @@ SERVER: Final = b":server"
 class Inputs:
     """The parts of one request that the application has read so far."""
 
-    __slots__ = ("everything", "names")
+    __slots__ = ("has_read_all", "names", "uncompared")
 
     def __init__(self) -> None:
         self.names: set[bytes] = set()
         """Headers that were looked up by name, present or not, and possibly CLIENT and SERVER."""
-        self.everything = False
+        self.has_read_all = False
+        """Whether a header was used in another way than a lookup by name."""
+        self.uncompared: set[int] = set()
+        """The ids of the names that were taken out of their headers, and not compared since."""
+
+    @property
+    def everything(self) -> bool:
         """Whether any header may have been read."""
+        return self.has_read_all or bool(self.uncompared)
 
     def observe(self, scope: Scope) -> None:
         """Makes the scope report its use. May be repeated after middleware has added headers."""
         headers = list(scope["headers"])
-        self.everything |= not headers
-        scope["headers"] = [self._observed(name, value) for name, value in headers]
+        self.has_read_all |= not headers
+        scope["headers"] = [self._observed(name, value) for name, value in map(_unobserved, headers)]
         for key, name in (("client", CLIENT), ("server", SERVER)):
             if scope.get(key) is not None and not isinstance(scope[key], _Address):
                 scope[key] = address = _Address(scope[key])
@@ -48,50 +56,27 @@ class Inputs:
         """Returns the names that were read, or "*"."""
         return [b"*"] if self.everything else sorted(self.names)
 
-    def _observed(self, name: bytes, value: bytes) -> tuple[bytes, bytes]:
+    def _observed(self, name: bytes, value: bytes) -> _Header:
         if isinstance(name, _Name) and isinstance(value, _Value):
-            return name, value
+            return _Header((name, value))
         observed_name, observed_value = _Name(_plain(name)), _Value(_plain(value))
         observed_name.inputs = observed_value.inputs = self
         observed_value.name = _plain(name)
-        return observed_name, observed_value
+        return _Header((observed_name, observed_value))
 
 
 def headers_of(scope: Scope) -> list[tuple[bytes, bytes]]:
     """Returns the request's headers, with names in lower case, without counting them as read."""
-    return [(bytes.lower(name), _plain(value)) for name, value in scope["headers"]]
+    return [(bytes.lower(name), _plain(value)) for name, value in map(_unobserved, scope["headers"])]
 
 
 def address_of(scope: Scope, key: str) -> tuple[Any, ...]:
     """Returns host and port of "client" or "server", or (), without counting them as read."""
-    address = scope.get(key) or ()
-    return tuple(tuple.__iter__(address) if isinstance(address, _Address) else address)
+    return _unobserved(scope.get(key) or ())
 
 
-class ObservedState(dict[str, Any]):
-    """The dict behind `request.state`. It records the names that are read."""
-
-    reads: set[str] | None = None
-
-    def __getitem__(self, name: str) -> Any:
-        if self.reads is not None:
-            self.reads.add(name)
-        return super().__getitem__(name)
-
-    def get(self, name: str, default: Any = None, /) -> Any:
-        try:
-            return self[name]
-        except KeyError:
-            return default
-
-
-def state_digests(scope: Scope) -> dict[str, str]:
-    """Returns a hash of each string and number in `request.state`."""
-    return {
-        name: sha256(ascii(value).encode()).hexdigest()[:32]
-        for name, value in scope.get("state", {}).items()
-        if isinstance(value, str | bytes | int | float | UUID)
-    }
+def _unobserved(pair: Iterable[Any]) -> tuple[Any, ...]:
+    return tuple(tuple.__iter__(pair) if isinstance(pair, tuple) else pair)
 
 
 def _plain(data: bytes) -> bytes:
@@ -128,11 +113,18 @@ class _Name(_Observed):
     __hash__ = _Observed.__hash__
 
     def used(self) -> None:
-        self.inputs.everything = True
+        self.inputs.has_read_all = True
+
+    def taken(self) -> None:
+        """Records that the application holds this name, which a lookup compares next."""
+        if id(self) in self.inputs.uncompared:
+            self.used()
+        self.inputs.uncompared.add(id(self))
 
     def __eq__(self, other: object) -> bool:
         if type(other) is bytes:
             self.inputs.names.add(other.lower())
+            self.inputs.uncompared.discard(id(self))
         else:
             self.used()
         return bytes.__eq__(self, other)
@@ -150,7 +142,25 @@ class _Value(_Observed):
 
     def used(self) -> None:
         if self.name.lower() not in self.inputs.names:
-            self.inputs.everything = True
+            self.inputs.has_read_all = True
+
+
+class _Header(tuple[Any, ...]):
+    """A _Name and its _Value. It records when either is taken out."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Iterator[Any]:
+        super().__getitem__(0).taken()
+        return super().__iter__()
+
+    def __getitem__(self, index: Any) -> Any:
+        item = super().__getitem__(index)
+        if isinstance(item, _Value):
+            item.used()
+        else:
+            super().__getitem__(0).taken()
+        return item
 
 
 class _Address(tuple[Any, ...]):

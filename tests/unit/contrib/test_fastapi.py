@@ -2,9 +2,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial, wraps
+from types import SimpleNamespace
 from typing import Annotated, Any, cast
 from urllib.parse import unquote
 
@@ -763,6 +765,104 @@ async def test_a_nonce_in_the_body_is_that_of_the_request(app: FastAPI, response
         ("a", True),
         ("b", False),
     ]
+
+
+ABSENT = object()
+STATE_READS: dict[str, Callable[[Request], object]] = {
+    "attribute": lambda request: getattr(request.state, "user", "nobody"),
+    "contains": lambda request: "user" in request.scope["state"] and request.state.user,
+    "copy": lambda request: dict(request.scope["state"]),
+}
+
+
+@pytest.mark.parametrize("is_mounted", [False, True])
+@pytest.mark.parametrize("read", STATE_READS)
+@pytest.mark.parametrize(
+    ("first", "second", "is_comparable"),
+    [
+        (ABSENT, "bob", True),
+        (None, SimpleNamespace(name="bob"), True),
+        ({"roles": ["admin"]}, {"roles": []}, True),
+        (SimpleNamespace(name="ada"), SimpleNamespace(name="bob"), False),
+    ],
+)
+async def test_a_shared_response_is_reused_only_with_the_state_that_it_has_read(
+    app: FastAPI,
+    responses: ResponseCache,
+    first: object,
+    second: object,
+    is_comparable: bool,
+    read: str,
+    is_mounted: bool,
+) -> None:
+    users = iter([first, second, first])
+    expected = []
+
+    async def sign_in(request: Request) -> None:
+        request.state.theme = "dark"
+        if (user := next(users)) is not ABSENT:
+            request.state.user = user
+        expected.append(repr(STATE_READS[read](request)))
+
+    @app.get("/page", dependencies=[Depends(sign_in)])
+    @responses.cached(ttl=60, shared=True)
+    async def page(request: Request) -> str:
+        return repr(STATE_READS[read](request))
+
+    parent = FastAPI()
+    parent.mount("/", app)
+    async with client_of(parent if is_mounted else app) as client:
+        found = [await client.get("/page") for _ in range(3)]
+    assert [response.json() for response in found] == expected
+    assert (status_of(found[2]) == "hit") is is_comparable
+
+
+async def test_a_shared_route_may_read_objects_of_the_lifespan(responses: ResponseCache) -> None:
+    @asynccontextmanager
+    async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, object]]:
+        yield {"pool": SimpleNamespace(size=3)}
+
+    app = FastAPI(lifespan=lifespan)
+    app.add_middleware(responses.middleware)
+
+    @app.get("/page")
+    @responses.cached(ttl=60, shared=True)
+    async def page(request: Request) -> Any:
+        return request.state.pool.size
+
+    async def ignore(*_: object) -> Any: ...
+
+    state: dict[str, object] = {}
+    await app({"type": "lifespan", "state": state}, ignore, ignore)
+
+    async def server(scope: Any, receive: Any, send: Any) -> None:
+        await app({**scope, "state": dict(state)}, receive, send)
+
+    assert await statuses(server, "/page", {}, {}) == [STORED, "hit"]
+
+
+@pytest.mark.parametrize(
+    "decode",
+    [
+        lambda headers: [(str(name, "latin-1"), str(value, "latin-1")) for name, value in headers],
+        lambda headers: [str(header[1], "latin-1") for header in headers],
+        lambda headers: [b": ".join(header).decode() for header in headers],
+    ],
+    ids=["unpacked", "indexed", "joined"],
+)
+async def test_headers_that_are_decoded_without_their_methods_count_as_read(
+    app: FastAPI, responses: ResponseCache, decode: Callable[[Any], object]
+) -> None:
+    @app.get("/page")
+    @responses.cached(ttl=60)
+    async def page(request: Request) -> Any:
+        return [decode(request.scope["headers"]), request.headers.get("x-later-lookup")]
+
+    async with client_of(app) as client:
+        for agent in ("firefox", "safari", "firefox", "safari"):
+            response = await client.get("/page", headers={"user-agent": agent})
+            assert agent in response.text
+    assert status_of(response) == "hit"
 
 
 async def test_the_etag_is_that_of_the_body_after_middleware(responses: ResponseCache) -> None:

@@ -42,6 +42,7 @@ READS: dict[str, Callable[[Request, str], object]] = {
     "values": lambda request, _: "b" in request.headers.values(),
     "raw": lambda request, name: dict(request.scope["headers"]).get(name.encode()),
     "scan": lambda request, name: [v for n, v in request.scope["headers"] if n.lower() == name.encode()],
+    "str": lambda request, name: name in [str(n, "latin-1") for n, _ in request.scope["headers"]],
     "cookie": lambda request, _: request.cookies.get("session"),
     "client": lambda request, _: request.client and request.client.host,
     "query": lambda request, _: request.query_params.getlist("q"),
