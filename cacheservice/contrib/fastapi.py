@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from functools import cache, lru_cache, partial, wraps
+from functools import cache, partial, wraps
 from inspect import (
     Parameter,
     Signature,
@@ -28,7 +27,7 @@ from starlette.types import Scope
 from cacheservice.client.client import Client
 from cacheservice.client.loading.read_through import loaded_on
 from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_not_one
-from cacheservice.contrib.response_cache.exchange import Exchange
+from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
 from cacheservice.contrib.response_cache.hooks import Installer, current_exchange, optional_exchange
 from cacheservice.contrib.response_cache.inputs import CLIENT
 from cacheservice.contrib.response_cache.policy import (
@@ -47,7 +46,6 @@ except ModuleNotFoundError:
 
 Arguments = ParamSpec("Arguments")
 
-_log = logging.getLogger(__name__)
 
 _DEPENDENCIES: Final = "_cacheservice_response"
 """The parameter that `cached` adds to an endpoint, for the response on which dependencies set headers."""
@@ -263,13 +261,8 @@ def _check_wrappers(exchange: Exchange, policy: Policy, function: object) -> Non
         reason = "shared=True does not work with a route class that wraps the handler"
     else:
         return
-    _warn_once(f"responses of {scope['route'].path} are not cached: {reason}")
+    warn_once(f"responses of {scope['route'].path} are not cached: {reason}")
     exchange.bypass(reason)
-
-
-@lru_cache(1_000)
-def _warn_once(message: str) -> None:
-    _log.warning("%s", message)
 
 
 async def _call(endpoint: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:

@@ -30,8 +30,8 @@ Work: TypeAlias = Callable[[Client], Coroutine[Any, Any, T]]
 
 _log = logging.getLogger(__name__)
 
-_LONGEST_PLAIN: Final = MAX_KEY_BYTES - 65 - 4
-"""Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
+_HASH_ROOM: Final = 65 + 4
+"""Bytes kept free for a hash. Hashed keys are longer than all others, so the two never collide."""
 
 REFUSED: Final = (InvalidArgument, ResourceExhausted)
 """Errors of a value that nodes do not take, as it is too large. What they have is outdated all the same."""
@@ -205,11 +205,12 @@ def claimed(plan: LoadPlan) -> Load | None:
     return next(iter((*plan.due, *plan.refreshes)), None)
 
 
-def fitting(key: str) -> str:
-    """Returns the key, or if it is too long, its beginning and a hash of the whole."""
-    if key.isascii() and len(key) <= _LONGEST_PLAIN:
-        return key
-    data = key.encode(errors="surrogatepass")
-    if len(data) <= _LONGEST_PLAIN:
-        return key
-    return f"{data[:_LONGEST_PLAIN].decode(errors='ignore')}#{sha256(data).hexdigest()}"
+def fitting(text: str, max_bytes: int = MAX_KEY_BYTES) -> str:
+    """Returns a key or tag of at most `max_bytes`: the text itself, or its prefix and a hash of the whole."""
+    longest = max_bytes - _HASH_ROOM
+    if text.isascii() and len(text) <= longest:
+        return text
+    data = text.encode(errors="surrogatepass")
+    if len(data) <= longest:
+        return text
+    return f"{data[:longest].decode(errors='ignore')}#{sha256(data).hexdigest()}"

@@ -15,7 +15,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from starlette.responses import Response
 from starlette.types import Message, Scope, Send
@@ -71,27 +71,24 @@ class _Lookup:
     options: CachingOptions
     state: StateSnapshot
     dependencies: Response
-    """The response on which FastAPI lets dependencies, decorators and the endpoint set headers."""
-    before: Headers
-    """Its headers before the endpoint was called."""
-    after: int
-    """The number of its headers when the endpoint had returned."""
+    """The response on which FastAPI lets dependencies and the endpoint set headers."""
+    dependency_headers: Headers
+    """The response headers that dependencies had set before the endpoint was called."""
     load: Load | None = None
     """The lease, while this request makes the response for which others wait."""
     response: StoredResponse | None = None
     """The route's part of the response, if others may get it too."""
     is_from_cache: bool = False
-    takes_dependency_headers: bool = False
     has_read_body: bool = False
     state_read: Mapping[str, str] = field(default_factory=dict)
     """Digests of the values in `request.state` that the endpoint has read, by name."""
-    returned: tuple[Headers, bytes | None] | None = None
-    """Headers and body of the `Response` that the endpoint has returned, if it returned one."""
+    returned: tuple[Headers, bytes | None] | Literal["content"] | None = None
+    """Headers and body if the endpoint returned a `Response`, "content" for other results, else None."""
 
     @property
-    def dependency_headers(self) -> Headers:
-        """Response headers that were set for this request, by other code than the endpoint."""
-        return [*self.before, *self.dependencies.raw_headers[self.after :]]
+    def takes_dependency_headers(self) -> bool:
+        """Whether FastAPI adds the dependencies' headers, as it does to a response that it builds itself."""
+        return self.returned == "content"
 
 
 class Exchange:
@@ -174,11 +171,11 @@ class Exchange:
         try:
             result = await endpoint()
         finally:
-            lookup.after = len(dependencies.raw_headers)
             lookup.state_read = lookup.state.digests_read()
-        lookup.takes_dependency_headers = not isinstance(result, Response)
         if isinstance(result, Response):
             lookup.returned = list(result.raw_headers), getattr(result, "body", None)
+        else:
+            lookup.returned = "content"
         return result
 
     def _begin(
@@ -210,12 +207,13 @@ class Exchange:
         try:
             options = policy.options_for(self.scope, arguments, requests[0].path)
         except (LookupError, AttributeError, TypeError, ValueError) as error:
-            _warn_of_tags(endpoint, policy.options.tags, type(error).__name__)
+            warn_once(
+                f"responses of {endpoint} are not cached, because its parameters do not fit the tags"
+                f" {list(policy.options.tags)} ({type(error).__name__})"
+            )
             return "its tags do not fit the route's parameters"
         state = StateSnapshot(self.scope.get("state", {}), self._lifespan_state)
-        return _Lookup(
-            policy, endpoint, requests, incidental, options, state, dependencies, headers, len(headers)
-        )
+        return _Lookup(policy, endpoint, requests, incidental, options, state, dependencies, headers)
 
     def _incidental(self, policy: Policy, response_headers: Headers) -> frozenset[bytes]:
         """Returns the INCIDENTAL headers that belong in the key, by the reads so far and by Vary."""
@@ -458,7 +456,7 @@ class Exchange:
 
 def _is_changed(lookup: _Lookup, sent: StoredResponse) -> bool:
     """Whether a decorator or middleware of the route has changed the response that the endpoint made."""
-    if lookup.returned is not None:
+    if isinstance(lookup.returned, tuple):
         return (sent.headers, sent.body) != lookup.returned
     others = [header for header in sent.headers if header not in lookup.dependencies.raw_headers]
     return bool(names_of(others) - {b"content-length", b"content-type"})
@@ -476,21 +474,15 @@ def _explained(status: str, detail: str) -> str:
     return f'{status}; detail="{printable}"'
 
 
-@lru_cache(1_000)
 def _warn_of_reads(endpoint: str, names: frozenset[bytes]) -> None:
-    _log.warning(
-        "%s gets few hits or none, because the application reads headers that differ between requests."
-        " If no response depends on them, pass ignore_headers=%s to ResponseCache",
-        endpoint,
-        sorted(name.decode() for name in names),
+    headers = sorted(name.decode() for name in names)
+    warn_once(
+        f"{endpoint} gets few hits or none, because the application reads headers that differ between"
+        f" requests. If no response depends on them, pass ignore_headers={headers} to ResponseCache"
     )
 
 
 @lru_cache(1_000)
-def _warn_of_tags(endpoint: str, tags: tuple[str, ...], error: str) -> None:
-    _log.warning(
-        "responses of %s are not cached, because its parameters do not fit the tags %s (%s)",
-        endpoint,
-        list(tags),
-        error,
-    )
+def warn_once(message: str) -> None:
+    """Logs a warning, unless it is among the last 1,000 distinct ones."""
+    _log.warning("%s", message)

@@ -7,19 +7,15 @@ bypasses the cache.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from contextvars import ContextVar
-from functools import cache
 from typing import Any, Final
 
 from starlette.applications import Starlette
 from starlette.routing import Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from cacheservice.contrib.response_cache.exchange import Exchange
-
-_log = logging.getLogger(__name__)
+from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
 
 _SCOPE_KEY: Final = "cacheservice.exchange"
 
@@ -70,7 +66,10 @@ class OuterHook:
             return
         blind_spot = "" if self._is_first else "this is the first request to the application"
         if "router" in scope:
-            _warn_of_mounting()
+            warn_once(
+                "a mounted application caches only routes with shared=True, because the middleware around it"
+                " is unknown; call add_middleware(responses.middleware) on the outermost application"
+            )
             blind_spot = "the outermost application lacks the middleware"
         exchange = scope[_SCOPE_KEY] = Exchange(
             scope, send, blind_spot=blind_spot, lifespan_state=self._installer.lifespan_state
@@ -146,11 +145,3 @@ def current_exchange() -> Exchange:
         hook_routers(application.router)
         exchange.bypass("this is the first request to a mounted application")
     return exchange
-
-
-@cache
-def _warn_of_mounting() -> None:
-    _log.warning(
-        "a mounted application caches only routes with shared=True, because the middleware around it is"
-        " unknown; call add_middleware(responses.middleware) on the outermost application"
-    )

@@ -184,12 +184,9 @@ def path_tag(namespace: str, path: str) -> str:
 
 
 def fitting_tag(tag: str) -> str:
-    """Returns the tag, or its beginning and a hash of the whole if nodes would refuse it."""
-    data = tag.encode(errors="surrogatepass")
-    if len(data) <= MAX_TAG_BYTES and tag.isprintable():
-        return tag
-    start = data.partition(b"\0")[0][: MAX_TAG_BYTES - 33].decode(errors="ignore")
-    return f"{start}#{sha256(data).hexdigest()[:32]}"
+    """Returns the tag, shortened with a hash if it is too long, and without characters that nodes reject."""
+    printable = tag if tag.isprintable() else ascii(tag)
+    return printable if len(printable.encode()) <= MAX_TAG_BYTES else fitting(printable, MAX_TAG_BYTES)
 
 
 def _canonical(value: object) -> object:

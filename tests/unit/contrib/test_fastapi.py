@@ -830,10 +830,11 @@ async def test_a_shared_route_may_read_objects_of_the_lifespan(responses: Respon
     async def page(request: Request) -> Any:
         return request.state.pool.size
 
-    async def ignore(*_: object) -> Any: ...
-
+    events: asyncio.Queue[Any] = asyncio.Queue()
+    for event in ("startup", "shutdown"):
+        events.put_nowait({"type": f"lifespan.{event}"})
     state: dict[str, object] = {}
-    await app({"type": "lifespan", "state": state}, ignore, ignore)
+    await app({"type": "lifespan", "state": state}, events.get, events.put)
 
     async def server(scope: Any, receive: Any, send: Any) -> None:
         await app({**scope, "state": dict(state)}, receive, send)
