@@ -13,16 +13,11 @@ from importlib.metadata import version
 from cacheservice.address import is_wildcard, join_address, split_address
 from cacheservice.certificates import names_in
 from cacheservice.clock import SystemClock
-from cacheservice.frontends.grpc.admin import AdminServicer, Drained
 from cacheservice.frontends.grpc.cache import CacheServicer
-from cacheservice.frontends.grpc.cluster import ClusterServicer
 from cacheservice.frontends.grpc.collections import CollectionServicer
 from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.frontends.grpc.health import Health
-from cacheservice.frontends.grpc.peer import PeerServicer
 from cacheservice.frontends.grpc.pubsub import TopicServicer
-from cacheservice.frontends.grpc.scan import ClusterScan
-from cacheservice.frontends.grpc.watch import Watches
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -41,6 +36,9 @@ from cacheservice.server.admission import Admission
 from cacheservice.server.auth.other_clusters import only_for
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import PEER_SLACK, Settings
+from cacheservice.server.control.admin import AdminServicer, Drained
+from cacheservice.server.control.cluster import ClusterServicer
+from cacheservice.server.control.peer import PeerServicer
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
     access_of,
@@ -64,7 +62,9 @@ from cacheservice.server.process.background import (
 )
 from cacheservice.server.process.memory import NodeBuffers, configure_gc
 from cacheservice.server.readiness import Readiness
+from cacheservice.server.scan import ClusterScan
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
+from cacheservice.server.watch import Watches
 
 _log = logging.getLogger(__name__)
 

@@ -7,9 +7,9 @@ from typing import cast
 
 import pytest
 
-from cacheservice.frontends.grpc.scan import ClusterScan
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.server.peers.transport import GrpcTransport
+from cacheservice.server.scan import ClusterScan
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World

@@ -9,9 +9,7 @@ from typing import Any, TypeAlias
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import Exchange, of_caller, requests
 from cacheservice.frontends.grpc.exchange_caller import caller_of
-from cacheservice.frontends.grpc.scan import ClusterScan
 from cacheservice.frontends.grpc.single_operations import SingleOperations
-from cacheservice.frontends.grpc.watch import Watches
 from cacheservice.node import operations as ops
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Operation, Result
@@ -30,6 +28,8 @@ from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rights import hide_compressed_sizes
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.config import Settings
+from cacheservice.server.scan import ClusterScan
+from cacheservice.server.watch import Watches
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import to_status
 

@@ -18,7 +18,7 @@ LONG_LIMITS = {
     "node.pubsub.topics.SUBSCRIBE_MS": 20_000,
     "server.peers.channels.CONNECT_SECONDS": 20.0,
     "server.peers.gossip._SEND_TIMEOUT_SECONDS": 20.0,
-    "frontends.grpc.scan.TIMEOUT_MS": 20_000,
+    "server.scan.TIMEOUT_MS": 20_000,
     "persistence.journal.STUCK_SECONDS": 20.0,
     "server.telemetry.otlp.LAST_PUSH_SECONDS": 20.0,
     "server.telemetry.page.ANSWER_SECONDS": 20.0,

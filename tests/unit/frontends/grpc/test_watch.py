@@ -12,9 +12,9 @@ import grpc
 import pytest
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Overloaded
-from cacheservice.frontends.grpc.watch import HEARTBEAT_MS
 from cacheservice.node.shard import events as events_module
 from cacheservice.ring import Ring, RingMember
+from cacheservice.server.watch import HEARTBEAT_MS
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb

@@ -12,11 +12,11 @@ import grpc
 import pytest
 
 from cacheservice.client import Client
-from cacheservice.frontends.grpc.peer_exchange import PeerExchange
 from cacheservice.latency import LOAD, OWNERS, REPLICAS, CallWaits
 from cacheservice.ring import Ring, RingMember
 from cacheservice.rpc.server import PendingResponse
 from cacheservice.server.app import NodeServer
+from cacheservice.server.control.peer_exchange import PeerExchange
 from cacheservice.server.telemetry.slow_calls import (
     MINUTES,
     MOST_KEPT,

@@ -7,8 +7,6 @@ from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.frontends.grpc.exchange import of_caller
-from cacheservice.frontends.grpc.peer_exchange import OwnedExchange, PeerExchange
-from cacheservice.frontends.grpc.scan import ClusterScan
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import Context, MaybePending, MemoryBudget, OnSlow, Pipeline, PipelineContext
 from cacheservice.server.admission import Admission
@@ -16,7 +14,9 @@ from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
+from cacheservice.server.control.peer_exchange import OwnedExchange, PeerExchange
 from cacheservice.server.peers.gossip import Gossip
+from cacheservice.server.scan import ClusterScan
 from cacheservice.v1 import peer_pb2
 
 _Response = peer_pb2.PeerServiceExchangeResponse

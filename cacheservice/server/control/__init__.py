@@ -1,0 +1,1 @@
+"""The gRPC services for operators and other nodes. Unlike front ends, they expose the node's internals."""
