@@ -269,7 +269,7 @@ class SnapshotTime:
         return shift if abs(shift) > ROUNDING_MS else 0
 
 
-JournalBlock: TypeAlias = "tuple[SnapshotTime, SnapshotBlock]"
+JournalBlock = tuple[SnapshotTime, SnapshotBlock]
 """A journal block and the start time of its file, which is needed to convert its timestamps."""
 
 

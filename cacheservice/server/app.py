@@ -211,7 +211,7 @@ class NodeServer:
             "hot copies": self._node.hot_replicas.run,
             "topics": self._topics.topics.run,
             "snapshots": partial(self._snapshots.run, self._node),
-            "companions": self._snapshots.save_peers,
+            "last known peers": self._snapshots.save_peers,
             "journal": self._snapshots.run_journal,
         }
         if self._access.is_limited:

@@ -109,7 +109,7 @@ class Disks:
         times = [] if snapshot is None else [snapshot.taken]
         return [*times, *(journal.taken for journal in self.journals.get(node_id, ()))]
 
-    def companions(self, node_id: str) -> LastKnownPeers:
+    def last_peers(self, node_id: str) -> LastKnownPeers:
         return self._peers.get(node_id, LastKnownPeers())
 
     def look(self, node: Node) -> None:
@@ -175,7 +175,7 @@ class Disks:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
         node.invalidations.expect_returns()
         times = self._found(node.node_id)
-        before = self.companions(node.node_id)
+        before = self.last_peers(node.node_id)
         done = "starts without a snapshot"
         restored = False
         self.late.pop(node.node_id, None)

@@ -85,7 +85,7 @@ class SimNode:
             virtual_nodes=world.virtual_nodes,
             replication_factor=world.replication_factor,
             snapshot=world.disks.snapshot_ms(node_id),
-            outlived=world.disks.companions(node_id).outlived,
+            outlived=world.disks.last_peers(node_id).outlived,
         )
         self.core = Membership(local, config, Random(world.rng.random()), clock.now_ms())
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
