@@ -244,7 +244,7 @@ class NodeServer:
         self._admission.is_open = True
         self._server.release()
         await self._gossip.enter()
-        self._readiness.serves()
+        self._readiness.mark_serving()
 
     async def until_ready(self) -> None:
         """Waits until this node has received the entries that it owns, at most for warmup_timeout_seconds.
@@ -363,7 +363,7 @@ class NodeServer:
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)
         ask = partial(relay, self._gossip, self._channels)
         admin = AdminServicer(
-            node, settings, admission, clock, self.drain, slow_calls.told, self._snapshots, ask
+            node, settings, admission, clock, self.drain, slow_calls.slowest, self._snapshots, ask
         )
         self._topics = TopicServicer(node, self._transport.topics, clock, settings, admission, self._access)
         peer = PeerServicer(
@@ -393,7 +393,7 @@ class NodeServer:
         return {path: self._telemetry.observed(path, method) for path, method in methods.items()}
 
     async def _drain(self) -> Drained:
-        self._readiness.leaves()
+        self._readiness.mark_leaving()
         left = 0.0 if self.name_taken.done() else self._drains_until - asyncio.get_running_loop().time()
         await self._snapshots.end_restoring(left / 2)
         await self._gossip.leave(final=False)

@@ -1,9 +1,9 @@
-"""Health of this node for probes and load balancers, in the standard gRPC health protocol.
+"""A node's health state, which the gRPC health service and the HTTP probes report.
 
-There are three answers:
+There are three kinds of checks:
 
-- `liveness`: the process runs. It is for whoever restarts the process.
-- The empty name and the names of services: the node serves calls. They are for clients.
+- `liveness`: the process is running. For the supervisor that restarts it.
+- The empty name and the names of services: the node serves calls. For clients and load balancers.
 - `readiness`: in addition, another node can be stopped without losing entries. A rolling update waits for
   this before it stops the next node.
 """
@@ -21,52 +21,53 @@ _log = logging.getLogger(__name__)
 READINESS = "readiness"
 LIVENESS = "liveness"
 
-_TELL_SECONDS = 10.0
-"""Interval at which the log tells what a node that is not ready is waiting for."""
+_LOG_SECONDS = 10.0
+"""Interval at which a node that is not ready logs the reason."""
 
-Obstacle = Callable[[], str]
-"""Returns why the node is not ready yet, in words for the log; empty if nothing prevents it."""
+ReadinessCheck = Callable[[], str]
+"""A readiness check: returns why the node is not ready yet, or "" if the check passes."""
 
 
 class Readiness:
-    """Readiness of the node. Once ready, it stays so until it leaves, so that ring changes cut nobody off."""
+    """Updates a node's health as it starts and drains. Ring changes never make a ready node unready."""
 
-    def __init__(self, health: Health, services: Iterable[str], obstacles: Sequence[Obstacle]) -> None:
+    def __init__(self, health: Health, services: Iterable[str], checks: Sequence[ReadinessCheck]) -> None:
         self._health = health
         self._serving = ("", *services)
-        self._obstacles = obstacles
+        self._checks = checks
         self._changed = asyncio.Event()
         health.set({LIVENESS: True, READINESS: False, **dict.fromkeys(self._serving, False)})
 
     def changed(self) -> None:
-        """Must be called when an obstacle may be gone."""
+        """Makes `until_ready` run the readiness checks again."""
         self._changed.set()
 
-    def serves(self) -> None:
+    def mark_serving(self) -> None:
         """Reports that the node serves calls."""
         self._health.set(dict.fromkeys(self._serving, True))
 
     async def until_ready(self, seconds: float) -> None:
-        """Waits until there is no obstacle, for at most `seconds`, then reports the node as ready."""
+        """Waits up to `seconds` for all readiness checks to pass, then reports the node as ready in any
+        case."""
         try:
             async with asyncio.timeout(seconds):
-                await self._until_nothing_is_in_the_way()
+                await self._until_checks_pass()
         except TimeoutError:
-            _log.warning("reporting ready after %g s, although %s", seconds, self._obstacle())
+            _log.warning("reporting ready after %g s, although %s", seconds, self._reason())
         self._health.set({READINESS: True})
 
-    def leaves(self) -> None:
+    def mark_leaving(self) -> None:
         """Reports that clients should use other nodes. Calls that still arrive are served."""
         self._health.set({READINESS: False, **dict.fromkeys(self._serving, False)})
 
-    async def _until_nothing_is_in_the_way(self) -> None:
-        while obstacle := self._obstacle():
+    async def _until_checks_pass(self) -> None:
+        while reason := self._reason():
             self._changed.clear()
             try:
-                async with asyncio.timeout(_TELL_SECONDS):
+                async with asyncio.timeout(_LOG_SECONDS):
                     await self._changed.wait()
             except TimeoutError:
-                _log.info("not ready yet: %s", obstacle)
+                _log.info("not ready yet: %s", reason)
 
-    def _obstacle(self) -> str:
-        return next(filter(None, (obstacle() for obstacle in self._obstacles)), "")
+    def _reason(self) -> str:
+        return next(filter(None, (check() for check in self._checks)), "")

@@ -1,1 +1,1 @@
-"""Metrics of a node, for Prometheus and OpenTelemetry, and its HTTP port."""
+"""A node's metrics, traces, slow call log and cluster report. frontends/http serves them."""

@@ -19,7 +19,7 @@ slowly cannot keep others out."""
 MAX_HEAD_BYTES: Final = 16 * 1024
 """Maximum size of a request without its body. Bodies are not read."""
 SECONDS: Final = 10.0
-"""Time from the opening of a connection until its only answer must have been accepted."""
+"""Deadline for a whole HTTP exchange, from accepting the connection to sending the response."""
 CLOSE_SECONDS: Final = 1.0
 """Time that connections get to end when the node stops."""
 _CHUNK_BYTES: Final = 16 * 1024
@@ -35,14 +35,14 @@ PageHandler = Callable[[], Awaitable[Response]]
 
 
 class HttpServer:
-    """Serves the pages, by path, to GET and HEAD requests. Each connection gets one answer."""
+    """Serves GET and HEAD requests from a table of handlers by path, one request per connection."""
 
     def __init__(self, pages: Mapping[str, PageHandler]) -> None:
         self._pages = pages
         self._listening: socket.socket | None = None
         self._server: asyncio.Server | None = None
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
-        """What serves each connection, the oldest first."""
+        """The task and writer of each open connection, oldest first."""
 
     @property
     def connections(self) -> int:
@@ -50,10 +50,9 @@ class HttpServer:
         return len(self._open)
 
     def bind(self, host: str, port: int) -> int:
-        """Listens at the host and returns the port; for port 0, any free one is chosen.
+        """Binds the listening socket and returns its port; port 0 picks a free one. Raises OSError.
 
-        A name stands for its IPv4 address, and the IPv6 wildcard address for all addresses. Raises OSError if
-        the address cannot be used.
+        A host name is resolved to its IPv4 address, and "::" listens on both IPv4 and IPv6.
         """
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listening = socket.create_server((host, port), family=family, dualstack_ipv6=host == "::")
@@ -95,12 +94,12 @@ class HttpServer:
                     response, has_body = await self._response(connection, reader)
                 except h11.RemoteProtocolError as error:
                     status = HTTPStatus(error.error_status_hint)
-                    response, has_body = Response(b"this is no valid request\n", status=status), True
+                    response, has_body = Response(b"invalid HTTP request\n", status=status), True
                 writer.write(_encoded(connection, response, has_body=has_body))
                 writer.close()
                 await writer.wait_closed()
         except (OSError, TimeoutError, h11.LocalProtocolError) as error:
-            _log.debug("an HTTP client got no answer: %r", error)
+            _log.debug("an HTTP client got no response: %r", error)
         finally:
             writer.transport.abort()
 
@@ -116,13 +115,13 @@ class HttpServer:
             return Response(b"only GET is served\n", status=HTTPStatus.METHOD_NOT_ALLOWED), True
         page = self._pages.get(event.target.partition(b"?")[0].decode("latin-1"))
         if page is None:
-            known = f"there are {', '.join(self._pages)}\n"
+            known = f"available paths: {', '.join(self._pages)}\n"
             return Response(known.encode(), status=HTTPStatus.NOT_FOUND), event.method == b"GET"
         try:
             return await page(), event.method == b"GET"
         except Exception:
             _log.exception("bug while handling an HTTP request")
-            bug = b"a bug in the node; its log has the details\n"
+            bug = b"internal error; the node's log has the details\n"
             return Response(bug, status=HTTPStatus.INTERNAL_SERVER_ERROR), True
 
 

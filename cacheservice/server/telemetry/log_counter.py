@@ -6,7 +6,7 @@ import logging
 
 
 class LogCounter(logging.Handler):
-    """Counts messages by level. Critical ones count as errors."""
+    """A logging handler that counts warnings and errors. Critical messages count as errors."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -17,4 +17,4 @@ class LogCounter(logging.Handler):
 
 
 LOG_COUNTER = LogCounter()
-"""A handler of the root logger in the process of a node."""
+"""The process-wide counter, which the command line attaches to the root logger."""

@@ -1,4 +1,4 @@
-"""What a node reports about itself. docs/monitoring.md lists it."""
+"""Defines and collects all metrics of a node; docs/monitoring.md lists them."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ CALLER_LABEL = "cacheservice.caller"
 FILE = "cacheservice.file"
 PART = "cacheservice.store.part"
 SHARED = "(shared)"
-"""Name of the store's part for all namespaces without a share of their own."""
+"""Label of the store partition that holds all namespaces without a memory share of their own."""
 MAX_NAMESPACES = 100
 FEW_ENTRIES = 2_000
-"""Only a store with fewer entries is counted for every scrape: that takes longer than all the rest."""
+"""Stores with fewer entries are scanned for namespace sizes on every scrape."""
 COUNT_SECONDS = 50.0
-"""Larger ones are counted at most at this interval, so once a minute with the usual ones of scrapes."""
+"""Minimum interval between scans of a larger store: once a minute with typical scrape intervals."""
 
 _MEMBER_STATES = ("joining", "warming", "alive", "leaving", "suspect", "dead", "left")
 
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """What was measured by `timed`, TimedBatches and LoopDelay."""
+    """Latency histograms of unary calls, client batches and event loop delay."""
 
     calls: DurationHistograms = field(default_factory=lambda: DurationHistograms(BOUNDARIES))
     batches: DurationHistograms = field(default_factory=lambda: DurationHistograms(BOUNDARIES))
@@ -99,7 +99,7 @@ class NodeMetrics:
             await asyncio.wait([self._searching])
 
     async def collect(self) -> list[Metric]:
-        """Returns all metrics. Other tasks can run in between."""
+        """Returns the current values of all metrics. Yields to the event loop while it scans the store."""
         are_few = len(self._node.shard.store) < FEW_ENTRIES
         if are_few or time.monotonic() >= self._counts_at:
             self._usage = await self._node.sweeps.usage(MAX_NAMESPACES)
@@ -107,7 +107,7 @@ class NodeMetrics:
         if are_few:
             self._largest = await self._node.sweeps.largest_by_namespace(MAX_NAMESPACES)
         elif self._searching is None or self._searching.done():
-            self._searching = asyncio.create_task(self._search_and_rest())
+            self._searching = asyncio.create_task(self._find_largest_values())
         series = Series(self._started, time.time_ns())
         self._traffic(series, self._usage)
         self._callers(series)
@@ -128,8 +128,8 @@ class NodeMetrics:
         )
         return series.metrics
 
-    async def _search_and_rest(self) -> None:
-        """Finds the largest values for later scrapes, because that can take seconds."""
+    async def _find_largest_values(self) -> None:
+        """Finds each namespace's largest value in the background, then sleeps to limit the rate of scans."""
         began = time.monotonic()
         self._largest = await self._node.sweeps.largest_by_namespace(MAX_NAMESPACES)
         await asyncio.sleep(max(COUNT_SECONDS, (time.monotonic() - began) * COUNTS_ONE_IN))
@@ -139,13 +139,13 @@ class NodeMetrics:
         series.counter(
             "cacheservice.reads",
             "{read}",
-            "Reads of entries that this node owns, by what was found.",
+            "Reads of entries that this node owns, by outcome.",
             _reads_by(NAMESPACE, by_namespace),
         )
         series.counter(
             "cacheservice.writes",
             "{write}",
-            "Writes of entries that this node owns, without copies from other nodes.",
+            "Writes of entries that this node owns, excluding replicated writes.",
             {
                 ((NAMESPACE, name), ("cacheservice.operation", operation)): count
                 for name, traffic in by_namespace.items()
@@ -155,49 +155,49 @@ class NodeMetrics:
         series.counter(
             "cacheservice.load.time_saved",
             "s",
-            "Time that loading the values would have taken that were found instead.",
+            "Load time saved by cache hits.",
             _saved_by(NAMESPACE, by_namespace),
         )
         by_caller = self._node.shard.traffic_by_caller()
         series.counter(
             "cacheservice.caller.reads",
             "{read}",
-            "The same reads by the application that made them.",
+            "Reads of entries that this node owns, by calling application and outcome.",
             _reads_by(CALLER_LABEL, by_caller),
         )
         series.counter(
             "cacheservice.caller.time_saved",
             "s",
-            "The time saved by loading less, by the application that read the values.",
+            "Load time saved by cache hits, by calling application.",
             _saved_by(CALLER_LABEL, by_caller),
         )
         series.gauge(
             "cacheservice.namespace.entries",
             "{entry}",
-            "Entries of the largest namespaces, copies included.",
+            "Entries of the largest namespaces, including replicas.",
             by(NAMESPACE, {name: entries for name, (entries, _, _) in usage.items()}),
         )
         series.gauge(
             "cacheservice.namespace.size",
             "By",
-            "Memory of these entries with keys and overhead.",
+            "Memory used by the largest namespaces, including keys and overhead.",
             by(NAMESPACE, {name: size for name, (_, size, _) in usage.items()}),
         )
         series.gauge(
             "cacheservice.namespace.size_saved",
             "By",
-            "Memory that they would take in addition if no values were compressed.",
+            "Memory saved by compression in the largest namespaces.",
             by(NAMESPACE, {name: saved for name, (_, _, saved) in usage.items()}),
         )
         series.gauge(
             "cacheservice.namespace.largest_value",
             "By",
-            "Size of the namespace's largest value, as it was written.",
+            "Uncompressed size of the namespace's largest value.",
             by(NAMESPACE, self._largest),
         )
 
     def _callers(self, series: Series) -> None:
-        # Prometheus sees no increase in the first value of a series.
+        # Counters start at 0, because Prometheus does not count a series' first value as an increase.
         zeros = dict.fromkeys(self._access.names, 0)
         series.counter(
             "cacheservice.caller.refused",
@@ -215,7 +215,7 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.shared.usage",
             "By",
-            "Memory that a caller holds of a resource that all callers share.",
+            "Memory charged to a caller for a shared resource, such as leases or tombstones.",
             {
                 ((RESOURCE_LABEL, budget.resource), (CALLER_LABEL, account)): held
                 for budget in budgets
@@ -225,13 +225,13 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.shared.limit",
             "By",
-            "Memory that all callers together may hold of that resource.",
+            "Memory limit of a shared resource, for all callers together.",
             by(RESOURCE_LABEL, {budget.resource: budget.limit for budget in budgets}),
         )
         series.counter(
             "cacheservice.slow_calls",
             "{call}",
-            "Slow calls and batches, by what they spent most of their time on.",
+            "Slow calls and batches, by the main cause of their delay.",
             by("cacheservice.reason", dict(zip(REASONS, self._slow_calls.counts, strict=True))),
         )
 
@@ -241,7 +241,7 @@ class NodeMetrics:
         def each(read: Callable[[Store], float]) -> dict[Labels, float]:
             return by(PART, {name: read(store) for name, store in parts.items()})
 
-        series.gauge("cacheservice.store.entries", "{entry}", "Entries, copies included.", each(len))
+        series.gauge("cacheservice.store.entries", "{entry}", "Entries, including replicas.", each(len))
         series.gauge("cacheservice.store.size", "By", "Memory of the entries.", each(lambda part: part.bytes))
         series.gauge(
             "cacheservice.store.limit",
@@ -402,7 +402,7 @@ class NodeMetrics:
         series.counter(
             "cacheservice.forward.failovers",
             "{operation}",
-            "Forwarded operations that went to the next owner because one did not answer.",
+            "Forwarded operations that failed over to the next owner because one did not respond.",
             node.stats.failovers,
         )
         series.counter(
@@ -431,16 +431,19 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.snapshot.time",
             "s",
-            "When the latest snapshot was begun, also before a restart, in seconds since 1970; 0 for none.",
+            "Start of the latest snapshot, also before a restart, in seconds since 1970; 0 for none.",
             latest.wall_ms / 1_000 if latest else 0,
         )
         series.gauge(
-            "cacheservice.snapshot.size", "By", "Size of that snapshot's file.", latest.size if latest else 0
+            "cacheservice.snapshot.size",
+            "By",
+            "Size of the latest snapshot file.",
+            latest.size if latest else 0,
         )
         series.counter(
             "cacheservice.snapshot.restored",
             "{entry}",
-            "Entries that this process found in a snapshot when it started.",
+            "Entries that this process restored from its snapshot and journals.",
             snapshots.restored.entries,
         )
         series.gauge(
@@ -452,13 +455,13 @@ class NodeMetrics:
         series.counter(
             "cacheservice.snapshot.left_out",
             "{entry}",
-            "Entries of its files that this process has not restored, for instance for lack of memory.",
+            "Entries that were skipped during the restore, for instance for lack of memory.",
             snapshots.restored.left_out.total,
         )
         series.gauge(
             "cacheservice.snapshot.passed_over",
             "{file}",
-            "Files and folders in data_dir that this process left alone when it started.",
+            "Files and folders found in data_dir at startup that the node will never delete.",
             snapshots.passed_over,
         )
         journal = snapshots.journal
@@ -468,16 +471,16 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.journal.size",
             "By",
-            "Size of the journal since the last snapshot was begun.",
+            "Size of the journal since the last snapshot started.",
             journal.size,
         )
         series.counter(
-            "cacheservice.journal.lost", "{change}", "Changes that could not be put into it.", journal.lost
+            "cacheservice.journal.lost", "{change}", "Changes that could not be journaled.", journal.lost
         )
         series.gauge(
             "cacheservice.journal.failing",
             "",
-            "1 while the disk fails, so that writes that have to be on it are refused, otherwise 0.",
+            "1 while the journal cannot be written and durable writes are refused, otherwise 0.",
             int(journal.is_failing),
         )
 
@@ -505,29 +508,29 @@ class NodeMetrics:
 
     def _process(self, series: Series) -> None:
         admission, buffers = self._admission, self._buffers
-        series.gauge("cacheservice.request.active", "{request}", "Requests in progress.", admission.count)
+        series.gauge("cacheservice.request.active", "{request}", "Requests in flight.", admission.count)
         series.counter(
             "cacheservice.request.refused",
             "{request}",
-            "Requests refused because too many were in progress.",
+            "Requests refused because too many were in flight.",
             admission.refused,
         )
         accounts = {"clients": buffers.of_clients, "nodes": buffers.of_peers}
         series.gauge(
             "cacheservice.buffer.size",
             "By",
-            "Memory of requests and answers in flight.",
+            "Memory used by requests and responses in flight.",
             by("cacheservice.buffer.account", {name: each.total for name, each in accounts.items()}),
         )
         series.gauge(
             "cacheservice.buffer.limit",
             "By",
-            "Memory that they may use.",
+            "Memory limit for requests and responses in flight.",
             by("cacheservice.buffer.account", {name: each.limit for name, each in accounts.items()}),
         )
         series.histogram(
             "cacheservice.event_loop.delay",
-            "How late the node's event loop is, measured ten times a second.",
+            "Delay of the node's event loop, measured ten times a second.",
             self._durations.loop,
         )
         series.counter(
@@ -552,7 +555,7 @@ def _reads_by(label: str, traffic: Mapping[str, TrafficCounters]) -> dict[Labels
 
 
 def _saved_by(label: str, traffic: Mapping[str, TrafficCounters]) -> dict[Labels, float]:
-    """Returns the seconds of loading that were saved."""
+    """Returns the load time that hits have saved, in seconds, labelled by namespace or caller."""
     return by(label, {name: counters.saved_ms / 1_000 for name, counters in traffic.items()})
 
 

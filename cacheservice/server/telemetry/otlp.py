@@ -1,4 +1,4 @@
-"""Pushes what a node reports over OTLP, as the standard variables OTEL_* say."""
+"""Pushes a node's metrics over OTLP, configured by the standard OTEL_* environment variables."""
 
 from __future__ import annotations
 
@@ -37,10 +37,11 @@ Collect = Callable[[], Awaitable[list[Metric]]]
 
 
 def exporter_of_environment(signal: str) -> Any:
-    """Creates the exporter that the environment asks for; None if it asks for none, or it is not installed.
+    """Creates the OTLP exporter that OTEL_* variables configure; None if there is none or it is not
+    installed.
 
-    `signal` is "metrics" or "traces". The exporter itself reads OTEL_EXPORTER_OTLP_*: where to, with which
-    headers, and so on.
+    `signal` is "metrics" or "traces". The exporter itself reads its endpoint and headers from
+    OTEL_EXPORTER_OTLP_*.
     """
     get, name = os.environ.get, signal.upper()
     has_endpoint = get("OTEL_EXPORTER_OTLP_ENDPOINT") or get(f"OTEL_EXPORTER_OTLP_{name}_ENDPOINT")
@@ -55,7 +56,7 @@ def exporter_of_environment(signal: str) -> Any:
     return None
 
 
-class Push:
+class MetricsPusher:
     """Pushes the metrics at the interval OTEL_METRIC_EXPORT_INTERVAL, and when the node stops."""
 
     def __init__(self, exporter: MetricExporter, collect: Collect, resource: Resource) -> None:
@@ -63,7 +64,7 @@ class Push:
         self._collect = collect
         self._resource = resource
         self._interval = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or DEFAULT_INTERVAL_MS) / 1_000
-        self._task = asyncio.create_task(supervise("the push of metrics", self._run))
+        self._task = asyncio.create_task(supervise("metrics push", self._run))
 
     async def close(self) -> None:
         self._task.cancel()
@@ -71,7 +72,7 @@ class Push:
         try:
             async with asyncio.timeout(LAST_PUSH_SECONDS):
                 await self._export()
-                await in_thread(self._exporter.shutdown)
+                await in_daemon_thread(self._exporter.shutdown)
         except TimeoutError:
             _log.warning("the last metrics could not be pushed in time")
 
@@ -84,11 +85,12 @@ class Push:
         """Sends the metrics. The exporter logs its errors itself."""
         scope = ScopeMetrics(InstrumentationScope(SCOPE), await self._collect(), "")
         data = MetricsData([ResourceMetrics(self._resource, [scope], "")])
-        await in_thread(partial(self._exporter.export, data))
+        await in_daemon_thread(partial(self._exporter.export, data))
 
 
-def in_thread(work: Callable[[], object]) -> asyncio.Future[None]:
-    """Runs what blocks in a thread that, unlike those of asyncio, does not delay the end of the process."""
+def in_daemon_thread(work: Callable[[], object]) -> asyncio.Future[None]:
+    """Runs a blocking function in a daemon thread, which unlike asyncio's threads cannot delay process
+    exit."""
     done: Future[None] = Future()
     done.set_running_or_notify_cancel()
 

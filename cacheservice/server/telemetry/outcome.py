@@ -1,4 +1,4 @@
-"""How a call has ended, in the terms of OpenTelemetry's semantic conventions."""
+"""Describes a call's outcome with the attributes of OpenTelemetry's semantic conventions."""
 
 from __future__ import annotations
 
@@ -14,23 +14,24 @@ from cacheservice.rpc.server import Aborted, Context
 from cacheservice.wire import status_code
 
 AT_DEADLINE_SECONDS: Final = 0.05
-"""A call cancelled so shortly before its deadline was late: its caller's deadline is a bit earlier."""
+"""A cancellation this close to the deadline counts as a timeout: the client's timer fires slightly earlier.
+"""
 
 _ERRORS: Final = {"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"}
 """Statuses that are errors of the server, and not of its caller."""
 
 
 def outcome(method: str, status: str) -> Labels:
-    """Returns the attributes of a call that has ended with the status of that name.
+    """Returns the OpenTelemetry attributes of a call to `method` that ended with the gRPC status `status`.
 
-    `error.type` is among them if that is an error of the server.
+    They include `error.type` if the status is a server error.
     """
     labels = ("rpc.system.name", "grpc"), ("rpc.method", method), ("rpc.status_code", status)
     return (*labels, ("error.type", status)) if status in _ERRORS else labels
 
 
 def status_of(error: BaseException, context: Context) -> str:
-    """Returns the name of the status that the caller gets for this exception of a method."""
+    """Returns the name of the gRPC status that a handler's exception results in."""
     if isinstance(error, CacheServiceError):
         return str(Code.Name(status_code(error)))
     if isinstance(error, Aborted):
@@ -42,7 +43,7 @@ def status_of(error: BaseException, context: Context) -> str:
 
 
 class UntilEnd:
-    """A coroutine after which `ended` is called; see `until_end` in timing.py."""
+    """Wraps a coroutine, and calls `ended` with its exception, or None, when it finishes."""
 
     def __init__(self, work: Coroutine[Any, Any, Any], ended: Callable[[BaseException | None], None]) -> None:
         self._work = work

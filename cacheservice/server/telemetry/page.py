@@ -1,4 +1,4 @@
-"""A page about the whole cluster for browsers, and the report that it shows."""
+"""Gathers the statistics of all members into the JSON report that the status page shows."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from cacheservice.v1 import admin_pb2
 from cacheservice.wire import from_call
 
 FRESH_SECONDS: Final = 1.0
-"""Whoever asks within that time gets the same report."""
-ANSWER_SECONDS: Final = 2.0
-"""Time that each node has to report."""
+"""Time for which a report is cached."""
+STATS_TIMEOUT_SECONDS: Final = 2.0
+"""Timeout of the request for one member's statistics."""
 SEARCH_SECONDS: Final = 60.0
-"""Interval at which nodes look for big keys, and the time that they have for it."""
+"""Interval and timeout of the search for big keys."""
 MAX_KEYS: Final = 10
 PAGE: Final = files("cacheservice.server.telemetry").joinpath("page.html").read_bytes()
 
 
-class ClusterPage:
-    """Asks all nodes for their statistics whenever somebody looks at the page."""
+class ClusterReport:
+    """Builds the status page's report on demand, by querying every member's admin service."""
 
     def __init__(self, settings: Settings, node: Node, gossip: Gossip, channels: PeerChannels) -> None:
         self._cluster_id = settings.cluster_id
@@ -41,34 +41,34 @@ class ClusterPage:
         self._node = node
         self._gossip = gossip
         self._channels = channels
-        self._asking: asyncio.Task[bytes] | None = None
+        self._query: asyncio.Task[bytes] | None = None
         self._fresh_until = 0.0
         self._big_keys: Any = []
         self._searching: asyncio.Task[None] | None = None
         self._searches_at = 0.0
 
     async def report(self) -> bytes:
-        """Returns what all members say of themselves, as JSON."""
-        if self._asking is None or (self._asking.done() and monotonic() >= self._fresh_until):
+        """Returns the state and statistics of all members as JSON, cached for FRESH_SECONDS."""
+        if self._query is None or (self._query.done() and monotonic() >= self._fresh_until):
             self._fresh_until = monotonic() + FRESH_SECONDS
-            self._asking = asyncio.create_task(self._ask_all())
-        return await asyncio.shield(self._asking)
+            self._query = asyncio.create_task(self._query_members())
+        return await asyncio.shield(self._query)
 
     async def close(self) -> None:
-        """Ends requests in progress."""
-        tasks = [task for task in (self._asking, self._searching) if task is not None]
+        """Cancels the requests to members that are in flight."""
+        tasks = [task for task in (self._query, self._searching) if task is not None]
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
 
-    async def _ask_all(self) -> bytes:
+    async def _query_members(self) -> bytes:
         shares = self._node.peers.view.ring.shares()
         members = sorted(self._gossip.members, key=lambda member: member.node_id)
         report = {
             "cluster_id": self._cluster_id,
             "shows_keys": self._shows_keys,
-            "members": await asyncio.gather(*(self._about(member, shares) for member in members)),
+            "members": await asyncio.gather(*(self._member_report(member, shares) for member in members)),
         }
         if self._shows_keys:
             report["big_keys"] = self._big_keys
@@ -79,28 +79,30 @@ class ClusterPage:
                 )
         return json.dumps(report).encode()
 
-    async def _about(self, member: Member, shares: Mapping[str, float]) -> dict[str, Any]:
-        about: dict[str, Any] = {
+    async def _member_report(self, member: Member, shares: Mapping[str, float]) -> dict[str, Any]:
+        report: dict[str, Any] = {
             "node_id": member.node_id,
             "state": member.label,
             "zone": member.zone,
             "share": shares.get(member.node_id, 0.0),
         }
         if not member.is_reachable:
-            return about
+            return report
         admin = admin_of(self._channels, member)
         try:
-            about["stats"] = _as_dict(await admin.Stats(admin_pb2.StatsRequest(), timeout=ANSWER_SECONDS))
+            report["stats"] = _as_dict(
+                await admin.Stats(admin_pb2.StatsRequest(), timeout=STATS_TIMEOUT_SECONDS)
+            )
             if self._shows_keys:
                 request = admin_pb2.HotKeysRequest(limit=MAX_KEYS)
-                about["hot_keys"] = _as_dict(await admin.HotKeys(request, timeout=ANSWER_SECONDS)).get(
-                    "keys", []
-                )
+                report["hot_keys"] = _as_dict(
+                    await admin.HotKeys(request, timeout=STATS_TIMEOUT_SECONDS)
+                ).get("keys", [])
         except CallFailed as failure:
-            about["error"] = from_call(*failure.status).message
+            report["error"] = from_call(*failure.status).message
         except CacheServiceError as error:
-            about["error"] = error.message
-        return about
+            report["error"] = error.message
+        return report
 
     async def _search(self, members: list[Member]) -> None:
         """Finds the keys with the largest values of all nodes."""

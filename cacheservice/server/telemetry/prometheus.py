@@ -37,8 +37,8 @@ def text_of(metric: Metric) -> str:
         lines = [f"{name}{_labels(point.attributes)} {_number(point.value)}" for point in data.data_points]
     else:
         raise TypeError(f"{metric.name} has a kind that is not used here")
-    meaning = (metric.description or "").translate(_HELP_ESCAPES)
-    return "\n".join((f"# HELP {name} {meaning}", f"# TYPE {name} {kind}", *lines, ""))
+    description = (metric.description or "").translate(_HELP_ESCAPES)
+    return "\n".join((f"# HELP {name} {description}", f"# TYPE {name} {kind}", *lines, ""))
 
 
 def name_of(metric: Metric) -> str:
@@ -52,8 +52,8 @@ def name_of(metric: Metric) -> str:
 
 def info_of(resource: Mapping[str, Any]) -> str:
     """Returns the metric `target_info`, whose labels describe the process."""
-    about = "# HELP target_info The node that these metrics are from.\n# TYPE target_info gauge\n"
-    return f"{about}target_info{_labels(resource)} 1\n"
+    report = "# HELP target_info The node that these metrics are from.\n# TYPE target_info gauge\n"
+    return f"{report}target_info{_labels(resource)} 1\n"
 
 
 def _histogram(name: str, point: HistogramDataPoint) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Builds metrics in the form of the OpenTelemetry SDK, from counters that exist already."""
+"""Builds OpenTelemetry SDK metrics from the counters that a node already keeps."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MetricValues = float | Mapping[Labels, float]
 
 
 class DurationHistogram:
-    """Counts durations by size. `boundaries` are the upper bounds of the buckets, in seconds."""
+    """A histogram of durations. `boundaries` are the upper bounds of the buckets, in seconds."""
 
     __slots__ = ("_boundaries", "counts", "total")
 
@@ -44,7 +44,8 @@ class DurationHistograms:
         self.by_labels: dict[Labels, DurationHistogram] = {}
 
     def of(self, *labels: tuple[str, str | int]) -> DurationHistogram:
-        """Returns the histogram for these attributes. Callers must limit their number."""
+        """Returns the histogram for these labels, creating it if needed. Callers must bound the
+        cardinality."""
         found = self.by_labels.get(labels)
         if found is None:
             found = self.by_labels[labels] = DurationHistogram(self.boundaries)
@@ -52,9 +53,9 @@ class DurationHistograms:
 
 
 class Series:
-    """The metrics of one moment. Times are in nanoseconds since 1970.
+    """Builds the list of metrics for one scrape or push. Times are in nanoseconds since 1970.
 
-    Names, units and attributes are OpenTelemetry's: `name` has dots, `unit` is a code of UCUM.
+    Metrics follow OpenTelemetry's conventions: names have dots, and units are UCUM codes.
     """
 
     def __init__(self, started: int, now: int) -> None:
@@ -62,15 +63,15 @@ class Series:
         self._started = started
         self._now = now
 
-    def counter(self, name: str, unit: str, meaning: str, values: MetricValues) -> None:
+    def counter(self, name: str, unit: str, description: str, values: MetricValues) -> None:
         """Adds a counter, which only grows while the process runs."""
-        self._add(name, unit, meaning, Sum(self._points(values), AggregationTemporality.CUMULATIVE, True))
+        self._add(name, unit, description, Sum(self._points(values), AggregationTemporality.CUMULATIVE, True))
 
-    def gauge(self, name: str, unit: str, meaning: str, values: MetricValues) -> None:
-        self._add(name, unit, meaning, Gauge(self._points(values)))
+    def gauge(self, name: str, unit: str, description: str, values: MetricValues) -> None:
+        self._add(name, unit, description, Gauge(self._points(values)))
 
-    def histogram(self, name: str, meaning: str, durations: DurationHistograms) -> None:
-        """Adds a histogram of durations, without attributes for which nothing was measured yet."""
+    def histogram(self, name: str, description: str, durations: DurationHistograms) -> None:
+        """Adds a histogram metric, omitting label sets that have no measurements yet."""
         points = [
             HistogramDataPoint(
                 dict(labels),
@@ -86,10 +87,10 @@ class Series:
             for labels, each in durations.by_labels.items()
             if any(each.counts)
         ]
-        self._add(name, "s", meaning, Histogram(points, AggregationTemporality.CUMULATIVE))
+        self._add(name, "s", description, Histogram(points, AggregationTemporality.CUMULATIVE))
 
-    def _add(self, name: str, unit: str, meaning: str, data: Sum | Gauge | Histogram) -> None:
-        self.metrics.append(Metric(name, meaning, unit, data))
+    def _add(self, name: str, unit: str, description: str, data: Sum | Gauge | Histogram) -> None:
+        self.metrics.append(Metric(name, description, unit, data))
 
     def _points(self, values: MetricValues) -> list[NumberDataPoint]:
         by_labels = values if isinstance(values, Mapping) else {(): values}
@@ -100,5 +101,5 @@ class Series:
 
 
 def by(attribute: str, values: Mapping[str, float]) -> dict[Labels, float]:
-    """Labels each value with its name."""
+    """Converts {name: value} into metric values that have the label `attribute`=name."""
     return {((attribute, name),): value for name, value in values.items()}

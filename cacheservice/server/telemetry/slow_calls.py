@@ -1,6 +1,6 @@
-"""Keeps the slowest calls of the last minutes, and what they have waited for.
+"""The slow call log: the slowest calls of the last minutes, with a breakdown of their time.
 
-LateRequests finds out which requests of streams are late, and `watched` in timing.py which unary calls.
+The transport reports slow requests on streams; `with_slow_log` in timing.py reports slow unary calls.
 """
 
 from __future__ import annotations
@@ -22,53 +22,53 @@ from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
 
 MINUTES: Final = 5
 """Number of minutes for which calls are kept."""
-MOST_KEPT: Final = 5
-"""Number of calls that are kept of each minute, and told of all of them, for each reason."""
+MAX_KEPT: Final = 5
+"""Number of slow calls that are kept per minute and cause, and reported per cause."""
 _MINUTE: Final = 60.0
 
 
-class LateCall(NamedTuple):
-    """A call that was answered late. Times are in seconds, `answered` by `monotonic`."""
+class SlowCall(NamedTuple):
+    """An entry of the slow call log. Times are in seconds; `finished` is a `monotonic` reading."""
 
     seconds: float
-    answered: float
+    finished: float
     method: str
     namespace: str
     caller: str
     spent: tuple[float, ...]
-    """The seconds by reason."""
+    """Seconds spent on each cause of delay, in the order of REASONS."""
 
 
-Described: TypeAlias = tuple[str, str, str]
-"""Which call it was: its method, one of its keys or "", and the name of the calling application or ""."""
-Describe: TypeAlias = Callable[[Any], Described]
+CallDescription: TypeAlias = tuple[str, str, str]
+"""A call's method, one of its keys or "", and the name of the calling application or ""."""
+Describe: TypeAlias = Callable[[Any], CallDescription]
 """Describes a call by its request."""
 
 
 class SlowCalls:
-    """Calls that were answered late, apart by what they waited for most.
+    """Keeps the slowest recent calls, separately for each main cause of delay.
 
-    So those that wait for long loads, as they should, do not displace one that waited for a broken replica.
+    So calls that wait for a slow loader do not displace a call that waited for a broken replica.
     """
 
     def __init__(self, now: Callable[[], float] = monotonic) -> None:
-        """`now` returns the time in seconds."""
+        """Creates an empty log. `now` is a monotonic clock in seconds."""
         self.now = now
         self.counts = [0] * len(REASONS)
-        """Number of late calls since the start, by what they waited for most."""
-        self._minutes: deque[list[list[LateCall]]] = deque(maxlen=MINUTES + 1)
-        """For each minute and reason a heap, whose first call is the fastest; the latest minute is last."""
+        """Number of slow calls since startup, by main cause, in the order of REASONS."""
+        self._minutes: deque[list[list[SlowCall]]] = deque(maxlen=MINUTES + 1)
+        """One min-heap of calls per minute and cause, the latest minute last."""
         self._minute_ends = 0.0
 
     def add(self, describe: Describe, request: Any, waits: CallWaits, queued: float, seconds: float) -> None:
-        """Keeps a call that has just been answered, if it is among the slowest ones. See OnSlow."""
+        """Counts a slow call that took `seconds`, and keeps it if it is among this minute's slowest."""
         now = self.now()
         if now >= self._minute_ends:
             self._minute_ends = now + _MINUTE
             self._minutes.append([[] for _ in REASONS])
         if 2 * queued >= seconds and _are_slower(self._minutes[-1][QUEUE], seconds):
             self.counts[QUEUE] += 1
-            return  # The short way for an overloaded node, where every call is late.
+            return  # Fast path for an overloaded node, where every call is slow.
         spent = waits.divided(queued, seconds)
         reason = spent.index(max(spent))
         self.counts[reason] += 1
@@ -76,55 +76,55 @@ class SlowCalls:
         if _are_slower(slowest, seconds):
             return
         method, key, caller = describe(request)
-        late = LateCall(seconds, now, method, _name(namespace_of(key)), _name(caller), tuple(spent))
-        if len(slowest) < MOST_KEPT:
-            heappush(slowest, late)
+        call = SlowCall(seconds, now, method, _name(namespace_of(key)), _name(caller), tuple(spent))
+        if len(slowest) < MAX_KEPT:
+            heappush(slowest, call)
         else:
-            heappushpop(slowest, late)
+            heappushpop(slowest, call)
 
     def of_client(self, caller: str) -> OnSlow:
-        """Returns what keeps the late batches of a stream of that application."""
-        return partial(self.add, partial(described_batch, caller))
+        """Returns the callback that logs slow batches on a stream of the application `caller`."""
+        return partial(self.add, partial(describe_batch, caller))
 
     def of_nodes(self) -> OnSlow:
-        """Returns what keeps the late requests on streams of other nodes."""
-        return partial(self.add, described_peer_request)
+        """Returns the callback that logs slow requests on streams from other nodes."""
+        return partial(self.add, describe_peer_request)
 
-    def told(self) -> list[pb.SlowCall]:
+    def slowest(self) -> list[pb.SlowCall]:
         """Returns the slowest calls of the last MINUTES for each reason; the slowest of all comes first."""
         now = self.now()
         since = now - MINUTES * _MINUTE
-        kept: list[LateCall] = []
+        kept: list[SlowCall] = []
         for reason in range(len(REASONS)):
-            recent = [call for minute in self._minutes for call in minute[reason] if call.answered > since]
-            kept += nlargest(MOST_KEPT, recent)
-        return [_told(call, now) for call in sorted(kept, reverse=True)]
+            recent = [call for minute in self._minutes for call in minute[reason] if call.finished > since]
+            kept += nlargest(MAX_KEPT, recent)
+        return [_to_proto(call, now) for call in sorted(kept, reverse=True)]
 
 
-def _are_slower(kept: list[LateCall], seconds: float) -> bool:
-    """Whether the heap is full of calls that took at least so long."""
-    return len(kept) == MOST_KEPT and seconds <= kept[0].seconds
+def _are_slower(kept: list[SlowCall], seconds: float) -> bool:
+    """Whether the heap is full, and all its calls took at least `seconds`."""
+    return len(kept) == MAX_KEPT and seconds <= kept[0].seconds
 
 
 def _name(text: str) -> str:
-    """Returns the name of a namespace or caller, or OTHERS if it is so long that it is hardly one."""
+    """Returns a namespace or caller name, or OTHERS if it exceeds MAX_NAME_LENGTH."""
     return text if len(text) <= MAX_NAME_LENGTH else OTHERS
 
 
-def _told(call: LateCall, now: float) -> pb.SlowCall:
+def _to_proto(call: SlowCall, now: float) -> pb.SlowCall:
     by_reason = sorted(zip(call.spent, REASONS, strict=True), reverse=True)
     return pb.SlowCall(
         method=call.method,
         namespace=call.namespace,
         caller=call.caller,
         seconds=call.seconds,
-        seconds_ago=now - call.answered,
+        seconds_ago=now - call.finished,
         spent=[pb.TimeSpent(reason=reason, seconds=seconds) for seconds, reason in by_reason if seconds],
     )
 
 
-def described_batch(caller: str, request: cache_pb2.ExchangeRequest) -> Described:
-    """Describes a batch of a client."""
+def describe_batch(caller: str, request: cache_pb2.ExchangeRequest) -> CallDescription:
+    """Returns the method, first key and caller of a client's batch, for the slow call log."""
     kind = request.WhichOneof("batch")
     if kind is None:
         return EXCHANGE[1:], "", caller
@@ -133,17 +133,17 @@ def described_batch(caller: str, request: cache_pb2.ExchangeRequest) -> Describe
     return f"{EXCHANGE[1:]} {kind}", key, caller
 
 
-def described_peer_request(request: peer_pb2.PeerServiceExchangeRequest) -> Described:
-    """Describes a request of another node, with the application for which that makes it."""
+def describe_peer_request(request: peer_pb2.PeerServiceExchangeRequest) -> CallDescription:
+    """Returns the method, first key and original caller of another node's request, for the slow call log."""
     kind = request.WhichOneof("request")
     if kind is None:
         return PEER_EXCHANGE[1:], "", ""
-    asked, key = getattr(request, kind), ""
+    body, key = getattr(request, kind), ""
     if kind == "owned":
-        key = described_batch("", asked.batch)[1]
+        key = describe_batch("", body.batch)[1]
     elif kind == "forward":
-        key = _key_of(asked.operations)
-    return f"{PEER_EXCHANGE[1:]} {kind}", key, asked.header.caller
+        key = _key_of(body.operations)
+    return f"{PEER_EXCHANGE[1:]} {kind}", key, body.header.caller
 
 
 def _key_of(operations: Sequence[cache_pb2.KeyOperation | peer_pb2.Operation]) -> str:
@@ -158,5 +158,5 @@ def first_key(request: Any) -> str:
         return str(key)
     if keys := getattr(request, "keys", ()):
         return str(keys[0])
-    several = getattr(request, "requests", ()) or getattr(request, "leases", ())
-    return str(several[0].key) if several else ""
+    items = getattr(request, "requests", ()) or getattr(request, "leases", ())
+    return str(items[0].key) if items else ""

@@ -1,4 +1,4 @@
-"""Serves the metrics and the health of a node over HTTP, and pushes metrics and traces if configured."""
+"""Sets up a node's telemetry: instruments request handlers, collects metrics, and pushes over OTLP."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.server.readiness import READINESS
 from cacheservice.server.telemetry.http import HttpServer, Response
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
-from cacheservice.server.telemetry.otlp import Push, exporter_of_environment
-from cacheservice.server.telemetry.page import PAGE, ClusterPage
+from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment
+from cacheservice.server.telemetry.page import PAGE, ClusterReport
 from cacheservice.server.telemetry.prometheus import CONTENT_TYPE, info_of, text_of
 from cacheservice.server.telemetry.slow_calls import SlowCalls
-from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBatches, timed, watched
+from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBatches, timed, with_slow_log
 from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
 
@@ -39,7 +39,7 @@ _CHARACTERS_A_TURN = 16_000
 
 
 class NodeTelemetry:
-    """Keeps slow calls. Does nothing else, at no cost, unless `http_listen` or a push is configured."""
+    """A node's telemetry. Only the slow call log is active unless `http_listen` or an OTLP push is set."""
 
     def __init__(
         self, settings: Settings, health: Health, access: Access, certificates: Certificates | None
@@ -52,13 +52,13 @@ class NodeTelemetry:
         self._exporter = exporter_of_environment("metrics")
         spans = exporter_of_environment("traces")
         self._tracing = None if spans is None else Tracing(spans, self._resource)
-        self._is_on = (settings.http_listen, self._exporter, self._tracing) != (None, None, None)
+        self._is_enabled = (settings.http_listen, self._exporter, self._tracing) != (None, None, None)
         self._durations = Durations()
         self.slow_calls = SlowCalls()
         self._delay = LoopDelay(self._durations.loop)
         self._metrics: NodeMetrics | None = None
-        self._push: Push | None = None
-        self._page: ClusterPage | None = None
+        self._push: MetricsPusher | None = None
+        self._page: ClusterReport | None = None
         self.server = HttpServer(
             {
                 "/": self._html,
@@ -70,26 +70,27 @@ class NodeTelemetry:
         )
 
     def observed(self, path: str, method: Method) -> Method:
-        """Adds the slow log, spans and metrics to a unary method. Streams last as long as callers like."""
+        """Adds the slow call log, spans and metrics to a unary method. Returns streaming methods
+        unchanged."""
         if method.request_streaming or method.response_streaming:
             return method
         name = path.removeprefix("/")
-        handler = watched(self.slow_calls, name, method.handler)
+        handler = with_slow_log(self.slow_calls, name, method.handler)
         if self._tracing is not None:
             handler = self._tracing.unary(name, handler)
-        if self._is_on:
+        if self._is_enabled:
             handler = timed(self._durations.calls, name, handler)
         return method._replace(handler=handler)
 
     def timed(self, begin: BeginBatch) -> BeginBatch:
-        """Returns a function that does the same for clients' batches, and reports them if necessary."""
-        if not self._is_on:
+        """Wraps the handler of client batches with latency metrics and tracing, if these are enabled."""
+        if not self._is_enabled:
             return begin
         timed = TimedBatches(begin, self._durations.batches)
         return timed if self._tracing is None else self._tracing.batches(EXCHANGE[1:], "batch", timed)
 
     def traced(self, begin: Callable[[Any, Any], MaybePending]) -> Callable[[Any, Any], MaybePending]:
-        """Returns a function that does the same for requests of nodes, and reports them if necessary."""
+        """Wraps the handler of other nodes' requests with tracing, if it is enabled."""
         return begin if self._tracing is None else self._tracing.batches(PEER_EXCHANGE[1:], "request", begin)
 
     async def start(
@@ -102,8 +103,8 @@ class NodeTelemetry:
         snapshots: SnapshotStats,
         topics: Topics,
     ) -> None:
-        """Starts to report the metrics of these parts of the node."""
-        if not self._is_on:
+        """Starts collecting metrics from the given components, and pushing them if configured."""
+        if not self._is_enabled:
             return
         self._metrics = NodeMetrics(
             node,
@@ -119,14 +120,14 @@ class NodeTelemetry:
             self._settings,
             self._certificates,
         )
-        self._page = ClusterPage(self._settings, node, gossip, channels)
+        self._page = ClusterReport(self._settings, node, gossip, channels)
         self._delay.start()
         if self._exporter is not None:
-            self._push = Push(self._exporter, self._metrics.collect, self._resource)
+            self._push = MetricsPusher(self._exporter, self._metrics.collect, self._resource)
         await self.server.start()
 
     async def close(self) -> None:
-        """Pushes the latest metrics, and stops serving."""
+        """Pushes the final metrics and spans, and stops all background tasks."""
         if self._page is not None:
             await self._page.close()
         await asyncio.gather(*(each.close() for each in (self._push, self._tracing) if each is not None))
@@ -167,7 +168,8 @@ class NodeTelemetry:
 
 
 def _resource_of(settings: Settings) -> Resource:
-    """Describes the node. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES take precedence."""
+    """Returns the node's OpenTelemetry resource. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES override
+    it."""
     own = {
         "service.name": SCOPE,
         "service.namespace": settings.cluster_id,

@@ -1,4 +1,4 @@
-"""Measures how long calls and batches take, and how late the event loop is."""
+"""Measures the latency of calls and batches, and the delay of the event loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.series import DurationHistograms
-from cacheservice.server.telemetry.slow_calls import Described, SlowCalls, first_key
+from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
 
 BOUNDARIES: Final = (
     *(0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5),
@@ -25,19 +25,16 @@ BOUNDARIES: Final = (
 DELAY_SECONDS: Final = 0.1
 """Interval at which the delay of the event loop is measured."""
 
-_OF_APPLICATIONS: Final = ("cacheservice.v1.CacheService/", "cacheservice.v1.CollectionService/")
+_KEY_SERVICES: Final = ("cacheservice.v1.CacheService/", "cacheservice.v1.CollectionService/")
 
 UnaryMethod = Callable[[Any, Any], Any]
-"""See Method.work."""
+"""A unary handler: (request, context) -> a response, a PendingResponse or an awaitable."""
 
 
-def until_end(answer: Callable[[], Any], ended: Callable[[BaseException | None], None]) -> Any:
-    """Calls a unary method, and `ended` once the call has ended, with its error if there is one.
-
-    The results are those of the method.
-    """
+def until_end(build: Callable[[], Any], ended: Callable[[BaseException | None], None]) -> Any:
+    """Returns `build()`, and calls `ended` with the error, or None, once that response is complete."""
     try:
-        response = answer()
+        response = build()
     except Exception as error:
         ended(error)
         raise
@@ -45,7 +42,7 @@ def until_end(answer: Callable[[], Any], ended: Callable[[BaseException | None],
 
 
 def _after(response: Any, ended: Callable[[BaseException | None], None]) -> Any:
-    """The same for a method that has been called."""
+    """Arranges for `ended` to be called when a handler's response, which may be pending, is complete."""
     if isinstance(response, PendingResponse):
         return PendingResponse(response.future, partial(until_end, response.build, ended))
     if is_awaitable(response):
@@ -55,7 +52,7 @@ def _after(response: Any, ended: Callable[[BaseException | None], None]) -> Any:
 
 
 def timed(durations: DurationHistograms, method: str, work: UnaryMethod) -> UnaryMethod:
-    """Returns a unary method that does the same, and is measured."""
+    """Wraps a unary handler to record its latency in `durations`, by gRPC status."""
     succeeded = durations.of(*outcome(method, "OK"))
 
     def ended(started: float, context: Any, error: BaseException | None) -> None:
@@ -63,7 +60,7 @@ def timed(durations: DurationHistograms, method: str, work: UnaryMethod) -> Unar
         histogram.add(perf_counter() - started)
 
     def measured(request: Any, context: Any) -> Any:
-        # As `until_end`, without making objects for a call that is answered at once.
+        # Like `until_end`, but allocates nothing for a call that completes synchronously.
         started = perf_counter()
         try:
             response = work(request, context)
@@ -78,23 +75,23 @@ def timed(durations: DurationHistograms, method: str, work: UnaryMethod) -> Unar
     return measured
 
 
-def watched(slow_calls: SlowCalls, method: str, work: UnaryMethod) -> UnaryMethod:
-    """Returns a unary method that does the same, and is kept among the slow calls if it is late.
+def with_slow_log(slow_calls: SlowCalls, method: str, work: UnaryMethod) -> UnaryMethod:
+    """Wraps a unary handler to record its slow calls in `slow_calls`.
 
-    That is only of interest for the methods that work on keys. Some others take long, as they should.
+    Only methods that operate on keys are wrapped; others, such as a drain, are expected to be slow.
     """
-    return _Watched(slow_calls, method, work).call if method.startswith(_OF_APPLICATIONS) else work
+    return _SlowLogged(slow_calls, method, work).call if method.startswith(_KEY_SERVICES) else work
 
 
-class _Watched:
-    """See `watched`. A call that is answered at once, and in time, costs two readings of the clock."""
+class _SlowLogged:
+    """A unary handler that logs its slow calls. A fast synchronous call costs only two clock readings."""
 
     def __init__(self, slow_calls: SlowCalls, method: str, work: UnaryMethod) -> None:
         self._slow_calls = slow_calls
         self._method = method
         self._work = work
         self._waits = CallWaits(slow_calls.now)
-        """Those of the next call. Calls that are answered at once wait for nothing, and share one."""
+        """Wait accounting for the next call. Synchronous calls never wait, so they can share one object."""
 
     def call(self, request: Any, context: Any) -> Any:
         waits = self._waits
@@ -117,20 +114,20 @@ class _Watched:
         if seconds >= LATE_SECONDS:
             self._slow_calls.add(self._describe, request, waits, queued, seconds)
 
-    def _describe(self, request: Any) -> Described:
+    def _describe(self, request: Any) -> CallDescription:
         return self._method, first_key(request), CALLER.get()
 
 
 class BeginBatch(Protocol):
-    """See `Exchange.begin`."""
+    """A handler that starts one batch of an Exchange stream, and returns its response or a pending one."""
 
     def __call__(self, request: Any, caller: Any) -> MaybePending: ...
 
 
 class TimedBatches:
-    """Measures batches, from the parsed request to the answer, by what they waited for.
+    """Wraps a batch handler to record latencies, labelled by whether the batch waited for other nodes.
 
-    With a high load it measures a sample; see Sampler.
+    Under high load it measures only a sample; see Sampler.
     """
 
     def __init__(self, begin: BeginBatch, durations: DurationHistograms) -> None:
@@ -158,7 +155,7 @@ class TimedBatches:
 
 
 class LoopDelay:
-    """Measures how much later than planned the event loop calls back."""
+    """Measures event loop delay: how late a timer fires, every DELAY_SECONDS."""
 
     def __init__(self, durations: DurationHistograms) -> None:
         self._loop = asyncio.get_running_loop()
@@ -168,13 +165,13 @@ class LoopDelay:
 
     def start(self) -> None:
         self._due = self._loop.time() + DELAY_SECONDS
-        self._timer = self._loop.call_at(self._due, self._called)
+        self._timer = self._loop.call_at(self._due, self._on_timer)
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _called(self) -> None:
+    def _on_timer(self) -> None:
         self._delays.add(max(0.0, self._loop.time() - self._due))
         self.start()
 

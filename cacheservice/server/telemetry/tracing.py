@@ -24,24 +24,25 @@ from cacheservice.limits import MAX_TRACES
 from cacheservice.otel import SCOPE, traceparent
 from cacheservice.rpc.server import Context, MaybePending, PendingResponse
 from cacheservice.rpc.traces import HEADER, TRACES, caller_context
-from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_thread
+from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_daemon_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
 
 _log = logging.getLogger(__name__)
 
-MAX_SPANS_A_SECOND: Final = 1_000
+MAX_SPANS_PER_SECOND: Final = 1_000
 """Maximum number of spans that a node starts in a second. Each takes it some 50 microseconds."""
 
 
 class ServedSpans:
-    """The spans of a call, or of a batch: one for each traced caller.
+    """The server spans of one call or batch, one for each traced caller.
 
-    What runs within `with` counts as done for them. They end with it, unless `go_on` was called.
+    Within the `with` block, requests to other nodes carry these spans as parents. The spans end with the
+    block, unless `end_after` was called.
     """
 
     def __init__(self, spans: list[Span]) -> None:
         self._spans = spans
-        self._goes_on = False
+        self._is_deferred = False
         self._outer: Token[tuple[str, ...]] | None = None
 
     def __enter__(self) -> Self:
@@ -53,20 +54,20 @@ class ServedSpans:
     ) -> None:
         assert self._outer is not None
         TRACES.reset(self._outer)
-        if not self._goes_on:
+        if not self._is_deferred:
             self.end()
 
-    def answered(self, method: str, status: str) -> None:
-        """Records the name of the status with which the call ends."""
+    def set_status(self, method: str, status: str) -> None:
+        """Sets the call's final gRPC status on all spans."""
         labels = dict(outcome(method, status))
         for span in self._spans:
             span.set_attributes(labels)
             if "error.type" in labels:
                 span.set_status(StatusCode.ERROR)
 
-    def go_on(self, until: asyncio.Future[Any]) -> None:
-        """Lets the spans end when the future is done."""
-        self._goes_on = True
+    def end_after(self, until: asyncio.Future[Any]) -> None:
+        """Keeps the spans open until the future is done."""
+        self._is_deferred = True
         until.add_done_callback(self.end)
 
     def end(self, _: object = None) -> None:
@@ -75,29 +76,29 @@ class ServedSpans:
 
 
 class Tracing:
-    """Creates the spans. Calls whose callers record no trace get none."""
+    """Creates and exports server spans, only for calls whose caller has sampled its trace."""
 
     def __init__(self, exporter: SpanExporter, resource: Resource) -> None:
         self._provider = TracerProvider(ParentBased(ALWAYS_OFF), resource, shutdown_on_exit=False)
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer(SCOPE)
         self._second = 0
-        """The one in which the last span started."""
-        self._left = 0
-        """Number of spans that may still start in it."""
+        """The monotonic second in which the last span started."""
+        self._remaining = 0
+        """Number of spans that may still start in the current second."""
 
     def unary(self, method: str, work: Callable[..., Any]) -> Callable[..., Any]:
-        """Returns a unary method that does the same, in a span."""
+        """Wraps a unary handler in a server span, for calls that carry a trace context."""
 
         async def in_span(request: Any, context: Context) -> Any:
-            # ServedCall has made the caller's span the current one.
+            # The transport has made the caller's span the current one.
             with self._spans(method, method, (get_current(),)) as spans:
                 try:
-                    response = await _settled(work(request, context))
+                    response = await _resolve(work(request, context))
                 except BaseException as error:
-                    spans.answered(method, status_of(error, context))
+                    spans.set_status(method, status_of(error, context))
                     raise
-                spans.answered(method, "OK")
+                spans.set_status(method, "OK")
                 return response
 
         def traced(request: Any, context: Context) -> Any:
@@ -106,9 +107,9 @@ class Tracing:
         return traced
 
     def batches(self, method: str, kind: str, begin: Callable[..., MaybePending]) -> Any:
-        """Returns a function that does the same as `begin`, in a span for each traced caller.
+        """Wraps the batch handler `begin` in one server span per traced caller.
 
-        `kind` is the field of the request that tells what it asks for; see PendingResponse for the results.
+        `kind` is the request's oneof whose selected field becomes part of the span name.
         """
 
         def traced(request: Any, *more: Any) -> MaybePending:
@@ -119,35 +120,35 @@ class Tracing:
             with self._spans(name, method, callers) as spans:
                 work = begin(request, *more)
                 if not isinstance(work, bytes):
-                    spans.go_on(work.future)
+                    spans.end_after(work.future)
                 return work
 
         return traced
 
     async def close(self) -> None:
-        """Pushes the latest spans."""
+        """Exports the remaining spans, waiting at most LAST_PUSH_SECONDS."""
         try:
             async with asyncio.timeout(LAST_PUSH_SECONDS):
-                await in_thread(self._provider.shutdown)
+                await in_daemon_thread(self._provider.shutdown)
         except TimeoutError:
             _log.warning("the last spans could not be pushed in time")
 
     def _spans(self, name: str, method: str, callers: Iterable[TraceContext]) -> ServedSpans:
-        """Starts a span for each caller that records a trace, as long as the node may start more."""
+        """Starts a span for each caller with a sampled trace, up to MAX_SPANS_PER_SECOND."""
         second = int(monotonic())
         if second != self._second:
-            self._second, self._left = second, MAX_SPANS_A_SECOND
+            self._second, self._remaining = second, MAX_SPANS_PER_SECOND
         attributes = {"rpc.system.name": "grpc", "rpc.method": method}
         started = (self._tracer.start_span(name, each, SpanKind.SERVER, attributes) for each in callers)
-        spans = list(islice((span for span in started if isinstance(span, Span)), self._left))
-        self._left -= len(spans)
+        spans = list(islice((span for span in started if isinstance(span, Span)), self._remaining))
+        self._remaining -= len(spans)
         return ServedSpans(spans)
 
 
-async def _settled(response: Any) -> Any:
-    """Returns the response of a unary method, whatever it returned; see Method.work."""
+async def _resolve(response: Any) -> Any:
+    """Awaits a unary handler's result if it is pending or awaitable, and returns the response."""
     if isinstance(response, PendingResponse):
-        # If the caller hangs up, the future is cancelled, too. Its error, if any, comes from `answer`.
+        # If the caller disconnects, the future is cancelled too. `build` raises any error.
         with suppress(Exception, asyncio.CancelledError):
             await response.future
         return response.build()

@@ -18,11 +18,11 @@ from cacheservice.rpc.server import PendingResponse
 from cacheservice.server.app import NodeServer
 from cacheservice.server.control.peer_exchange import PeerExchange
 from cacheservice.server.telemetry.slow_calls import (
+    MAX_KEPT,
     MINUTES,
-    MOST_KEPT,
     SlowCalls,
-    described_batch,
-    described_peer_request,
+    describe_batch,
+    describe_peer_request,
     first_key,
 )
 from cacheservice.v1 import cache_pb2 as pb
@@ -62,7 +62,7 @@ class Kept:
         self.calls.add(lambda _: ("Method", key, caller), None, waits, 0, seconds)
 
     def seconds(self) -> list[float]:
-        return [round(call.seconds, 3) for call in self.calls.told()]
+        return [round(call.seconds, 3) for call in self.calls.slowest()]
 
 
 def test_the_slowest_are_kept_for_each_reason() -> None:
@@ -77,11 +77,11 @@ def test_the_slowest_are_kept_for_each_reason() -> None:
 
 def test_later_ones_are_known_when_those_that_were_slower_are_forgotten() -> None:
     kept = Kept()
-    for _ in range(MOST_KEPT):
+    for _ in range(MAX_KEPT):
         kept.add(1)
     kept.now += 60
     kept.add(0.1)
-    assert kept.seconds() == [1] * MOST_KEPT
+    assert kept.seconds() == [1] * MAX_KEPT
     kept.now += (MINUTES - 1) * 60
     assert kept.seconds() == [0.1]
     kept.now += 60
@@ -92,8 +92,8 @@ def test_of_a_key_only_the_namespace_is_kept() -> None:
     kept = Kept()
     for key in ("secret", "user:secret", f"{'secret' * 20}:1"):
         kept.add(1, key=key, caller="secret" * 20)
-    assert sorted(call.namespace for call in kept.calls.told()) == ["", "*", "user"]
-    assert "secret" not in str(kept.calls.told())
+    assert sorted(call.namespace for call in kept.calls.slowest()) == ["", "*", "user"]
+    assert "secret" not in str(kept.calls.slowest())
 
 
 @pytest.mark.parametrize(
@@ -115,13 +115,13 @@ def test_a_key_is_found_in_all_requests_that_have_one(request_: Any) -> None:
 
 def test_requests_of_streams_are_described_with_what_they_ask_for() -> None:
     batch = pb.ExchangeRequest(set=pb.SetColumns(keys=["a:1", "b:1"]))
-    assert described_batch("shop", batch) == ("cacheservice.v1.CacheService/Exchange set", "a:1", "shop")
-    assert described_batch("", pb.ExchangeRequest())[1] == ""
+    assert describe_batch("shop", batch) == ("cacheservice.v1.CacheService/Exchange set", "a:1", "shop")
+    assert describe_batch("", pb.ExchangeRequest())[1] == ""
     touch = pb.KeyOperation(touch=pb.TouchRequest(key="a:1"))
     single = pb.ExchangeRequest(operations=pb.KeyOperations(operations=[touch]))
-    assert described_batch("", single)[:2] == ("cacheservice.v1.CacheService/Exchange operations", "a:1")
+    assert describe_batch("", single)[:2] == ("cacheservice.v1.CacheService/Exchange operations", "a:1")
     for nothing in (pb.KeyOperations(), pb.KeyOperations(operations=[pb.KeyOperation()])):
-        assert described_batch("", pb.ExchangeRequest(operations=nothing))[1] == ""
+        assert describe_batch("", pb.ExchangeRequest(operations=nothing))[1] == ""
     request = peer_pb2.PeerServiceExchangeRequest
     header = peer_pb2.PeerHeader(caller="shop")
     operation = peer_pb2.Operation(get=pb.GetRequest(key="a:1"))
@@ -130,10 +130,10 @@ def test_requests_of_streams_are_described_with_what_they_ask_for() -> None:
         (request(forward=peer_pb2.ForwardRequest(header=header, operations=[operation])), "forward"),
     ):
         method = f"cacheservice.v1.PeerService/Exchange {kind}"
-        assert described_peer_request(asked) == (method, "a:1", "shop")
+        assert describe_peer_request(asked) == (method, "a:1", "shop")
     for forward in (peer_pb2.ForwardRequest(), peer_pb2.ForwardRequest(operations=[peer_pb2.Operation()])):
-        assert described_peer_request(request(forward=forward))[1] == ""
-    assert described_peer_request(request())[1] == ""
+        assert describe_peer_request(request(forward=forward))[1] == ""
+    assert describe_peer_request(request())[1] == ""
 
 
 async def two_nodes(stack: AsyncExitStack) -> tuple[NodeServer, Any]:
@@ -210,7 +210,7 @@ async def test_a_forwarded_read_waits_for_the_owner(
 async def test_a_batch_waits_until_those_before_it_are_answered(
     stack: AsyncExitStack, slow: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    at_work = MOST_KEPT - 1  # So the last batch is kept, even if all others were slower.
+    at_work = MAX_KEPT - 1  # So the last batch is kept, even if all others were slower.
     monkeypatch.setattr("cacheservice.rpc.builtin.pipelines.MAX_AT_WORK", at_work)
     slow("owned")
     _, channel = await two_nodes(stack)

@@ -203,7 +203,7 @@ def traceparent_of(span: ReadableSpan) -> str:
 async def test_a_node_records_a_bounded_number_of_spans(
     collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tracing, "MAX_SPANS_A_SECOND", 3)
+    monkeypatch.setattr(tracing, "MAX_SPANS_PER_SECOND", 3)
     monkeypatch.setattr(tracing, "monotonic", lambda: 1.0)
     async with one_node() as stub:
         for number in range(1, 6):  # They take nothing from the others.
