@@ -26,7 +26,7 @@ def main() -> None:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(ON, use, measured)
         loop.add_signal_handler(OFF, use, plain)
-        return lambda request, caller, rights: begin(request, caller=caller, rights=rights)
+        return lambda request, caller: begin(request, caller)
 
     with patch.object(NodeTelemetry, "timed", switched):
         command()

@@ -16,8 +16,9 @@ from cacheservice.clock import SystemClock
 from cacheservice.frontends.grpc.cache import CacheServicer
 from cacheservice.frontends.grpc.collections import CollectionServicer
 from cacheservice.frontends.grpc.exchange import Exchange
-from cacheservice.frontends.grpc.health import Health
+from cacheservice.frontends.grpc.health import HealthServicer
 from cacheservice.frontends.grpc.pubsub import TopicServicer
+from cacheservice.frontends.http.endpoints import http_server
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -61,7 +62,7 @@ from cacheservice.server.process.background import (
     supervise,
 )
 from cacheservice.server.process.memory import NodeBuffers, configure_gc
-from cacheservice.server.readiness import Readiness
+from cacheservice.server.readiness import Health, Readiness
 from cacheservice.server.scan import ClusterScan
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
 from cacheservice.server.watch import Watches
@@ -95,6 +96,7 @@ class NodeServer:
             max_message_bytes, self._certificates, self._buffers.of_clients, self._access.is_node
         )
         self._telemetry = NodeTelemetry(settings, self._health, self._access, self._certificates)
+        self._http_server = http_server(self._telemetry, self._health)
         options = ServerOptions(
             max_message_bytes,
             self._certificates,
@@ -193,7 +195,9 @@ class NodeServer:
         self._transport.route_by(self._node.ring_epoch())
         self._server.hold(START_SECONDS)
         await self._server.start(self._methods())
-        await self._health_server.start(services.service_methods({services.HEALTH: self._health}))
+        await self._health_server.start(
+            services.service_methods({services.HEALTH: HealthServicer(self._health)})
+        )
         self._gossip.start()
         await self._telemetry.start(
             self._node,
@@ -204,6 +208,7 @@ class NodeServer:
             self._snapshots.stats,
             self._topics.topics,
         )
+        await self._http_server.start()
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "store": partial(maintain_store, self._node.shard, clock),
             "catching up": self._node.run_hinted_handoff,
@@ -312,6 +317,7 @@ class NodeServer:
             await self._snapshots.close()
             self._training.close()
             await self._telemetry.close()
+            await self._http_server.close()
             await self._gossip.stop()
             await self._channels.close()
 
@@ -322,7 +328,7 @@ class NodeServer:
             if settings.health_listen is not None:
                 self.health_port = bind(self._health_server.bind, settings.health_listen)
             if settings.http_listen is not None:
-                self.http_port = bind(self._telemetry.server.bind, settings.http_listen)
+                self.http_port = bind(self._http_server.bind, settings.http_listen)
         except OSError:
             await self._server.stop(0)
             await self._health_server.stop(0)
@@ -387,7 +393,7 @@ class NodeServer:
             services.CLUSTER: self._cluster,
             services.ADMIN: admin,
             services.PEER: peer,
-            services.HEALTH: self._health,
+            services.HEALTH: HealthServicer(self._health),
         }
         methods = services.service_methods(servicers) | services.reflection_methods()
         return {path: self._telemetry.observed(path, method) for path, method in methods.items()}

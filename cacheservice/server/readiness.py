@@ -12,9 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
-
-from cacheservice.frontends.grpc.health import Health
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 _log = logging.getLogger(__name__)
 
@@ -26,6 +24,27 @@ _LOG_SECONDS = 10.0
 
 ReadinessCheck = Callable[[], str]
 """A readiness check: returns why the node is not ready yet, or "" if the check passes."""
+
+
+class Health:
+    """The health status of each of a node's services. The empty name stands for the whole node."""
+
+    def __init__(self) -> None:
+        self.serving: dict[str, bool] = {}
+        """Whether each service is healthy. Change it only through `set`."""
+        self.reason = ""
+        """Why the node is not ready, for operators. Probes include it in negative responses."""
+        self.listeners: list[Callable[[], None]] = []
+        """Callbacks that run after every `set`."""
+
+    def set(self, serving: Mapping[str, bool]) -> None:
+        """Updates the status of the given services, and notifies the listeners."""
+        self.serving.update(serving)
+        for notify in self.listeners:
+            notify()
+
+    def is_ready(self) -> bool:
+        return self.serving.get(READINESS, False)
 
 
 class Readiness:

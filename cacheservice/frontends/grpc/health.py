@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 import grpc
@@ -10,42 +9,37 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from cacheservice.frontends.grpc.subscribers import Changes
 from cacheservice.rpc.server import Context
+from cacheservice.server.readiness import Health
 
 
-class Health:
-    """Reports the health of services as given to `set`. Slow watchers delay neither `set` nor each other."""
+class HealthServicer:
+    """Serves a node's `Health` over gRPC. A slow watcher delays neither updates nor other watchers."""
 
     List: Any = None
     """Not served, so that callers get UNIMPLEMENTED."""
 
-    def __init__(self) -> None:
-        self.reason = ""
-        """Why the node is not ready, for people. Sent as metadata `reason` with negative answers."""
-        self._statuses: dict[str, Any] = {}
+    def __init__(self, health: Health) -> None:
+        self._health = health
         self._changes = Changes()
+        health.listeners.append(self._changes.changed)
 
-    def set(self, serving: Mapping[str, bool]) -> None:
-        """Sets which services are healthy. The empty name stands for the whole node."""
-        for service, is_serving in serving.items():
-            self._statuses[service] = (
-                HealthCheckResponse.SERVING if is_serving else HealthCheckResponse.NOT_SERVING
-            )
-        self._changes.changed()
-
-    def is_serving(self, service: str) -> bool:
-        return bool(self._statuses.get(service) == HealthCheckResponse.SERVING)
+    def _status(self, service: str) -> Any:
+        is_serving = self._health.serving.get(service)
+        if is_serving is None:
+            return HealthCheckResponse.SERVICE_UNKNOWN
+        return HealthCheckResponse.SERVING if is_serving else HealthCheckResponse.NOT_SERVING
 
     async def Check(self, request: HealthCheckRequest, context: Context) -> HealthCheckResponse:
-        status = self._statuses.get(request.service)
-        if status is None:
+        status = self._status(request.service)
+        if status == HealthCheckResponse.SERVICE_UNKNOWN:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"no service {request.service[:100]!r}")
-        if self.reason and status != HealthCheckResponse.SERVING:
-            context.set_trailing_metadata((("reason", self.reason),))
+        if self._health.reason and status != HealthCheckResponse.SERVING:
+            context.set_trailing_metadata((("reason", self._health.reason),))
         return HealthCheckResponse(status=status)
 
     async def Watch(self, request: HealthCheckRequest, context: Context) -> None:
         def current() -> Any:
-            return self._statuses.get(request.service, HealthCheckResponse.SERVICE_UNKNOWN)
+            return self._status(request.service)
 
         async def send(status: Any) -> None:
             await context.write(HealthCheckResponse(status=status))

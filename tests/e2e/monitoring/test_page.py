@@ -44,7 +44,7 @@ async def cluster(stack: AsyncExitStack, **settings: str) -> list[NodeServer]:
 
 @pytest.fixture(autouse=True)
 def _always_fresh(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.server.telemetry.page.FRESH_SECONDS", 0)
+    monkeypatch.setattr("cacheservice.server.telemetry.cluster_report.FRESH_SECONDS", 0)
 
 
 async def report_of(node: NodeServer) -> dict[str, Any]:

@@ -12,11 +12,12 @@ from grpc_health.v1 import health, health_pb2
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.errors import AnswerTooLarge, InternalError, InvalidArgument, NotReady, Overloaded
-from cacheservice.frontends.grpc.health import Health
+from cacheservice.frontends.grpc.health import HealthServicer
 from cacheservice.rpc.builtin.calls import MAX_REQUESTS, Methods, ServedCall
 from cacheservice.rpc.builtin.tasks import WRITES_AT_A_TIME
 from cacheservice.rpc.http2.connection import MAX_STREAMS
 from cacheservice.rpc.http2.frames import Setting
+from cacheservice.server.readiness import Health
 from cacheservice.server.services import HEALTH, service_methods
 from tests.grpcio import from_rpc_error
 from tests.unit.rpc.handlers import add_handlers
@@ -233,9 +234,9 @@ async def test_health_of_grpcio(methods: Methods) -> None:
 
 
 async def test_health_is_told_to_who_takes_it_and_not_held_up_by_who_does_not(methods: Methods) -> None:
-    servicer = Health()
-    servicer.set({"": True, "a": False})
-    for path, method in service_methods({HEALTH: servicer}).items():
+    state = Health()
+    state.set({"": True, "a": False})
+    for path, method in service_methods({HEALTH: HealthServicer(state)}).items():
         methods.add(path, method)
     serving_, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
     async with http2_client(methods, {Setting.INITIAL_WINDOW_SIZE: 0}) as (client, _):
@@ -249,7 +250,7 @@ async def test_health_is_told_to_who_takes_it_and_not_held_up_by_who_does_not(me
             assert error.code() is grpc.StatusCode.NOT_FOUND
             watching = stub.Watch(question())
             assert (await watching.read()).status == serving_
-            servicer.set({"": False})
+            state.set({"": False})
             assert (await watching.read()).status == not_serving
             unknown = stub.Watch(question(service="b"))
             assert (await unknown.read()).status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN

@@ -21,7 +21,7 @@ LONG_LIMITS = {
     "server.scan.TIMEOUT_MS": 20_000,
     "persistence.journal.STUCK_SECONDS": 20.0,
     "server.telemetry.otlp.LAST_PUSH_SECONDS": 20.0,
-    "server.telemetry.page.STATS_TIMEOUT_SECONDS": 20.0,
+    "server.telemetry.cluster_report.STATS_TIMEOUT_SECONDS": 20.0,
     "server.telemetry.tracing.LAST_PUSH_SECONDS": 20.0,
 }
 """Time limits that have no setting, and that a busy machine would exceed."""

@@ -12,10 +12,9 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.client import Client
-from cacheservice.frontends.grpc.health import Health
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
-from cacheservice.server.readiness import LIVENESS, READINESS, Readiness
+from cacheservice.server.readiness import LIVENESS, READINESS, Health, Readiness
 from cacheservice.testing import free_port
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
@@ -117,7 +116,7 @@ async def test_a_node_is_ready_after_its_time_whatever_is_in_the_way(
     health = Health()
     readiness = Readiness(health, (), [lambda: "", lambda: "n1 may have entries for this node"])
     await readiness.until_ready(0)
-    assert health._statuses[READINESS] == HealthCheckResponse.SERVING
+    assert health.is_ready()
     assert "although n1 may have entries for this node" in caplog.text
 
 

@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, closing, suppress
 
 import pytest
 
-from cacheservice.server.telemetry import http
-from cacheservice.server.telemetry.http import MAX_CONNECTIONS, MAX_HEAD_BYTES, HttpServer, Response
+from cacheservice.frontends.http import server as http
+from cacheservice.frontends.http.server import MAX_CONNECTIONS, MAX_HEAD_BYTES, HttpServer, Response
 from tests.loop_time import let_pass
 from tests.unit.server.telemetry.fetching import fetch
 from tests.waiting import until
@@ -56,7 +56,7 @@ async def test_pages_are_found_by_their_path(port: int) -> None:
     assert (await fetch(port, "/large")).text == LARGE.decode()
     assert await fetch(port, "/small", "HEAD") == (200, "text/plain; charset=utf-8", "")
     missing = await fetch(port, "/other")
-    assert (missing.status, missing.text) == (404, "there are /small, /large, /broken\n")
+    assert (missing.status, missing.text) == (404, "available paths: /small, /large, /broken\n")
     assert (await fetch(port, "/small", "DELETE")).status == 405
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.server.telemetry.prometheus import info_of, text_of
+from cacheservice.frontends.http.prometheus import info_of, text_of
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from tests.unit.server.telemetry.fetching import Samples
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Mapping
-from importlib.resources import files
 from time import monotonic
 from typing import Any, Final
 
@@ -29,7 +28,6 @@ STATS_TIMEOUT_SECONDS: Final = 2.0
 SEARCH_SECONDS: Final = 60.0
 """Interval and timeout of the search for big keys."""
 MAX_KEYS: Final = 10
-PAGE: Final = files("cacheservice.server.telemetry").joinpath("page.html").read_bytes()
 
 
 class ClusterReport:

@@ -1,0 +1,1 @@
+"""The HTTP front end: Prometheus metrics, health probes and the status page."""

@@ -1,0 +1,51 @@
+"""The endpoints of a node's HTTP port; docs/monitoring.md describes them."""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+from importlib.resources import files
+from typing import Final
+
+from cacheservice.frontends.http.prometheus import CONTENT_TYPE, info_of, text_of
+from cacheservice.frontends.http.server import HttpServer, Response
+from cacheservice.server.readiness import Health
+from cacheservice.server.telemetry.telemetry import NodeTelemetry
+
+_PAGE: Final = files("cacheservice.frontends.http").joinpath("page.html").read_bytes()
+_CHARACTERS_PER_STEP: Final = 16_000
+"""Amount of rendered metrics after which a scrape yields to the event loop."""
+
+
+def http_server(telemetry: NodeTelemetry, health: Health) -> HttpServer:
+    """Returns an unbound server for the status page, /cluster, /metrics, /healthz and /readyz."""
+
+    async def page() -> Response:
+        return Response(_PAGE, "text/html; charset=utf-8")
+
+    async def cluster() -> Response:
+        return Response(await telemetry.cluster_report(), "application/json")
+
+    async def metrics() -> Response:
+        size = 0
+        texts = [info_of(telemetry.resource.attributes)]
+        for metric in await telemetry.metrics():
+            texts.append(text_of(metric))
+            size += len(texts[-1])
+            if size >= _CHARACTERS_PER_STEP:
+                size = 0
+                await asyncio.sleep(0)
+        return Response("".join(texts).encode(), CONTENT_TYPE)
+
+    async def liveness() -> Response:
+        return Response(b"alive\n")
+
+    async def readiness() -> Response:
+        if health.is_ready():
+            return Response(b"ready\n")
+        reason = f"not ready{health.reason and ': '}{health.reason}\n"
+        return Response(reason.encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
+
+    return HttpServer(
+        {"/": page, "/cluster": cluster, "/metrics": metrics, "/healthz": liveness, "/readyz": readiness}
+    )
