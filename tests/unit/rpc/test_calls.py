@@ -254,7 +254,7 @@ async def test_health_is_told_to_who_takes_it_and_not_held_up_by_who_does_not(me
             assert (await watching.read()).status == not_serving
             unknown = stub.Watch(question(service="b"))
             assert (await unknown.read()).status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
-            servicer.set({"b": True})
+            state.set({"b": True})
             assert (await unknown.read()).status == serving_
         client.takes(100)
         await until(lambda: client.received)

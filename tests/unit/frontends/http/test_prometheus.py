@@ -20,7 +20,7 @@ def test_labels_and_numbers_survive(values: dict[str, float]) -> None:
     [metric] = series.metrics
     samples = Samples(text_of(metric))
     assert samples == {
-        ("a_b_bytes", frozenset({("cache_name", name)})): value for name, value in values.items()
+        ("a_b_bytes", frozenset({("cache_name", name)})): float(value) for name, value in values.items()
     }
 
 
