@@ -53,7 +53,7 @@ CALL: Final[ContextVar[trace.Span | None]] = ContextVar("call", default=None)
 """The span of the client's call that the current code runs for."""
 
 
-def apart() -> Context:
+def untraced_context() -> Context:
     """Returns a context for a task that serves several calls, and so belongs to none of them."""
     context = copy_context()
     context.run(CALL.set, None)
@@ -62,11 +62,11 @@ def apart() -> Context:
 
 def traceparent(span: trace.Span) -> str:
     """Returns the span as W3C `traceparent`; empty if it is not recorded."""
-    described = span.get_span_context()
-    if not described.trace_flags.sampled:
+    span_context = span.get_span_context()
+    if not span_context.trace_flags.sampled:
         return ""
-    ids = trace.format_trace_id(described.trace_id), trace.format_span_id(described.span_id)
-    return f"00-{ids[0]}-{ids[1]}-{described.trace_flags:02x}"
+    ids = trace.format_trace_id(span_context.trace_id), trace.format_span_id(span_context.span_id)
+    return f"00-{ids[0]}-{ids[1]}-{span_context.trace_flags:02x}"
 
 
 def traceparent_of_call() -> str:
@@ -169,16 +169,16 @@ class Sdk:
         self._lock = threading.Lock()
         self._waiting: WeakKeyDictionary[Any, Callable[[Any, Telemetry], None]] = WeakKeyDictionary()
 
-    def observe(self, client: object, begin: Callable[[Any, Telemetry], None]) -> None:
-        """Calls `begin` with the client as soon as there is an SDK.
+    def observe(self, client: object, start: Callable[[Any, Telemetry], None]) -> None:
+        """Calls `start` with the client as soon as there is an SDK.
 
-        `begin` must not refer to the client, which would keep it alive.
+        `start` must not refer to the client, which would keep it alive.
         """
         with self._lock:
-            self._waiting[client] = begin
-        self.look()
+            self._waiting[client] = start
+        self.detect()
 
-    def look(self) -> None:
+    def detect(self) -> None:
         """Checks for an SDK. Clients call this from time to time."""
         if not self._waiting or not (self.telemetry or _is_set_up()):
             return
@@ -186,10 +186,10 @@ class Sdk:
             telemetry = self.telemetry = self.telemetry or Telemetry()
             waiting = list(self._waiting.items())
             self._waiting.clear()
-        for client, begin in waiting:
-            begin(client, telemetry)
+        for client, start in waiting:
+            start(client, telemetry)
 
-    def unanswered(self, address: str, operations: int, error: CacheServiceError) -> None:
+    def count_unanswered(self, address: str, operations: int, error: CacheServiceError) -> None:
         """Records that the node at `address` did not answer these operations."""
         if self.telemetry is not None:
             labels = {**dict(server(address)), "error.type": error_type(error)}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-MOST_DRIFT = 0.0002
+MAX_DRIFT = 0.0002
 """Maximum difference between the rates of the two clocks: 200 parts per million."""
 
 
@@ -13,18 +13,18 @@ class RemoteClock:
     that, by up to 0.7 seconds.
     """
 
-    def __init__(self, asked_at: float) -> None:
-        """`asked_at` is a time on this clock before the first message was sent."""
-        self._asked_at = asked_at
+    def __init__(self, requested_at: float) -> None:
+        """`requested_at` is a time on this clock before the first message was sent."""
+        self._requested_at = requested_at
         self._offset: float | None = None
-        self._heard_at = asked_at
+        self._received_at = requested_at
 
-    def here(self, moment: float, now: float) -> float:
-        """Converts `moment`, the timestamp in a message that is received at `now`."""
+    def to_local(self, timestamp: float, now: float) -> float:
+        """Converts `timestamp`, the timestamp in a message that is received at `now`."""
         if self._offset is None:
-            self._offset = self._asked_at - moment
+            self._offset = self._requested_at - timestamp
         else:
-            drifted = self._offset + (now - self._heard_at) * MOST_DRIFT
-            self._offset = min(drifted, now - moment)
-        self._heard_at = now
-        return moment + self._offset
+            drifted = self._offset + (now - self._received_at) * MAX_DRIFT
+            self._offset = min(drifted, now - timestamp)
+        self._received_at = now
+        return timestamp + self._offset

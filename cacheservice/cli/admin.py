@@ -139,7 +139,7 @@ async def _topologies(targets: list[str]) -> AsyncIterator[Topology]:
     async with open_client(targets) as client:
         topology = await client.nodes.topology()
         while True:
-            client.nodes.learn([member.address for member in filter(is_in_ring, topology.members)])
+            client.nodes.set_members([member.address for member in filter(is_in_ring, topology.members)])
             for address in list(client.nodes.addresses):
                 stream = client.nodes.at(address).cluster.WatchTopology(WatchTopologyRequest())
                 try:

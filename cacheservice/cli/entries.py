@@ -215,7 +215,7 @@ def flush(
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
             request = FlushRequest(cluster_id=cluster_id)
             response = await client.nodes.call(
-                lambda node, timeout: node.admin.Flush(request, timeout=timeout), repeatable=True
+                lambda node, timeout: node.admin.Flush(request, timeout=timeout), idempotent=True
             )
             return Invalidated(response.removed, tuple(response.unreachable))
 

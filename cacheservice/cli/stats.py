@@ -446,7 +446,7 @@ async def reports(targets: list[str], interval: float, limit: int) -> AsyncGener
             hot = {node_id: response[1] for node_id, response in found.items()}
             yield ClusterReport(started_at, topology, stats, hot, failures, big)
             await asyncio.sleep(started_at + interval - time.monotonic())
-            client.nodes.learn(nodes.addresses(topology))
+            client.nodes.set_members(nodes.addresses(topology))
             try:
                 topology = await client.nodes.topology()
             except CacheServiceError:

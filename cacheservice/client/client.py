@@ -15,13 +15,13 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.client.batching.batch import (
+    Deadlines,
     LeasedCopyBatch,
     LeasedRead,
     LeasedReadBatch,
     LookupBatch,
     NonIdempotentBatch,
     OperationBatch,
-    Times,
     unary,
 )
 from cacheservice.client.batching.hedging import Hedging
@@ -39,19 +39,19 @@ from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.decorator import Arguments, Cached, cached
-from cacheservice.client.loading.load import CachingOptions, heard
-from cacheservice.client.loading.read_through import ReadThrough, loaded_on
+from cacheservice.client.loading.load import CachingOptions, consume_exception
+from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.single_flight import SingleFlight
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, WriteBehind
 from cacheservice.client.near_cache.reads import NearReads, read_collection
-from cacheservice.client.near_cache.store import NearCache, kept_prefixes
+from cacheservice.client.near_cache.store import NearCache, cached_prefixes
 from cacheservice.client.scan import Scan
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.topics import Subscription, checked_timeout
 from cacheservice.client.values.arguments import (
     Duration,
-    called,
+    call_async,
     check_mapping,
     check_option,
     checked_int64,
@@ -105,7 +105,7 @@ _OPTIONS = (
 )
 
 
-AT_A_TIME = 20_000
+MAX_KEYS_IN_FLIGHT = 20_000
 """Maximum number of keys of one call that are in flight at a time."""
 
 Item = TypeVar("Item")
@@ -184,34 +184,34 @@ class Client(Generic[Value]):
         self._has_telemetry = telemetry
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsaved: UnsavedValues[WriteBehind] = UnsavedValues()
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         """Creates everything that belongs to an event loop."""
         targets, zone, near_cache, tls, expand_values = self._options
         certificates = None if tls is None else Certificates(tls)
         traceparent = traceparent_of_call if self._has_telemetry else str
-        self.nodes = Nodes(targets, self._timeout, certificates, traceparent, expands=expand_values)
+        self.nodes = Nodes(targets, self._timeout, certificates, traceparent, decompresses=expand_values)
         self.hot = KnownHotKeys()
         """Keys that nodes have recently reported as hot. docs/hot-keys.md explains how they are read."""
         nodes = self.nodes
         self._watch = TopologyWatch(nodes.targets, lambda: nodes.addresses, nodes.at, self._place, zone)
-        self._near = NearReads(near_cache, nodes, self._watch.differs) if near_cache else None
-        self._kept_prefixes = kept_prefixes(near_cache)
+        self._near = NearReads(near_cache, nodes, self._watch.on_ring_mismatch) if near_cache else None
+        self._cached_prefixes = cached_prefixes(near_cache)
         self._opened: Router | None = None
         self._is_closed = False
-        self._lacks_some = False
+        self._was_partial = False
         """Whether the last `get_many` lacked some node's keys. Only the first such call logs a warning."""
         self._telemetry = telemetry = ClientTelemetry(nodes.targets[0])
-        values = ValueBackend(self._read_leased, self._read_many_leased, self._call_owner, self._execute)
+        values = ValueBackend(self._read_leased, self._read_many_leased, self._call_primary, self._execute)
         self.loads = SingleFlight(values, telemetry)
-        self.read_through = ReadThrough(self.loads, self._values, self._remove_unreadable, self._unsaved)
+        self.read_through = ReadThrough(self.loads, self._values, self._remove_undecodable, self._unsaved)
         collections = CollectionBackend(
-            lambda key: self._router().read_leased(key), self._call_owner, self._fill_collection
+            lambda key: self._router().read_leased(key), self._call_primary, self._fill_collection
         )
         self.collection_loads = SingleFlight(collections, telemetry)
         self.collection_read_through = ReadThrough(
-            self.collection_loads, Values(None, None), self._remove_unreadable
+            self.collection_loads, Values(None, None), self._remove_undecodable
         )
         self._pops = Pops(lambda request: self._operate(request.key, request, is_write=True))
         self._reconnects: set[asyncio.Task[None]] = set()
@@ -245,7 +245,7 @@ class Client(Generic[Value]):
         """
         if self._loop is not None and self._loop.is_closed():
             return  # The connections were closed with their loop.
-        self._enter(asyncio.get_running_loop())
+        self._bind_loop(asyncio.get_running_loop())
         await self._pops.close()
         await self.collection_read_through.close()
         await self.read_through.close()
@@ -270,7 +270,7 @@ class Client(Generic[Value]):
         return self._watch.placement if self._is_direct else None
 
     @property
-    def reads_plainly(self) -> bool:
+    def allows_direct_reads(self) -> bool:
         """Whether reads ask the primary of a key, and are neither recorded nor kept."""
         return not (self._telemetry.is_enabled or self._nearest or self._hedges or self._near is not None)
 
@@ -293,24 +293,24 @@ class Client(Generic[Value]):
         """Returns the value, fresh or stale, or `default` if there is none."""
         near = self._near
         if near is not None:
-            kept: Any = near.copies.get(key)
-            if kept is not None:
+            cached_data: Any = near.copies.get(key)
+            if cached_data is not None:
                 if self._telemetry.is_enabled:
                     self._telemetry.count(Outcome.HIT)  # No span: it would take longer than this read.
-                return kept if self._values.is_plain else self._values.read(key, kept, default)
+                return cached_data if self._values.is_plain else self._values.read(key, cached_data, default)
         router = self._opened
         if router is None or read_preference is not None or self._telemetry.is_enabled:
             return await self._get(key, default, read_preference)
         key = checked_key(key)
         value: Any  # Encoded bytes, which are the value itself without a codec.
         try:
-            if near is not None and near.keeps(key):
+            if near is not None and near.covers(key):
                 value = await near.read(self._router(), key)
             else:
                 value = await (router.nearest_stream(key) if self._nearest else router).read(key)
         except RuntimeError:
             # Another event loop is the usual cause. `_router` checks it, but that would cost most reads 3 %.
-            if not self._enter(asyncio.get_running_loop()):
+            if not self._bind_loop(asyncio.get_running_loop()):
                 raise
             return await self._get(key, default, None)
         if value is None:
@@ -325,10 +325,10 @@ class Client(Generic[Value]):
             key = checked_key(key)
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             router = self._router()
-            if self._near is not None and self._near.keeps(key):
+            if self._near is not None and self._near.covers(key):
                 data = await self._near.read(router, key)
             elif nearest is not self._nearest:
-                data = (await router.read_many([key], router.times(), nearest=nearest)).get(key)
+                data = (await router.read_many([key], router.deadlines(), nearest=nearest)).get(key)
             else:
                 data = await (router.nearest_stream(key) if nearest else router).read(key)
             value: Any = _MISSING if data is None else self._values.read(key, data, _MISSING)
@@ -386,7 +386,7 @@ class Client(Generic[Value]):
                         with self._near.copies.writing((key,)):
                             written = await router.stream(key).write(key, data, ttl_ms, stale_ms)
                 except RuntimeError:
-                    if not self._enter(asyncio.get_running_loop()):  # See `get`.
+                    if not self._bind_loop(asyncio.get_running_loop()):  # See `get`.
                         raise
                     with self._writing((key,)):
                         written = await self._router().stream(key).write(key, data, ttl_ms, stale_ms)
@@ -513,25 +513,25 @@ class Client(Generic[Value]):
             span.set_key_count(len(wanted) + len(errors))
             found: dict[str, Value] = {}
             router = self._router()
-            times = router.times()
-            for part in parts(wanted, AT_A_TIME):
+            deadlines = router.deadlines()
+            for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
                 try:
                     if self._near is None:
-                        read = await router.read_many(part, times, nearest=nearest)
+                        read = await router.read_many(part, deadlines, nearest=nearest)
                     else:
-                        read = await self._near.read_many(router, part, times, nearest=nearest)
+                        read = await self._near.read_many(router, part, deadlines, nearest=nearest)
                 except CacheServiceError as error:
                     read = error.found
                     if return_errors:
                         errors |= error.failed or dict.fromkeys(part, error)
                     elif isinstance(error, Unavailable | DeadlineExceeded) and (read or found):
-                        level = logging.DEBUG if self._lacks_some else logging.WARNING
-                        self._lacks_some = True
+                        level = logging.DEBUG if self._was_partial else logging.WARNING
+                        self._was_partial = True
                         _log.log(level, "%d of %d keys were read: %s", len(read), len(part), error)
                     else:
                         raise
                 else:
-                    self._lacks_some = False
+                    self._was_partial = False
                 found |= self._values.read_many(read)
             span.set_hit_count(len(found))
             return found | errors if errors else found
@@ -569,23 +569,23 @@ class Client(Generic[Value]):
                 contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))
             ttl_ms = checked_milliseconds("ttl", ttl)
             router = self._router()
-            times = router.times()
+            deadlines = router.deadlines()
 
             async def write(part: builtins.list[str]) -> dict[str, SetResult]:
                 data = [contents[key] for key in part]
                 if len(data[0]) <= MAX_ON_STREAM:
-                    return await router.write_many(part, data, ttl_ms, times)
+                    return await router.write_many(part, data, ttl_ms, deadlines)
                 request = pb.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
-                longer = router.seconds_left(times) - self._timeout
-                return {part[0]: await self._set(request, len(data[0]), longer=longer)}
+                extra_seconds = router.seconds_left(deadlines) - self._timeout
+                return {part[0]: await self._set(request, len(data[0]), extra_seconds=extra_seconds)}
 
-            alone = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
-            together = (
-                [key for key in contents if len(contents[key]) <= MAX_ON_STREAM] if alone else [*contents]
+            oversized = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
+            batched = (
+                [key for key in contents if len(contents[key]) <= MAX_ON_STREAM] if oversized else [*contents]
             )
             with self._writing(values):
-                written = await self._by_parts(
-                    [*parts(together, AT_A_TIME), *parts(alone, 1)], write, times, errors
+                written = await self._run_in_chunks(
+                    [*parts(batched, MAX_KEYS_IN_FLIGHT), *parts(oversized, 1)], write, deadlines, errors
                 )
             return written | errors if return_errors else _raise_first(errors)
 
@@ -603,32 +603,35 @@ class Client(Generic[Value]):
         """
         with self._telemetry.span("delete_many") as span:
             errors: ErrorsByKey = {}
-            doomed = valid_keys(keys, errors) if return_errors else checked_keys(keys)
-            span.set_key_count(len(doomed) + len(errors))
+            unique_keys = valid_keys(keys, errors) if return_errors else checked_keys(keys)
+            span.set_key_count(len(unique_keys) + len(errors))
             router = self._router()
-            times = router.times()
-            with self._writing(doomed):
-                removed = await self._by_parts(
-                    parts(doomed, AT_A_TIME), lambda part: router.remove_many(part, times), times, errors
+            deadlines = router.deadlines()
+            with self._writing(unique_keys):
+                removed = await self._run_in_chunks(
+                    parts(unique_keys, MAX_KEYS_IN_FLIGHT),
+                    lambda part: router.remove_many(part, deadlines),
+                    deadlines,
+                    errors,
                 )
             if return_errors:
                 return removed | errors
             _raise_first(errors)
             return sum(removed.values())
 
-    async def _by_parts(
+    async def _run_in_chunks(
         self,
-        some: builtins.list[builtins.list[str]],
+        chunks: builtins.list[builtins.list[str]],
         work: Callable[[builtins.list[str]], Awaitable[dict[str, Any]]],
-        times: Times,
+        deadlines: Deadlines,
         errors: ErrorsByKey,
     ) -> dict[str, Any]:
         """Processes one part of the keys after the other, while there is time. Returns the results, and adds
         the errors of the others to `errors`."""
         results: dict[str, Any] = {}
         late: CacheServiceError = DeadlineExceeded("the timeout passed before these keys were sent")
-        for part in some:
-            if self._router().seconds_left(times) <= 0:
+        for part in chunks:
+            if self._router().seconds_left(deadlines) <= 0:
                 errors |= dict.fromkeys(part, late)
                 continue
             try:
@@ -636,7 +639,7 @@ class Client(Generic[Value]):
             except CacheServiceError as error:
                 results |= error.found
                 errors |= error.failed or dict.fromkeys(part, error)
-                late = error if self._router().seconds_left(times) <= 0 else late
+                late = error if self._router().seconds_left(deadlines) <= 0 else late
         return results
 
     # Read-through, write-through and write-behind
@@ -671,10 +674,10 @@ class Client(Generic[Value]):
         processes get LoadFailed. A loader that asks for its own key gets RecursiveLoad. If no node can be
         reached, each process calls the loader itself, still once at a time for each key.
         """
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
         found: Value | None
-        load = partial(called, loader, key)
-        found = await self._loading().get_one(checked_key(key), load, terms, checked_wait(wait))
+        load = partial(call_async, loader, key)
+        found = await self._loading().get_one(checked_key(key), load, options, checked_wait(wait))
         return found
 
     async def get_or_load_many(
@@ -695,12 +698,12 @@ class Client(Generic[Value]):
         Keys for which the loader returns no value are missing from the result.
         """
         with self._telemetry.load_span("get_or_load_many") as span:
-            terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+            options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
             found: dict[str, Any] = {}
             wanted = checked_keys(keys)
             span.set_key_count(len(wanted))
-            for part in parts(wanted, AT_A_TIME):
-                found |= await self._loading().get(part, loader, terms, checked_wait(wait))
+            for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
+                found |= await self._loading().get(part, loader, options, checked_wait(wait))
             return {key: value for key, value in found.items() if value is not None}
 
     async def warm(
@@ -727,7 +730,7 @@ class Client(Generic[Value]):
         it: the result has them. Raises the cache's own error if no node answers at first. `on_progress` gets
         the result so far, whenever that has changed; it is all there is if this is cancelled.
         """
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
         if checked_int64("concurrency", concurrency) < 1:
             raise ValueError(f"concurrency must be at least 1, not {concurrency}")
         warming = Warming(rate, on_progress)
@@ -736,7 +739,7 @@ class Client(Generic[Value]):
 
         async def load(key: str) -> None:
             try:
-                value = await self._loading().get_one(key, partial(called, loader, key), terms, None)
+                value = await self._loading().get_one(key, partial(call_async, loader, key), options, None)
             except Exception as error:
                 warming.fail(key, error)
             else:
@@ -790,13 +793,13 @@ class Client(Generic[Value]):
         tags, ignore = checked_texts("tags", tags, "tag"), checked_texts("ignore", ignore, "name")
         if absent_ttl is None:
             absent_ttl = ttl
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, (), cache_if)
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, (), cache_if)
 
         seconds = checked_wait(wait)
 
         async def read(key: str, tags: tuple[str, ...], call: Callable[[], Awaitable[Any]]) -> Any:
-            tagged = replace(terms, tags=tags) if tags else terms
-            return await self._loading().get_one(checked_key(key), partial(called, call), tagged, seconds)
+            tagged = replace(options, tags=tags) if tags else options
+            return await self._loading().get_one(checked_key(key), partial(call_async, call), tagged, seconds)
 
         def decorate(
             function: Callable[Arguments, Awaitable[T]],
@@ -824,8 +827,8 @@ class Client(Generic[Value]):
         that error without calling the writer.
         """
         with self._telemetry.parent_span("write_through"):
-            terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
-            await self._loading().write(checked_key(key), value, writer, terms, self.delete)
+            options = load_options(ttl, stale, stale_if_error, 0, tags)
+            await self._loading().write(checked_key(key), value, writer, options, self.delete)
 
     def write_behind(
         self,
@@ -851,9 +854,9 @@ class Client(Generic[Value]):
         """Removes all entries with the tag that were written before this call, on all nodes."""
         with self._telemetry.span("invalidate_tag"):
             request = pb.InvalidateTagRequest(tag=checked_text("tag", tag))
-            with self._sweeping():
+            with self._invalidating():
                 response = await self._call(
-                    lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout), repeatable=True
+                    lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout), idempotent=True
                 )
             return Invalidated(response.removed, tuple(response.unreachable))
 
@@ -861,10 +864,10 @@ class Client(Generic[Value]):
         """Removes all entries whose key starts with `prefix` and that were written before, on all nodes."""
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
-            with self._sweeping():
+            with self._invalidating():
                 response = await self._call(
                     lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout),
-                    repeatable=True,
+                    idempotent=True,
                 )
             return Invalidated(response.removed, tuple(response.unreachable))
 
@@ -884,7 +887,7 @@ class Client(Generic[Value]):
         """Requests a single page; `scan` calls this repeatedly."""
         with self._telemetry.span("scan"):
             return await self._call(
-                lambda node, timeout: node.cache.Scan(request, timeout=timeout), repeatable=True
+                lambda node, timeout: node.cache.Scan(request, timeout=timeout), idempotent=True
             )
 
     # Collections
@@ -916,7 +919,7 @@ class Client(Generic[Value]):
             if not is_write and key in self._pops.undoing:
                 self._router()  # Binds the client to the running event loop.
                 await self._pops.settle(key, self._timeout)
-            if self._near is not None and not is_write and self._near.keeps(key):
+            if self._near is not None and not is_write and self._near.covers(key):
                 self._router()  # Binds the client to the running event loop, which has its own copies.
                 return await read_collection(self._near.copies, key, request, self._read_collection)
             operation = operation_of(request)
@@ -940,32 +943,37 @@ class Client(Generic[Value]):
         return await self._execute(LookupBatch, key, operation_of(request), request.ByteSize())
 
     async def _fill_collection(
-        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int, longer: float
+        self,
+        kind: type[OperationBatch],
+        key: str,
+        operation: pb.KeyOperation,
+        size: int,
+        extra_seconds: float,
     ) -> Any:
         """Writes what was loaded. The near cache may have answers from before the collection was evicted."""
         with self._writing((key,)):
-            return await self._execute(kind, key, operation, size, longer)
+            return await self._execute(kind, key, operation, size, extra_seconds)
 
     async def _find_collection(self, key: str, request: Any) -> Any:
         """Like `_operate`, for a read before a load. Returns None while no node answers."""
         self._loading()  # Binds the client to the running event loop.
         read = partial(self._operate, key, is_write=False)
-        return await self.collection_loads.ask(read, request, (key,))
+        return await self.collection_loads.try_read(read, request, (key,))
 
     async def _load_collection(
         self,
         key: str,
         loader: Callable[[str], Any],
         encode: Callable[[Any], bytes | None],
-        terms: CachingOptions,
+        options: CachingOptions,
         wait: float | None,
     ) -> bytes | None:
         """Lets one of all callers load the collection; see CollectionCalls."""
 
         async def load() -> bytes | None:
-            return encode(await called(loader, key))
+            return encode(await call_async(loader, key))
 
-        loaded: bytes | None = await self._collection_loading().get_one(key, load, terms, wait)
+        loaded: bytes | None = await self._collection_loading().get_one(key, load, options, wait)
         return loaded
 
     # Publish/subscribe
@@ -975,7 +983,7 @@ class Client(Generic[Value]):
         task = asyncio.create_task(reconnect)
         self._reconnects.add(task)
         task.add_done_callback(self._reconnects.discard)
-        task.add_done_callback(heard)
+        task.add_done_callback(consume_exception)
         return task
 
     async def publish(self, topic: str, value: Value) -> int:
@@ -989,8 +997,8 @@ class Client(Generic[Value]):
             request = topics_pb2.PublishRequest(topic=topic, value=self._values.encode(topic, value))
             response = await self._call(
                 lambda node, timeout: node.topics.Publish(request, timeout=timeout),
-                repeatable=False,
-                first=self._owner(topic),
+                idempotent=False,
+                first=self._primary(topic),
             )
             return int(response.subscribers)
 
@@ -1012,7 +1020,7 @@ class Client(Generic[Value]):
         """
         return Subscription(self, checked_text("topic", topic), self._values, checked_timeout(timeout))
 
-    def subscribable(self) -> builtins.list[str]:
+    def node_addresses(self) -> builtins.list[str]:
         """Returns the addresses of the nodes. Raises Unavailable if the client is closed."""
         self._router()
         return list(self.nodes.addresses)
@@ -1025,7 +1033,7 @@ class Client(Generic[Value]):
         Not a property: `inspect` and `unittest.mock` read all properties of a client, even without a loop.
         """
         if (loop := asyncio.get_running_loop()) is not self._loop:
-            self._enter(loop)
+            self._bind_loop(loop)
         if self._is_closed:
             raise Unavailable("the client is closed")
         if self._opened is None:
@@ -1035,7 +1043,7 @@ class Client(Generic[Value]):
                 self._timeout,
                 self.hot,
                 LeasedReadBatch if self._near is None else LeasedCopyBatch,
-                self.loads.give_back,
+                self.loads.release_lease,
                 nearest=self._nearest,
                 hedging={False: Hedging(), True: Hedging()} if self._hedges else {},
             )
@@ -1043,16 +1051,16 @@ class Client(Generic[Value]):
                 self._opened.trace()
             if self._watch.placement is not None:
                 self._opened.place(self._watch.placement)
-            self._learn()
+            self._start_watching()
         return self._opened
 
     def _loading(self) -> ReadThrough:
         """`read_through` for the running event loop."""
         if (loop := asyncio.get_running_loop()) is not self._loop:
-            self._enter(loop)
+            self._bind_loop(loop)
         return self.read_through
 
-    def _enter(self, loop: asyncio.AbstractEventLoop) -> bool:
+    def _bind_loop(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Binds the client to the running event loop. Returns whether it was bound to another one before.
 
         If that one was closed, as between two tests, the client begins anew. Otherwise raises RuntimeError:
@@ -1066,7 +1074,7 @@ class Client(Generic[Value]):
                 "this Client is used in another event loop: make one in each, by `async with Client(...)`, or"
                 " use a SyncClient, which serves all threads"
             )
-        self._begin()
+        self._reset()
         self._loop = loop
         return True
 
@@ -1074,17 +1082,19 @@ class Client(Generic[Value]):
         self,
         rpc: Callable[[NodeStubs, float], Awaitable[Response]],
         *,
-        repeatable: bool,
+        idempotent: bool,
         first: str | None = None,
-        longer: float = 0,
+        extra_seconds: float = 0,
     ) -> Response:
         """Makes a unary call to any node, preferably the one at the address `first`.
 
-        Its timeout is `longer` seconds more than the client's, or less if that is negative.
+        Its timeout is `extra_seconds` seconds more than the client's, or less if that is negative.
         """
-        self._enter(asyncio.get_running_loop())
-        self._learn()
-        return await self.nodes.call(rpc, repeatable=repeatable, timeout=self._timeout + longer, first=first)
+        self._bind_loop(asyncio.get_running_loop())
+        self._start_watching()
+        return await self.nodes.call(
+            rpc, idempotent=idempotent, timeout=self._timeout + extra_seconds, first=first
+        )
 
     async def _execute(
         self,
@@ -1092,21 +1102,21 @@ class Client(Generic[Value]):
         key: str,
         operation: pb.KeyOperation,
         size: int = 0,
-        longer: float = 0,
+        extra_seconds: float = 0,
         *,
         nearest: bool = False,
     ) -> Any:
         """Executes an operation on the key, whose value has `size` bytes. Returns the response to it.
 
         It leaves with others in a batch; or in a unary call, if it is too large, or has a timeout of its own
-        (see `_call` for `longer`).
+        (see `_call` for `extra_seconds`).
         """
         router = self._router()
         stream = router.nearest_stream(key) if nearest else router.stream(key)
-        if size <= MAX_ON_STREAM and not longer:
+        if size <= MAX_ON_STREAM and not extra_seconds:
             return await stream.execute(kind, key, operation, size)
         return await self._call(
-            unary(operation), repeatable=kind.may_repeat, first=stream.address, longer=longer
+            unary(operation), idempotent=kind.idempotent, first=stream.address, extra_seconds=extra_seconds
         )
 
     def _read_leased(self, key: str) -> Awaitable[LeasedRead]:
@@ -1119,12 +1129,12 @@ class Client(Generic[Value]):
             return self._near.read_many_leased(self._router(), keys)
         return self._router().read_many_leased(keys)
 
-    async def _call_owner(
-        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, longer: float
+    async def _call_primary(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, extra_seconds: float
     ) -> Any:
-        return await self._call(rpc, repeatable=True, first=self._owner(key), longer=longer)
+        return await self._call(rpc, idempotent=True, first=self._primary(key), extra_seconds=extra_seconds)
 
-    async def _remove_unreadable(self, key: str) -> None:
+    async def _remove_undecodable(self, key: str) -> None:
         """Removes the entry if this client cannot decode its value."""
         found = await self._execute(LookupBatch, key, pb.KeyOperation(get=pb.GetRequest(key=key)))
         if not OUTCOMES[found.outcome].has_value or self._values.can_decode(found.value):
@@ -1152,34 +1162,36 @@ class Client(Generic[Value]):
                 raise error
         return [key for key, is_same in zip(versions, current, strict=True) if not is_same]
 
-    def _owner(self, key: str) -> str | None:
+    def _primary(self, key: str) -> str | None:
         """Returns the address of the key's primary, or None while the ring is unknown."""
         placement = self._watch.placement
         return None if placement is None else placement.owners(key)[0]
 
-    async def _set(self, request: pb.SetRequest, size: int, longer: float = 0) -> SetResult:
-        """Writes a value of `size` bytes; for `longer`, see `_call`."""
+    async def _set(self, request: pb.SetRequest, size: int, extra_seconds: float = 0) -> SetResult:
+        """Writes a value of `size` bytes; for `extra_seconds`, see `_call`."""
         key = request.key
         kind = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
         with self._writing((key,)):
-            response = await self._execute(kind, key, pb.KeyOperation(set=request), size, longer=longer)
+            response = await self._execute(
+                kind, key, pb.KeyOperation(set=request), size, extra_seconds=extra_seconds
+            )
         return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
 
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
         return nullcontext() if self._near is None else self._near.copies.writing(keys)
 
-    def _sweeping(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._near is None else self._near.copies.sweeping()
+    def _invalidating(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._near is None else self._near.copies.invalidating()
 
-    def _learn(self) -> None:
-        sdk.look()
+    def _start_watching(self) -> None:
+        sdk.detect()
         if self._is_direct:
             self._watch.start()
         elif self._near is not None:
             self._near.watch.start_relayed()
 
     def _place(self, placement: Placement) -> None:
-        self.nodes.learn(placement.addresses, self._watch.cluster_id)
+        self.nodes.set_members(placement.addresses, self._watch.cluster_id)
         if self._near is not None:
             self._near.watch.place(placement)
         if self._opened is not None:
@@ -1189,7 +1201,7 @@ class Client(Generic[Value]):
 def _copy(kind: type[Client[Any]], options: dict[str, Any]) -> Client[Any]:
     client = kind.__new__(kind)
     vars(client).update(options, _loop=None, _unsaved=UnsavedValues())
-    client._begin()
+    client._reset()
     return client
 
 

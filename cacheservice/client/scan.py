@@ -41,7 +41,7 @@ class _Pages(Generic[Value]):
         request.page_token = self._token
         return request
 
-    def take(self, page: pb.ScanResponse) -> None:
+    def add_page(self, page: pb.ScanResponse) -> None:
         """Accepts a page. Its entries are decoded one at a time as the caller iterates."""
         self._entries.extend(page.entries)
         self._token = page.next_page_token or None
@@ -70,13 +70,13 @@ class Scan(_Pages[Value]):
 
     def __init__(
         self,
-        ask: Callable[[pb.ScanRequest], Awaitable[pb.ScanResponse]],
+        fetch_page: Callable[[pb.ScanRequest], Awaitable[pb.ScanResponse]],
         prefix: str,
         include_values: bool,
         values: Values[Value],
     ) -> None:
         super().__init__(prefix, include_values, values)
-        self._ask = ask
+        self._fetch_page = fetch_page
 
     def __aiter__(self) -> Self:
         return self
@@ -85,7 +85,7 @@ class Scan(_Pages[Value]):
         while not self._entries:
             if (request := self.next) is None:
                 raise StopAsyncIteration
-            self.take(await self._ask(request))
+            self.add_page(await self._fetch_page(request))
         return self._entry_info(self._entries.popleft())
 
 
@@ -94,13 +94,13 @@ class SyncScan(_Pages[Value]):
 
     def __init__(
         self,
-        ask: Callable[[pb.ScanRequest], pb.ScanResponse],
+        fetch_page: Callable[[pb.ScanRequest], pb.ScanResponse],
         prefix: str,
         include_values: bool,
         values: Values[Value],
     ) -> None:
         super().__init__(prefix, include_values, values)
-        self._ask = ask
+        self._fetch_page = fetch_page
 
     def __iter__(self) -> Self:
         return self
@@ -109,5 +109,5 @@ class SyncScan(_Pages[Value]):
         while not self._entries:
             if (request := self.next) is None:
                 raise StopIteration
-            self.take(self._ask(request))
+            self.add_page(self._fetch_page(request))
         return self._entry_info(self._entries.popleft())

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Protocol, Self
 
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.cluster.nodes import Nodes
-from cacheservice.client.loading.load import finite
+from cacheservice.client.loading.load import timeout_or_none
 from cacheservice.client.values.arguments import Duration, checked_seconds
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
@@ -30,7 +30,7 @@ from cacheservice.wire import from_call
 
 MAX_SEEN: Final = 100
 """Number of epochs whose last message is remembered."""
-_OTHERS_MAY_ANSWER = (Unavailable, DeadlineExceeded, ResourceExhausted, Unimplemented)
+_RETRYABLE = (Unavailable, DeadlineExceeded, ResourceExhausted, Unimplemented)
 _UNDECODABLE: Final = object()
 
 
@@ -57,7 +57,7 @@ class SubscribingClient(Protocol):
     @property
     def timeout(self) -> float: ...
 
-    def subscribable(self) -> list[str]: ...
+    def node_addresses(self) -> list[str]: ...
 
     def _start_reconnect(self, reconnect: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
@@ -129,21 +129,21 @@ class Subscription(Generic[Value]):
         if self._reconnect is not None:
             self._reconnect.cancel()
 
-    def follow(self, before: Subscription[Value]) -> None:
+    def resume_from(self, previous: Subscription[Value]) -> None:
         """Takes the place of another one, maybe of another client. Must be called before `begin`."""
-        self.seen, self.pending = before.seen, before.pending
+        self.seen, self.pending = previous.seen, previous.pending
 
     async def _read(self) -> None:
         """Reads one response, or connects again. Safe to cancel."""
         if self._call is not None:
             try:
-                self._take(await anext(self._call))
+                self._apply(await anext(self._call))
             except (CallFailed, StopAsyncIteration):
                 self._call = None
             return
         if self._reconnect is None:
             # In a task, because waits that are shorter than an attempt to connect would abort each attempt.
-            self._reconnect = self._cache._start_reconnect(self._begin_again())
+            self._reconnect = self._cache._start_reconnect(self._resubscribe())
         await asyncio.wait([self._reconnect])
         ended, self._reconnect = self._reconnect, None
         if not ended.cancelled():
@@ -151,9 +151,9 @@ class Subscription(Generic[Value]):
 
     async def begin(self) -> None:
         """Subscribes at any node. Raises the last one's error if none answers within the client's timeout."""
-        await self._begin_at_any(self._cache.subscribable())
+        await self._subscribe_at_any(self._cache.node_addresses())
 
-    async def _begin_at_any(self, addresses: list[str]) -> None:
+    async def _subscribe_at_any(self, addresses: list[str]) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._cache.timeout
         # Not at the topic's owner: that sends each node a message once, and the nodes share the subscribers.
@@ -163,26 +163,26 @@ class Subscription(Generic[Value]):
             address = addresses.pop()
             left = deadline - loop.time()
             try:
-                await self._begin_at(address, left / 2 if addresses else left)
+                await self._subscribe_at(address, left / 2 if addresses else left)
                 return
-            except _OTHERS_MAY_ANSWER as error:
+            except _RETRYABLE as error:
                 if not addresses and isinstance(error, Unavailable):
                     # Once more, as for all calls: a load balancer then leads to another node.
                     addresses, again = again, []
                 if not addresses or loop.time() >= deadline:
                     raise
 
-    async def _begin_again(self) -> None:
+    async def _resubscribe(self) -> None:
         backoff = Backoff(0.05, 1.0)
         while not self._is_closed:
-            addresses = self._cache.subscribable()
+            addresses = self._cache.node_addresses()
             try:
-                await self._begin_at_any(addresses)
+                await self._subscribe_at_any(addresses)
                 return
-            except _OTHERS_MAY_ANSWER:
+            except _RETRYABLE:
                 await asyncio.sleep(backoff.next())
 
-    async def _begin_at(self, address: str, seconds: float) -> None:
+    async def _subscribe_at(self, address: str, seconds: float) -> None:
         seen = [pb.TopicPosition(epoch=epoch, sequence=sequence) for epoch, sequence in self.seen.items()]
         call = None
         try:
@@ -191,7 +191,7 @@ class Subscription(Generic[Value]):
                 await node.connect()
                 call = node.topics.Subscribe(pb.SubscribeRequest(topic=self.topic, seen=seen))
                 first = await anext(aiter(call))
-            self._take(first)
+            self._apply(first)
             self._call, call = call, None
         except CallFailed as failure:
             raise from_call(*failure.status) from None
@@ -204,7 +204,7 @@ class Subscription(Generic[Value]):
             if call is not None:
                 call.cancel()
 
-    def _take(self, response: pb.SubscribeResponse) -> None:
+    def _apply(self, response: pb.SubscribeResponse) -> None:
         epoch = response.position.epoch
         self.seen.pop(epoch, None)
         self.seen[epoch] = response.position.sequence
@@ -225,7 +225,7 @@ def checked_timeout(timeout: Duration) -> float | None:
     seconds = checked_seconds("timeout", timeout)
     if not seconds >= 0:
         raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
-    return finite(seconds)
+    return timeout_or_none(seconds)
 
 
 def no_message(topic: str, seconds: float | None) -> DeadlineExceeded:

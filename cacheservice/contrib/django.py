@@ -18,7 +18,7 @@ from django.utils.module_loading import import_string
 
 from cacheservice import Client
 from cacheservice.client.values.arguments import checked_seconds
-from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, fitting, set_or_delete
+from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, set_or_delete, shorten
 from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 
@@ -82,97 +82,101 @@ class CacheServiceCache(BaseCache):
             serializer = import_string(serializer)
         self._serializer: Serializer = serializer() if callable(serializer) else serializer
         prefix = self.key_prefix.replace("%", "%25").replace(":", "%3A")
-        self._own = f"{options.pop('namespace', 'django')}:{prefix}:"
+        self._prefix = f"{options.pop('namespace', 'django')}:{prefix}:"
         """What all keys of this cache begin with, and those of no other."""
         has_default_keys = self.key_func is default_key_func and type(self).make_key is BaseCache.make_key
-        self._repeated = f"{self.key_prefix}:" if has_default_keys else ""
-        self._before = self._own if has_default_keys else f"{self._own}:"
+        self._django_prefix = f"{self.key_prefix}:" if has_default_keys else ""
+        self._key_prefix = self._prefix if has_default_keys else f"{self._prefix}:"
         self._shared = SharedClient.of(location, options)
 
     def get(self, key: Any, default: Any | None = None, version: int | None = None) -> Any:
-        stored = self._stored(key, version)
+        stored = self._cache_key(key, version)
         return self._read(self._shared.get(stored), default)
 
     async def aget(self, key: Any, default: Any | None = None, version: int | None = None) -> Any:
-        stored = self._stored(key, version)
+        stored = self._cache_key(key, version)
         return self._read(await self._shared.acall(lambda cache: cache.get(stored), None), default)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = {self._stored(key, version): key for key in keys}
+        names = {self._cache_key(key, version): key for key in keys}
         return self._read_many(names, self._shared.get_many(list(names)))
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = {self._stored(key, version): key for key in keys}
+        names = {self._cache_key(key, version): key for key in keys}
         return self._read_many(names, await self._shared.acall(lambda cache: cache.get_many(list(names)), {}))
 
     def set(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        self._shared.call(_set(self._stored(key, version), self._dumped(value), self._ttl(timeout)), None)
+        self._shared.call(
+            _set(self._cache_key(key, version), self._serialize(value), self._ttl(timeout)), None
+        )
 
     async def aset(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        work = _set(self._stored(key, version), self._dumped(value), self._ttl(timeout))
+        work = _set(self._cache_key(key, version), self._serialize(value), self._ttl(timeout))
         await self._shared.acall(work, None)
 
     def add(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        work = _add(self._stored(key, version), self._dumped(value), self._ttl(timeout))
+        work = _add(self._cache_key(key, version), self._serialize(value), self._ttl(timeout))
         return self._shared.call(work, False)
 
     async def aadd(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        work = _add(self._stored(key, version), self._dumped(value), self._ttl(timeout))
+        work = _add(self._cache_key(key, version), self._serialize(value), self._ttl(timeout))
         return await self._shared.acall(work, False)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Returns [], or if writing failed for some of the keys, all of them."""
-        values = {self._stored(key, version): self._dumped(value) for key, value in data.items()}
+        values = {self._cache_key(key, version): self._serialize(value) for key, value in data.items()}
         return [] if self._shared.call(_set_many(values, self._ttl(timeout)), False) else list(data)
 
     async def aset_many(
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Returns [], or if writing failed for some of the keys, all of them."""
-        values = {self._stored(key, version): self._dumped(value) for key, value in data.items()}
+        values = {self._cache_key(key, version): self._serialize(value) for key, value in data.items()}
         return [] if await self._shared.acall(_set_many(values, self._ttl(timeout)), False) else list(data)
 
     def touch(self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return self._shared.call(_touch(self._stored(key, version), self._ttl(timeout)), False)
+        return self._shared.call(_touch(self._cache_key(key, version), self._ttl(timeout)), False)
 
     async def atouch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        return await self._shared.acall(_touch(self._stored(key, version), self._ttl(timeout)), False)
+        return await self._shared.acall(_touch(self._cache_key(key, version), self._ttl(timeout)), False)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        stored = self._stored(key, version)
+        stored = self._cache_key(key, version)
         return self._shared.call(lambda cache: cache.delete(stored), False)
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        stored = self._stored(key, version)
+        stored = self._cache_key(key, version)
         return await self._shared.acall(lambda cache: cache.delete(stored), False)
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        names = [self._stored(key, version) for key in keys]
+        names = [self._cache_key(key, version) for key in keys]
         self._shared.call(lambda cache: cache.delete_many(names), 0)
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        names = [self._stored(key, version) for key in keys]
+        names = [self._cache_key(key, version) for key in keys]
         await self._shared.acall(lambda cache: cache.delete_many(names), 0)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Adds `delta` in one step. Raises ValueError if there is no such key, or no cache."""
-        return _counted(key, self._shared.call(_incr(self._stored(key, version), delta), None))
+        return _require_found(key, self._shared.call(_incr(self._cache_key(key, version), delta), None))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """See `incr`."""
-        return _counted(key, await self._shared.acall(_incr(self._stored(key, version), delta), None))
+        return _require_found(
+            key, await self._shared.acall(_incr(self._cache_key(key, version), delta), None)
+        )
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Moves the value to another version, with its remaining time to live. Returns that version.
@@ -180,22 +184,22 @@ class CacheServiceCache(BaseCache):
         Raises ValueError if there is no such key, or no cache. Of concurrent calls for a key, one succeeds.
         """
         target = (self.version if version is None else version) + delta
-        work = _move(self._stored(key, version), self._stored(key, target))
-        return _counted(key, target if self._shared.call(work, False) else None)
+        work = _move(self._cache_key(key, version), self._cache_key(key, target))
+        return _require_found(key, target if self._shared.call(work, False) else None)
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """See `incr_version`."""
         target = (self.version if version is None else version) + delta
-        work = _move(self._stored(key, version), self._stored(key, target))
-        return _counted(key, target if await self._shared.acall(work, False) else None)
+        work = _move(self._cache_key(key, version), self._cache_key(key, target))
+        return _require_found(key, target if await self._shared.acall(work, False) else None)
 
     def clear(self) -> None:
         """Removes everything with this cache's KEY_PREFIX, in all versions, and nothing else."""
-        self._shared.call(_clear(self._own), None)
+        self._shared.call(_clear(self._prefix), None)
 
     async def aclear(self) -> None:
         """See `clear`."""
-        await self._shared.acall(_clear(self._own), None)
+        await self._shared.acall(_clear(self._prefix), None)
 
     def get_or_set(
         self,
@@ -208,18 +212,18 @@ class CacheServiceCache(BaseCache):
 
         A value that is written while `default` runs stays, and is returned.
         """
-        stored, ttl = self._stored(key, version), self._ttl(timeout)
+        stored, ttl = self._cache_key(key, version), self._ttl(timeout)
         made: list[Any] = []
 
         def load(_: str) -> bytes:
             made.append(default() if callable(default) else default)
-            return self._dumped(made[-1])
+            return self._serialize(made[-1])
 
         data = self._shared.load(stored, load, ttl) if ttl else self._shared.get(stored)
         if not made:
             if (value := self._read(data, _MISSING)) is not _MISSING:
                 return value
-            self._shared.call(_add_over(stored, data, load(stored), ttl), False)
+            self._shared.call(_add_or_replace(stored, data, load(stored), ttl), False)
         return self._read(self._shared.get(stored), made[-1])
 
     async def aget_or_set(
@@ -230,13 +234,13 @@ class CacheServiceCache(BaseCache):
         version: int | None = None,
     ) -> Any | None:
         """See `get_or_set`. `default` may be an async function."""
-        stored, ttl = self._stored(key, version), self._ttl(timeout)
+        stored, ttl = self._cache_key(key, version), self._ttl(timeout)
         made: list[Any] = []
 
         async def load(_: str) -> bytes:
             value = default() if callable(default) else default
             made.append(await value if isawaitable(value) else value)
-            return self._dumped(made[-1])
+            return self._serialize(made[-1])
 
         def get(cache: Client) -> Coroutine[Any, Any, bytes | None]:
             return cache.get(stored)
@@ -245,7 +249,7 @@ class CacheServiceCache(BaseCache):
         if not made:
             if (value := self._read(data, _MISSING)) is not _MISSING:
                 return value
-            await self._shared.acall(_add_over(stored, data, await load(stored), ttl), False)
+            await self._shared.acall(_add_or_replace(stored, data, await load(stored), ttl), False)
         return self._read(await self._shared.acall(get, None), made[-1])
 
     def validate_key(self, key: Any) -> None:
@@ -253,9 +257,9 @@ class CacheServiceCache(BaseCache):
         if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
             super().validate_key(key)
 
-    def _stored(self, key: Any, version: int | None) -> str:
+    def _cache_key(self, key: Any, version: int | None) -> str:
         made = self.make_and_validate_key(key, version=version)
-        return fitting(self._before + made.removeprefix(self._repeated))
+        return shorten(self._key_prefix + made.removeprefix(self._django_prefix))
 
     def _ttl(self, timeout: float | None) -> float:
         """Returns the time to live in seconds; 0 if the value is not to be stored."""
@@ -265,7 +269,7 @@ class CacheServiceCache(BaseCache):
             return MAX_TTL_SECONDS
         return min(max(0, checked_seconds("timeout", timeout)), MAX_TTL_SECONDS)
 
-    def _dumped(self, value: Any) -> bytes:
+    def _serialize(self, value: Any) -> bytes:
         if type(value) is int and value.bit_length() < _COUNTER_BITS:
             return b"%d" % value
         data = self._serializer.dumps(value)
@@ -331,7 +335,7 @@ def _add(key: str, data: bytes, ttl: float) -> Work[bool]:
     return work
 
 
-def _add_over(key: str, unreadable: bytes | None, data: bytes, ttl: float) -> Work[bool]:
+def _add_or_replace(key: str, unreadable: bytes | None, data: bytes, ttl: float) -> Work[bool]:
     """Like `_add`, but replaces the entry if it still has the value `unreadable`."""
     if unreadable is None or not ttl:
         return _add(key, data, ttl)
@@ -384,7 +388,7 @@ def _incr(key: str, delta: int) -> Work[int | None]:
     return work
 
 
-def _counted(key: Any, value: int | None) -> int:
+def _require_found(key: Any, value: int | None) -> int:
     if value is None:
         raise ValueError(f"Key {key!r} not found")
     return value

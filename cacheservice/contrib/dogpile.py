@@ -22,7 +22,7 @@ from dogpile.cache.api import (
 
 from cacheservice import SyncClient
 from cacheservice.client.loading.load import Load
-from cacheservice.contrib.shared_client import SharedClient, claimed, fitting, set_or_delete
+from cacheservice.contrib.shared_client import SharedClient, claimed_load, set_or_delete, shorten
 from cacheservice.errors import CacheServiceError
 
 _log = logging.getLogger(__name__)
@@ -73,15 +73,15 @@ class CacheServiceBackend(BytesBackend):
         self._has_mutex = arguments.get("distributed_lock", True)
 
     def get_mutex(self, key: KeyType) -> CacheMutex | None:
-        return LeaseMutex(self._shared, self._stored(f"lock:{key}")) if self._has_mutex else None
+        return LeaseMutex(self._shared, self._cache_key(f"lock:{key}")) if self._has_mutex else None
 
     def get_serialized(self, key: KeyType) -> SerializedReturnType:
-        stored = self._stored(key)
+        stored = self._cache_key(key)
         found = self._shared.get(stored)
         return NO_VALUE if found is None else found
 
     def get_serialized_multi(self, keys: Iterable[KeyType]) -> Sequence[SerializedReturnType]:
-        stored = list(map(self._stored, keys))
+        stored = list(map(self._cache_key, keys))
         found = self._shared.get_many(stored)
         return [found.get(key, NO_VALUE) for key in stored]
 
@@ -89,18 +89,18 @@ class CacheServiceBackend(BytesBackend):
         self.set_serialized_multi({key: value})
 
     def set_serialized_multi(self, mapping: Mapping[KeyType, bytes]) -> None:
-        values = {self._stored(key): value for key, value in mapping.items()}
+        values = {self._cache_key(key): value for key, value in mapping.items()}
         self._shared.call(lambda cache: set_or_delete(cache, values, self._ttl), None)
 
     def delete(self, key: KeyType) -> None:
         self.delete_multi([key])
 
     def delete_multi(self, keys: Iterable[KeyType]) -> None:
-        stored = list(map(self._stored, keys))
+        stored = list(map(self._cache_key, keys))
         self._shared.call(lambda cache: cache.delete_many(stored), 0)
 
-    def _stored(self, key: KeyType) -> str:
-        return fitting(f"{self._namespace}:{key}")
+    def _cache_key(self, key: KeyType) -> str:
+        return shorten(f"{self._namespace}:{key}")
 
 
 class LeaseMutex(CacheMutex):
@@ -127,13 +127,13 @@ class LeaseMutex(CacheMutex):
         began = time.monotonic()
         try:
             plan = client.call(lambda cache: cache.read_through.begin([self._key]))
-            load = claimed(plan)
+            load = claimed_load(plan)
             while load is None and plan.awaited:
                 if not wait:
                     return False
                 # Who had it has released it, or died. Of those that wait, one has it next.
-                again = client.call(lambda cache: cache.read_through.wait(plan, None), is_repeatable=True)
-                load = next(iter(again), None)
+                inherited = client.call(lambda cache: cache.read_through.wait(plan, None), is_repeatable=True)
+                load = next(iter(inherited), None)
             if load is None:
                 plan.result()  # Raises the reason why there is neither a lease nor a holder to wait for.
         except CacheServiceError as error:
@@ -151,7 +151,7 @@ class LeaseMutex(CacheMutex):
         except IndexError:
             return
         if load is not None:
-            self._shared.client.call(lambda cache: cache.read_through.give_up([load], None))
+            self._shared.client.call(lambda cache: cache.read_through.abort([load], None))
 
     def locked(self) -> bool:
         if not self._holds and self.acquire(wait=False):

@@ -25,17 +25,17 @@ from starlette.responses import Response
 from starlette.types import Scope
 
 from cacheservice.client.client import Client
-from cacheservice.client.loading.read_through import loaded_on
-from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_not_one
+from cacheservice.client.loading.read_through import load_options
+from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds
 from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
 from cacheservice.contrib.response_cache.hooks import Installer, current_exchange, optional_exchange
 from cacheservice.contrib.response_cache.inputs import CLIENT
 from cacheservice.contrib.response_cache.policy import (
     CREDENTIALS,
     Policy,
-    fitting_tag,
     header_names,
     path_tag,
+    shorten_tag,
 )
 from cacheservice.contrib.shared_client import SharedClient
 
@@ -83,7 +83,7 @@ class ResponseCache:
         ignore_headers: Iterable[str] = (),
         **options: Any,
     ) -> None:
-        checked_not_one("ignore_headers", ignore_headers)
+        check_iterable("ignore_headers", ignore_headers)
         ignored = header_names("ignore_headers", ignore_headers)
         if ignored & CREDENTIALS:
             raise ValueError(
@@ -186,7 +186,7 @@ class ResponseCache:
 
     async def invalidate_tag(self, tag: str) -> bool:
         """Removes the responses with a tag. Returns False as `invalidate` does."""
-        return await self._invalidate(fitting_tag(tag))
+        return await self._invalidate(shorten_tag(tag))
 
     async def _invalidate(self, tag: str) -> bool:
         async def invalidate(client: Client) -> bool:
@@ -204,8 +204,8 @@ class ResponseCache:
         shared: bool,
         max_age: Duration,
     ) -> Policy:
-        checked_not_one("vary", vary)
-        options = loaded_on(ttl, stale, stale_if_error, 0, tags)
+        check_iterable("vary", vary)
+        options = load_options(ttl, stale, stale_if_error, 0, tags)
         for tag in options.tags:
             if any(name == "" or (name or "").isdigit() for _, name, _, _ in Formatter().parse(tag)):
                 raise ValueError(f"tags must name the route's parameters in their braces, got {tag!r}")
@@ -227,7 +227,7 @@ def _intercept_endpoints() -> None:
     run_endpoint = fastapi.routing.run_endpoint_function
 
     @wraps(run_endpoint)
-    async def run_or_answer(**arguments: Any) -> Any:
+    async def run_or_respond(**arguments: Any) -> Any:
         exchange = optional_exchange()
         if exchange is None or exchange.dependency is None:
             return await run_endpoint(**arguments)
@@ -240,7 +240,7 @@ def _intercept_endpoints() -> None:
             policy, arguments["values"], dependencies, partial(run_endpoint, **arguments)
         )
 
-    fastapi.routing.run_endpoint_function = run_or_answer
+    fastapi.routing.run_endpoint_function = run_or_respond
 
 
 def _check_wrappers(exchange: Exchange, policy: Policy, function: object) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
-from cacheservice.client.loading.load import CachingOptions, Load, within
+from cacheservice.client.loading.load import CachingOptions, Load, running_loads
 from cacheservice.client.loading.read_through import LoadPlan
 from cacheservice.client.values.arguments import Duration
 from cacheservice.errors import (
@@ -44,7 +44,7 @@ class Claim(NamedTuple):
 
     value: bytes | None = None
     load: Load | None = None
-    """Held while the value is made, which all others wait for; ended by `fill` or `give_up`, or by dropping
+    """Held while the value is made, which all others wait for; ended by `fill` or `abort`, or by dropping
     it. If it is None and there is no value either, the caller makes one for itself."""
     has_waited: bool = False
     """Whether the value was missing, and another caller has made it."""
@@ -79,38 +79,38 @@ class SharedClient:
         return _clients.setdefault(name, cls(targets, options)) if known is None else known
 
     def get(self, key: str) -> bytes | None:
-        return self._tried(self.client.get, key, None)
+        return self._guarded(self.client.get, key, None)
 
     def get_many(self, keys: Sequence[str]) -> dict[str, bytes]:
-        return self._tried(self.client.get_many, keys, {})
+        return self._guarded(self.client.get_many, keys, {})
 
-    def call(self, work: Work[T], otherwise: T) -> T:
-        """Runs `work` with the asyncio client. Returns `otherwise` if the cache fails."""
-        return self._tried(self.client.call, work, otherwise)
+    def call(self, work: Work[T], fallback: T) -> T:
+        """Runs `work` with the asyncio client. Returns `fallback` if the cache fails."""
+        return self._guarded(self.client.call, work, fallback)
 
-    def _tried(self, call: Callable[[Any], T], argument: object, otherwise: T) -> T:
+    def _guarded(self, call: Callable[[Any], T], argument: object, fallback: T) -> T:
         if not self._may_call():
-            return otherwise
+            return fallback
         began = time.monotonic()
         try:
             result = call(argument)
         except CacheServiceError as error:
             self.failed(error, began)
-            return otherwise
-        self._circuit.answered()
+            return fallback
+        self._circuit.succeeded()
         return result
 
-    async def acall(self, work: Work[T], otherwise: T) -> T:
+    async def acall(self, work: Work[T], fallback: T) -> T:
         """Like `call`, for coroutines in any event loop."""
         if not self._may_call():
-            return otherwise
+            return fallback
         began = time.monotonic()
         try:
             result = await self.client.acall(work)
         except CacheServiceError as error:
             self.failed(error, began)
-            return otherwise
-        self._circuit.answered()
+            return fallback
+        self._circuit.succeeded()
         return result
 
     def load(self, key: str, loader: Callable[[str], bytes], ttl: float) -> bytes | None:
@@ -131,10 +131,10 @@ class SharedClient:
         if load is None:
             return value
         try:
-            with within([load]):
+            with running_loads([load]):
                 data = await loader(key)
         except Exception as error:
-            await self.give_up(load, error)
+            await self.abort(load, error)
             raise
         except BaseException:
             del load  # The caller was cancelled. Somebody else loads now, although the traceback lives on.
@@ -151,25 +151,25 @@ class SharedClient:
         began = time.monotonic()
         try:
             plan = await self.client.acall(lambda cache: cache.read_through.begin([key]))
-            load = claimed(plan)
+            load = claimed_load(plan)
             has_waited = load is None and bool(plan.awaited)
             if has_waited:
-                again = await self.client.acall(
+                inherited = await self.client.acall(
                     lambda cache: cache.read_through.wait(plan, None), is_repeatable=True
                 )
-                load = again[0] if again else None
+                load = inherited[0] if inherited else None
             return Claim(load=load) if load is not None else Claim(plan.result()[key], None, has_waited)
         except CacheServiceError as error:
             self._not_loaded(error, began)
             return Claim()
 
-    async def fill(self, load: Load, data: bytes, terms: CachingOptions) -> None:
+    async def fill(self, load: Load, data: bytes, options: CachingOptions) -> None:
         """Caches the value, and hands it to all who wait for it."""
-        await self.client.acall(lambda cache: cache.read_through.settle([load], {load.key: data}, terms))
+        await self.client.acall(lambda cache: cache.read_through.settle([load], {load.key: data}, options))
 
-    async def give_up(self, load: Load, error: Exception) -> bytes | None:
+    async def abort(self, load: Load, error: Exception) -> bytes | None:
         """Tells all who wait that the value could not be made. Returns an old one if they get that."""
-        found = await self.client.acall(lambda cache: cache.read_through.give_up([load], error))
+        found = await self.client.acall(lambda cache: cache.read_through.abort([load], error))
         return None if found is None else found.get(load.key)
 
     def _may_call(self) -> bool:
@@ -200,12 +200,12 @@ async def set_or_delete(cache: Client, values: Mapping[str, bytes], ttl: Duratio
         raise next(iter(errors.values()))
 
 
-def claimed(plan: LoadPlan) -> Load | None:
+def claimed_load(plan: LoadPlan) -> Load | None:
     """Returns the load that is left to who asked for a single key, if there is one."""
     return next(iter((*plan.due, *plan.refreshes)), None)
 
 
-def fitting(text: str, max_bytes: int = MAX_KEY_BYTES) -> str:
+def shorten(text: str, max_bytes: int = MAX_KEY_BYTES) -> str:
     """Returns a key or tag of at most `max_bytes`: the text itself, or its prefix and a hash of the whole."""
     longest = max_bytes - _HASH_ROOM
     if text.isascii() and len(text) <= longest:

@@ -77,7 +77,7 @@ class Relay:
             async for message in call:
                 if message.node != node_id:
                     return
-                at_ms = int(remote.here(message.moment_ms, self._clock.now_ms()))
+                at_ms = int(remote.to_local(message.moment_ms, self._clock.now_ms()))
                 notification = Notification(node_id, at_ms, message.ring_epoch, watch_codec.event_of(message))
                 self._backlog.add(notification)
                 self._last[node_id] = notification._replace(event=None)

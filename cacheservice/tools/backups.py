@@ -271,7 +271,7 @@ class Restore:
         try:
             response = await call_with_retries(
                 lambda: self._nodes.call(
-                    lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), repeatable=True
+                    lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), idempotent=True
                 )
             )
         except (ResourceExhausted, InvalidArgument) as error:

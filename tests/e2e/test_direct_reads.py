@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from cacheservice import JsonCodec, NearCache, SyncClient
-from cacheservice.client.sync import direct_reads as lone_reads
-from cacheservice.client.sync.direct_reads import FIRST_READS, LoneReads
+from cacheservice.client.sync import direct_reads as direct_reads
+from cacheservice.client.sync.direct_reads import WARMUP_READS, DirectReader
 from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 
@@ -33,10 +33,10 @@ def cache(shared_cluster: ProcessCluster) -> Iterator[SyncClient]:
         yield client
 
 
-def lone(cache: SyncClient[Any]) -> LoneReads:
+def direct_reader(cache: SyncClient[Any]) -> DirectReader:
     assert cache._background is not None
-    assert cache._background._lone is not None
-    return cache._background._lone
+    assert cache._background._direct is not None
+    return cache._background._direct
 
 
 def connected(cache: SyncClient[Any], key: str = KEYS[0]) -> int:
@@ -44,16 +44,16 @@ def connected(cache: SyncClient[Any], key: str = KEYS[0]) -> int:
 
     def is_connected() -> bool:
         cache.get(key)
-        return bool(lone(cache)._calls)
+        return bool(direct_reader(cache)._calls)
 
     wait_until(is_connected, "the thread to connect")
-    return len(lone(cache)._calls)
+    return len(direct_reader(cache)._calls)
 
 
 def test_it_reads_what_others_read(cache: SyncClient) -> None:
     assert connected(cache) == 1
     assert cache.get_many([*KEYS, "lone:missing"]) == {key: key.encode() for key in KEYS}
-    assert len(lone(cache)._calls) == 3
+    assert len(direct_reader(cache)._calls) == 3
     assert cache.get("lone:missing") is None
     assert cache.get("lone:missing", b"default") == b"default"
     large = os.urandom(3_000_000)
@@ -61,7 +61,7 @@ def test_it_reads_what_others_read(cache: SyncClient) -> None:
         cache.set("lone:changed", value)
         assert cache.get("lone:changed") == value
         assert cache.get_many(["lone:changed", KEYS[0]]) == {"lone:changed": value, KEYS[0]: KEYS[0].encode()}
-    assert len(lone(cache)._calls) == 3
+    assert len(direct_reader(cache)._calls) == 3
     cache.delete("lone:changed")
     assert cache.get("lone:changed") is None
 
@@ -89,10 +89,10 @@ def test_what_reads_need_more_is_left_to_the_client(
     shared_cluster: ProcessCluster, options: dict[str, Any]
 ) -> None:
     with SyncClient(shared_cluster.addresses, timeout=10, **options) as cache:
-        for _ in range(3 * FIRST_READS):
+        for _ in range(3 * WARMUP_READS):
             assert cache.get("lone:missing") is None
         assert cache._background is not None
-        assert cache._background._lone is None or not lone(cache)._calls
+        assert cache._background._direct is None or not direct_reader(cache)._calls
 
 
 def test_threads_get_their_own_answers(cache: SyncClient) -> None:
@@ -116,7 +116,7 @@ def test_nodes_that_die_or_hang_fail_no_read(impatient_cluster: ProcessCluster) 
         assert len(cache.get_many(KEYS)) == len(KEYS)
         assert time.monotonic() - began < 6
         impatient_cluster.nodes[1].kill()
-        for _ in range(3 * FIRST_READS):
+        for _ in range(3 * WARMUP_READS):
             assert len(cache.get_many(KEYS)) == len(KEYS)
 
 
@@ -137,7 +137,7 @@ def test_an_exception_out_of_a_signal_handler_leaves_no_answer_behind(cache: Syn
     gc.disable()
     try:
         for turn in range(30):
-            lone(cache)._rests_until = 0
+            direct_reader(cache)._fallback_until = 0
             connected(cache)
             assert len(cache.get_many(KEYS)) == len(KEYS)
             key = KEYS[turn % len(KEYS)]
@@ -161,25 +161,25 @@ def test_the_client_may_be_closed_at_any_point_of_a_read(cache: SyncClient) -> N
 
     def trace(frame: FrameType, event: str, _: object) -> Callable[..., Any] | None:
         nonlocal left
-        if frame.f_code.co_filename != lone_reads.__file__:
+        if frame.f_code.co_filename != direct_reads.__file__:
             return None
         if event == "line":
             left -= 1
             if left == 0:
                 sys.settrace(None)
-                reader = lone(cache)
-                reader._patience = 0.001
+                reader = direct_reader(cache)
+                reader._timeout = 0.001
                 cache.close()
         return trace
 
     while left <= 0:
         lines += 1
-        while not (cache.get(KEYS[0]) and lone(cache)._calls):
+        while not (cache.get(KEYS[0]) and direct_reader(cache)._calls):
             pass
-        reader = lone(cache)
+        reader = direct_reader(cache)
         if lines % 2:  # It is about to connect.
             reader._close()
-            reader._reads = FIRST_READS
+            reader._reads = WARMUP_READS
         left = lines
         sys.settrace(trace)
         try:
@@ -191,9 +191,9 @@ def test_the_client_may_be_closed_at_any_point_of_a_read(cache: SyncClient) -> N
 
 
 def test_unused_connections_are_closed(cache: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lone_reads, "IDLE_SECONDS", 0.05)
+    monkeypatch.setattr(direct_reads, "IDLE_SECONDS", 0.05)
     connected(cache)
-    wait_until(lambda: not lone(cache)._calls, "the connections to be closed")
+    wait_until(lambda: not direct_reader(cache)._calls, "the connections to be closed")
     connected(cache)
 
 
@@ -201,18 +201,18 @@ def test_reads_are_left_to_the_client_once_it_records_them(
     cache: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The application may set up telemetry after the client was made."""
-    monkeypatch.setattr(lone_reads, "IDLE_SECONDS", 0.05)
+    monkeypatch.setattr(direct_reads, "IDLE_SECONDS", 0.05)
     connected(cache)
-    lone(cache)._client._telemetry.is_enabled = True
+    direct_reader(cache)._client._telemetry.is_enabled = True
 
     def is_closed() -> bool:
         cache.get(KEYS[0])
-        return not lone(cache)._calls
+        return not direct_reader(cache)._calls
 
     wait_until(is_closed, "the thread to stop reading by itself")
-    for _ in range(3 * FIRST_READS):
+    for _ in range(3 * WARMUP_READS):
         assert cache.get(KEYS[0]) == KEYS[0].encode()
-    assert not lone(cache)._calls
+    assert not direct_reader(cache)._calls
 
 
 def test_closing_waits_for_the_reader(cache: SyncClient) -> None:

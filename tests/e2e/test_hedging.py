@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from cacheservice import Client
-from cacheservice.client.batching.hedging import MAX_SAVED, SHARE
+from cacheservice.client.batching.hedging import MAX_HEDGE_RATIO, MAX_TOKENS
 from cacheservice.testing import ProcessCluster
 
-KEYS = [str(number) for number in range(round(2 * MAX_SAVED / SHARE))]
+KEYS = [str(number) for number in range(round(2 * MAX_TOKENS / MAX_HEDGE_RATIO))]
 
 
 async def test_the_other_owner_answers_for_one_that_is_held_up(tmp_path: Path) -> None:
@@ -20,7 +20,7 @@ async def test_the_other_owner_answers_for_one_that_is_held_up(tmp_path: Path) -
                 assert await cache.get(key) == b"v"
             owned = [key for key in KEYS[:100] if (await cache.lookup(key)).served_by == "n2"]
             processes["n2"].pause()
-            for key in owned[: int(MAX_SAVED / 2)]:
+            for key in owned[: int(MAX_TOKENS / 2)]:
                 assert await cache.get(key) == b"v"
             processes["n2"].resume()
     finally:

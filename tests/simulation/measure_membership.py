@@ -67,8 +67,6 @@ def _size(node: SimMember, send: Send) -> int:
         sender=gossip_codec.member_to_proto(node.core.local),
         to_node=send.to_node,
         messages=[gossip_codec.message_to_proto(send.message)],
-        virtual_nodes=256,
-        replication_factor=2,
     ).ByteSize()
 
 

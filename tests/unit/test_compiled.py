@@ -16,7 +16,7 @@ PASSED_BY_EACH_KEY = (
     "client/batching",
     "client/cluster",
     "client/spans.py",
-    "client/sync/lone_reads.py",
+    "client/sync/direct_reads.py",
     "client/values/keys.py",
     "compressed.py",
     "http2",

@@ -11,9 +11,9 @@ from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from google.rpc.status_pb2 import Status
 
-from cacheservice.client.batching.callers import MultiKeyCaller, ResultReceiver, Several, SharedRows
+from cacheservice.client.batching.callers import JoinedCallers, MultiKeyCaller, ResultReceiver, SharedRows
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.cluster.nodes import NO_ANSWER, outcome_unknown
+from cacheservice.client.cluster.nodes import NO_RESPONSE, outcome_unknown
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import (
     AnswerTooLarge,
@@ -28,14 +28,14 @@ from cacheservice.otel import TracedFuture
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 
-_NO_ANSWER = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
+_RETRYABLE = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
 """Errors that leave the result open: another node may have an answer."""
 NO_VALUE = (pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_ABSENT)
 """Outcomes of reads that return no value."""
 _new_tuple: Final[Any] = tuple.__new__
 """Makes a named tuple in half the time of its class, whose constructor is interpreted."""
 
-Times = tuple[float, float]
+Deadlines = tuple[float, float]
 """When the callers time out, and when to try another node if the first one has not answered by then."""
 
 
@@ -44,40 +44,40 @@ class Slot(IntEnum):
 
     READS = auto()
     CHANGES = auto()
-    LARGE = auto()
+    MULTI_KEY = auto()
 
 
 class Batch(ABC):
     """Operations of one kind that are sent together. Times are in seconds of the event loop's clock."""
 
     __slots__ = (
-        "counts",
         "deadline",
         "error",
-        "is_large",
+        "failover_at",
+        "holds_slot",
+        "is_multi_key",
         "keys",
         "node",
+        "receiver",
         "rounds",
         "sent_at",
         "tried",
-        "waiting",
-        "yields_at",
     )
 
-    may_repeat: ClassVar[bool] = True
+    idempotent: ClassVar[bool] = True
     """Whether another node may execute it if the first one may have done so already."""
 
-    def __init__(self, keys: list[str], waiting: ResultReceiver, times: Times) -> None:
+    def __init__(self, keys: list[str], receiver: ResultReceiver, deadlines: Deadlines) -> None:
         self.keys = keys
-        self.waiting = waiting
-        self.deadline, self.yields_at = times
+        self.receiver = receiver
+        self.deadline, self.failover_at = deadlines
         self.tried: frozenset[str] = frozenset()
         """Addresses of nodes that did not answer."""
         self.rounds = 0
         """How often all nodes were tried without an answer."""
         self.error: CacheServiceError | None = None
         """Error of the last node that did not answer."""
-        self.is_large = waiting.is_multi_key
+        self.is_multi_key = receiver.is_multi_key
         """Whether the batch belongs to multi-key operations.
 
         Those wait in a queue of their own, apart from batches that combine the single-key operations of many
@@ -86,12 +86,12 @@ class Batch(ABC):
         self.sent_at = 0.0
         self.node = ""
         """Address of the node that it was sent to."""
-        self.counts = False
+        self.holds_slot = False
         """Whether the batch is in flight and counts towards the limits. Slow ones do not."""
 
     @property
-    def times(self) -> Times:
-        return self.deadline, self.yields_at
+    def deadlines(self) -> Deadlines:
+        return self.deadline, self.failover_at
 
     @property
     def changed(self) -> Sequence[str]:
@@ -101,21 +101,21 @@ class Batch(ABC):
     @property
     def slot(self) -> Slot:
         """The class that it counts as while it is in flight."""
-        if self.is_large:
-            return Slot.LARGE
+        if self.is_multi_key:
+            return Slot.MULTI_KEY
         return Slot.CHANGES if self.changed else Slot.READS
 
-    def leaves(self, now: float, node: str) -> None:
+    def mark_sent(self, now: float, node: str) -> None:
         """Must be called when it is sent."""
         self.sent_at = now
         self.node = node
-        self.counts = True
-        if not self.may_repeat:
-            self.yields_at = self.deadline
+        self.holds_slot = True
+        if not self.idempotent:
+            self.failover_at = self.deadline
 
     def traces(self) -> list[str]:
         """Returns the spans of the calls whose operations are in the batch, as W3C `traceparent`."""
-        futures = [each for each in self.waiting.awaited() if isinstance(each, TracedFuture)]
+        futures = [each for each in self.receiver.awaited() if isinstance(each, TracedFuture)]
         return list(dict.fromkeys(future.traceparent for future in futures if future.traceparent))[
             :MAX_TRACES
         ]
@@ -134,13 +134,13 @@ class Batch(ABC):
         """The result of each row; meaningless for rows that have an error in the response."""
 
     @abstractmethod
-    def _columns(self, rows: Sequence[int], waiting: ResultReceiver) -> Batch: ...
+    def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch: ...
 
     def select(self, rows: Sequence[int]) -> Batch:
         """Returns a batch of these rows only, which remembers the nodes that were tried."""
         if len(rows) == len(self.keys):
             return self
-        batch = self._columns(rows, self.waiting.select(rows))
+        batch = self._subset(rows, self.receiver.select(rows))
         batch.tried = self.tried
         batch.rounds = self.rounds
         batch.error = self.error
@@ -149,23 +149,23 @@ class Batch(ABC):
     def settle(self, response: pb.ExchangeResponse) -> tuple[list[int], list[int]]:
         """Delivers the results; returns the rows to send to another node, and those to send here again."""
         if not response.errors:
-            self.waiting.done(self.keys, self.results(response))
+            self.receiver.done(self.keys, self.results(response))
             return [], []
         errors = {error.index: self._error(error.status) for error in response.errors}
         results = self.results(response)
         rows = [row for row in range(len(self.keys)) if row not in errors]
-        self.waiting.select(rows).done([self.keys[row] for row in rows], [results[row] for row in rows])
-        elsewhere: list[int] = []
-        again: list[int] = []
+        self.receiver.select(rows).done([self.keys[row] for row in rows], [results[row] for row in rows])
+        fail_over_rows: list[int] = []
+        retry_rows: list[int] = []
         for row, error in errors.items():
-            if is_no_answer(error):
+            if is_retryable(error):
                 self.error = error
-                elsewhere.append(row)
+                fail_over_rows.append(row)
             elif isinstance(error, AnswerTooLarge) and rows:
-                again.append(row)
+                retry_rows.append(row)
             else:
-                self.waiting.failed(row, self.keys[row], error)
-        return elsewhere, again
+                self.receiver.failed(row, self.keys[row], error)
+        return fail_over_rows, retry_rows
 
     def _error(self, status: Status) -> CacheServiceError:
         """Returns the error of a row."""
@@ -173,7 +173,7 @@ class Batch(ABC):
 
     def fail(self, error: CacheServiceError) -> None:
         for row, key in enumerate(self.keys):
-            self.waiting.failed(row, key, error)
+            self.receiver.failed(row, key, error)
 
 
 class ReadBatch(Batch):
@@ -181,14 +181,18 @@ class ReadBatch(Batch):
 
     __slots__ = ("nearest",)
 
-    def __init__(self, keys: list[str], waiting: ResultReceiver, times: Times, nearest: bool = False) -> None:
-        super().__init__(keys, waiting, times)
+    def __init__(
+        self, keys: list[str], receiver: ResultReceiver, deadlines: Deadlines, nearest: bool = False
+    ) -> None:
+        super().__init__(keys, receiver, deadlines)
         self.nearest = nearest
 
-    def joins(self, other: Batch) -> bool:
+    def can_join(self, other: Batch) -> bool:
         """Whether the batches can be joined: they ask for the same, and neither was sent before."""
-        is_like = isinstance(other, ReadBatch) and type(other) is type(self) and other.nearest is self.nearest
-        return is_like and not (self.tried or other.tried)
+        is_compatible = (
+            isinstance(other, ReadBatch) and type(other) is type(self) and other.nearest is self.nearest
+        )
+        return is_compatible and not (self.tried or other.tried)
 
     def _fill(self, request: pb.ExchangeRequest) -> None:
         columns = request.get
@@ -202,15 +206,15 @@ class ReadBatch(Batch):
 
     @staticmethod
     def joined(batches: Sequence[ReadBatch]) -> ReadBatch:
-        """Joins batches into one. The first one's `joins` must return True for each of the others."""
+        """Joins batches into one. The first one's `can_join` must return True for each of the others."""
         if len(batches) == 1:
             return batches[0]
-        waiting = Several([(batch.waiting, len(batch.keys)) for batch in batches])
+        receiver = JoinedCallers([(batch.receiver, len(batch.keys)) for batch in batches])
         keys = [key for batch in batches for key in batch.keys]
-        return type(batches[0])(keys, waiting, min(batch.times for batch in batches), batches[0].nearest)
+        return type(batches[0])(keys, receiver, min(batch.deadlines for batch in batches), batches[0].nearest)
 
-    def _columns(self, rows: Sequence[int], waiting: ResultReceiver) -> Batch:
-        return type(self)([self.keys[row] for row in rows], waiting, self.times, self.nearest)
+    def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
+        return type(self)([self.keys[row] for row in rows], receiver, self.deadlines, self.nearest)
 
 
 def values_in(columns: pb.GetResultColumns) -> list[bytes | None]:
@@ -245,10 +249,10 @@ class WriteBatch(Batch):
         values: list[bytes],
         ttl_ms: list[int],
         stale_ms: list[int],
-        waiting: ResultReceiver,
-        times: Times,
+        receiver: ResultReceiver,
+        deadlines: Deadlines,
     ) -> None:
-        super().__init__(keys, waiting, times)
+        super().__init__(keys, receiver, deadlines)
         self.values = values
         self.ttl_ms = ttl_ms
         self.stale_ms = stale_ms
@@ -269,14 +273,14 @@ class WriteBatch(Batch):
         rows = zip(repeat(True), columns.versions[:], columns.replicas[:], strict=False)
         return list(map(_new_tuple, repeat(SetResult), rows))
 
-    def _columns(self, rows: Sequence[int], waiting: ResultReceiver) -> Batch:
+    def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         return WriteBatch(
             [self.keys[row] for row in rows],
             [self.values[row] for row in rows],
             [self.ttl_ms[row] for row in rows],
             [self.stale_ms[row] for row in rows],
-            waiting,
-            self.times,
+            receiver,
+            self.deadlines,
         )
 
 
@@ -295,13 +299,13 @@ class DeleteBatch(Batch):
     def results(self, response: pb.ExchangeResponse) -> list[bool]:
         return [outcome == pb.DELETE_OUTCOME_DELETED for outcome in response.delete.outcomes]
 
-    def _columns(self, rows: Sequence[int], waiting: ResultReceiver) -> Batch:
-        return DeleteBatch([self.keys[row] for row in rows], waiting, self.times)
+    def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
+        return DeleteBatch([self.keys[row] for row in rows], receiver, self.deadlines)
 
 
-def is_no_answer(error: CacheServiceError) -> bool:
+def is_retryable(error: CacheServiceError) -> bool:
     """Whether the error leaves the result open, so that another node may answer."""
-    return type(error) in _NO_ANSWER
+    return type(error) in _RETRYABLE
 
 
 def _shortened(column: list[int]) -> list[int]:
@@ -320,7 +324,7 @@ class Versioned(NamedTuple):
     """Remaining time to live; 0 if the entry never expires."""
     ring_epoch: int
     """Epoch of the ring of the node that answered."""
-    may_be_kept: bool
+    is_cacheable: bool
     """Whether a near cache may keep it: it is fresh, and comes from the key's primary."""
 
 
@@ -344,14 +348,16 @@ class VersionedReadBatch(ReadBatch):
         return [
             None
             if outcome in NO_VALUE
-            else Versioned(value, version, ttl_ms, epoch, outcome == pb.GET_OUTCOME_HIT and not is_replicas)
-            for outcome, value, version, ttl_ms, is_replicas in zip(
+            else Versioned(
+                value, version, ttl_ms, epoch, outcome == pb.GET_OUTCOME_HIT and not is_from_replica
+            )
+            for outcome, value, version, ttl_ms, is_from_replica in zip(
                 columns.outcomes, columns.values, columns.versions, columns.ttl_ms, from_replica, strict=False
             )
         ]
 
 
-GiveBack = Callable[[str, bytes], None]
+ReleaseLease = Callable[[str, bytes], None]
 """Gives back the lease with this key and token, because no caller here wants it any more."""
 
 
@@ -360,7 +366,7 @@ class LeasedRead(NamedTuple):
 
     value: bytes | None
     """The value; None also if it is known not to exist."""
-    is_answer: bool
+    is_servable: bool
     """Whether `value` may be served, as it is."""
     token: bytes = b""
     """Token of the lease to load the value; empty if the caller did not get it."""
@@ -372,26 +378,26 @@ class LeasedRead(NamedTuple):
     """How long the lease lasts unless it is renewed."""
 
     @property
-    def is_awaited(self) -> bool:
+    def is_pending(self) -> bool:
         """Whether another caller is loading the value, or it will be its turn."""
-        return not (self.is_answer or self.token) and (self.failure is None or self.failure.may_wait)
+        return not (self.is_servable or self.token) and (self.failure is None or self.failure.may_wait)
 
     @classmethod
     def of(cls, response: pb.GetResponse) -> LeasedRead:
         failure = response.load_failure if response.HasField("load_failure") else None
         value = None if response.outcome in NO_VALUE else response.value
-        is_answer = response.outcome != pb.GET_OUTCOME_MISS
-        return cls(value, is_answer, response.lease_token, failure, lease_ms=response.lease_ms)
+        is_servable = response.outcome != pb.GET_OUTCOME_MISS
+        return cls(value, is_servable, response.lease_token, failure, lease_ms=response.lease_ms)
 
 
-class Sharers(SharedRows):
+class LeasedSharedRows(SharedRows):
     """Callers in this process that read the same key. One of them gets the lease."""
 
-    __slots__ = ("_give_back",)
+    __slots__ = ("_release_lease",)
 
-    def __init__(self, rows: Sequence[Sequence[Future[LeasedRead]]], give_back: GiveBack) -> None:
+    def __init__(self, rows: Sequence[Sequence[Future[LeasedRead]]], release_lease: ReleaseLease) -> None:
         super().__init__(rows)
-        self._give_back = give_back
+        self._release_lease = release_lease
 
     def done(self, keys: Sequence[str], results: Sequence[LeasedRead]) -> None:
         for key, futures, found in zip(keys, self.rows, results, strict=True):
@@ -402,31 +408,31 @@ class Sharers(SharedRows):
                     if left.token:
                         left = left._replace(token=b"")
             if left.token:
-                self._give_back(key, left.token)
+                self._release_lease(key, left.token)
 
-    def select(self, rows: Sequence[int]) -> Sharers:
-        return Sharers([self.rows[row] for row in rows], self._give_back)
+    def select(self, rows: Sequence[int]) -> LeasedSharedRows:
+        return LeasedSharedRows([self.rows[row] for row in rows], self._release_lease)
 
 
 class LeasedMultiKeyCaller(MultiKeyCaller):
     """One caller that reads many keys, and gives the leases back if it is cancelled."""
 
-    __slots__ = ("_give_back",)
+    __slots__ = ("_release_lease",)
 
-    def __init__(self, future: Future[dict[str, Any]], rows: int, give_back: GiveBack) -> None:
+    def __init__(self, future: Future[dict[str, Any]], rows: int, release_lease: ReleaseLease) -> None:
         super().__init__(future, rows)
-        self._give_back = give_back
+        self._release_lease = release_lease
 
     def done(self, keys: Sequence[str], results: Sequence[LeasedRead]) -> None:
         super().done(keys, results)
         if self.future.cancelled():
-            self.leave()
+            self.release_leases()
 
-    def leave(self) -> None:
+    def release_leases(self) -> None:
         """Gives back the leases received so far."""
         for key, found in self._results.items():
             if found.token:
-                self._give_back(key, found.token)
+                self._release_lease(key, found.token)
         self._results = {}
 
 
@@ -485,9 +491,13 @@ class OperationBatch(Batch):
     __slots__ = ("operations",)
 
     def __init__(
-        self, keys: list[str], operations: list[pb.KeyOperation], waiting: ResultReceiver, times: Times
+        self,
+        keys: list[str],
+        operations: list[pb.KeyOperation],
+        receiver: ResultReceiver,
+        deadlines: Deadlines,
     ) -> None:
-        super().__init__(keys, waiting, times)
+        super().__init__(keys, receiver, deadlines)
         self.operations = operations
 
     def _fill(self, request: pb.ExchangeRequest) -> None:
@@ -500,9 +510,9 @@ class OperationBatch(Batch):
     def results(self, response: pb.ExchangeResponse) -> list[Any]:
         return [_response(result) for result in response.operations.results]
 
-    def _columns(self, rows: Sequence[int], waiting: ResultReceiver) -> Batch:
+    def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         keys, operations = [self.keys[row] for row in rows], [self.operations[row] for row in rows]
-        return type(self)(keys, operations, waiting, self.times)
+        return type(self)(keys, operations, receiver, self.deadlines)
 
 
 class LookupBatch(OperationBatch):
@@ -520,11 +530,11 @@ class NonIdempotentBatch(OperationBatch):
 
     __slots__ = ()
 
-    may_repeat: ClassVar[bool] = False
+    idempotent: ClassVar[bool] = False
 
     def _error(self, status: Status) -> CacheServiceError:
         error = super()._error(status)
-        return outcome_unknown(self.node, error) if type(error) in NO_ANSWER else error
+        return outcome_unknown(self.node, error) if type(error) in NO_RESPONSE else error
 
 
 def _response(result: pb.KeyResult) -> Any:

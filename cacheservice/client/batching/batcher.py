@@ -21,18 +21,18 @@ from typing import Any, Final, TypeVar
 
 from cacheservice.client.batching.batch import (
     Batch,
+    Deadlines,
     DeleteBatch,
-    GiveBack,
     HotReadBatch,
     LeasedRead,
     LeasedReadBatch,
+    LeasedSharedRows,
     LookupBatch,
     NonIdempotentBatch,
     OperationBatch,
     ReadBatch,
-    Sharers,
+    ReleaseLease,
     Slot,
-    Times,
     WriteBatch,
 )
 from cacheservice.client.batching.callers import SharedRows, SingleKeyCallers
@@ -45,12 +45,12 @@ Item = TypeVar("Item")
 
 
 class OpenBatch(ABC):
-    """Operations of one kind that can still be joined by others. The first one sets `times` for all."""
+    """Operations of one kind that can still be joined by others. The first one sets `deadlines` for all."""
 
-    __slots__ = ("times",)
+    __slots__ = ("deadlines",)
 
     def __init__(self) -> None:
-        self.times: Times = (0.0, 0.0)
+        self.deadlines: Deadlines = (0.0, 0.0)
 
     @abstractmethod
     def __len__(self) -> int:
@@ -66,7 +66,7 @@ class OpenRows(OpenBatch):
 
     __slots__ = ("_batch", "futures", "keys")
 
-    def __init__(self, batch: Callable[[list[str], SingleKeyCallers, Times], Batch]) -> None:
+    def __init__(self, batch: Callable[[list[str], SingleKeyCallers, Deadlines], Batch]) -> None:
         super().__init__()
         self._batch = batch
         self.keys: list[str] = []
@@ -76,9 +76,9 @@ class OpenRows(OpenBatch):
         return len(self.keys)
 
     def take(self, count: int) -> Batch:
-        keys, self.keys = _parted(self.keys, count)
-        futures, self.futures = _parted(self.futures, count)
-        return self._batch(keys, SingleKeyCallers(futures), self.times)
+        keys, self.keys = _split(self.keys, count)
+        futures, self.futures = _split(self.futures, count)
+        return self._batch(keys, SingleKeyCallers(futures), self.deadlines)
 
 
 class OpenSharedReads(OpenBatch):
@@ -106,7 +106,7 @@ class OpenSharedReads(OpenBatch):
         rows = self.rows
         taken = dict(islice(rows.items(), count))
         self.rows = dict(islice(rows.items(), count, None))
-        return self._kind(list(taken), self._waiting(list(taken.values())), self.times, self._nearest)
+        return self._kind(list(taken), self._waiting(list(taken.values())), self.deadlines, self._nearest)
 
 
 class OpenWrites(OpenBatch):
@@ -126,23 +126,23 @@ class OpenWrites(OpenBatch):
         return len(self.keys)
 
     def take(self, count: int) -> Batch:
-        keys, self.keys = _parted(self.keys, count)
-        values, self.values = _parted(self.values, count)
-        ttl_ms, self.ttl_ms = _parted(self.ttl_ms, count)
-        stale_ms, self.stale_ms = _parted(self.stale_ms, count)
-        futures, self.futures = _parted(self.futures, count)
-        return WriteBatch(keys, values, ttl_ms, stale_ms, SingleKeyCallers(futures), self.times)
+        keys, self.keys = _split(self.keys, count)
+        values, self.values = _split(self.values, count)
+        ttl_ms, self.ttl_ms = _split(self.ttl_ms, count)
+        stale_ms, self.stale_ms = _split(self.stale_ms, count)
+        futures, self.futures = _split(self.futures, count)
+        return WriteBatch(keys, values, ttl_ms, stale_ms, SingleKeyCallers(futures), self.deadlines)
 
 
 class OpenOperations(OpenBatch):
     """One row per operation."""
 
-    __slots__ = ("_kind", "futures", "keys", "operations", "place")
+    __slots__ = ("_kind", "futures", "keys", "operations", "position")
 
-    def __init__(self, kind: type[OperationBatch], place: int) -> None:
+    def __init__(self, kind: type[OperationBatch], position: int) -> None:
         super().__init__()
         self._kind = kind
-        self.place = place
+        self.position = position
         """That among the open batches, in the order in which they leave."""
         self.keys: list[str] = []
         self.operations: list[pb.KeyOperation] = []
@@ -152,17 +152,17 @@ class OpenOperations(OpenBatch):
         return len(self.keys)
 
     def take(self, count: int) -> Batch:
-        keys, self.keys = _parted(self.keys, count)
-        operations, self.operations = _parted(self.operations, count)
-        futures, self.futures = _parted(self.futures, count)
-        return self._kind(keys, operations, SingleKeyCallers(futures), self.times)
+        keys, self.keys = _split(self.keys, count)
+        operations, self.operations = _split(self.operations, count)
+        futures, self.futures = _split(self.futures, count)
+        return self._kind(keys, operations, SingleKeyCallers(futures), self.deadlines)
 
 
-def _parted(column: list[Item], count: int) -> tuple[list[Item], list[Item]]:
+def _split(column: list[Item], count: int) -> tuple[list[Item], list[Item]]:
     return (column[:count], column[count:]) if count < len(column) else (column, [])
 
 
-ANSWER_BYTES = 240 * 1024
+TARGET_RESPONSE_BYTES = 240 * 1024
 """Target for the size of the answer to a multi-key read, in bytes, estimated from earlier values.
 
 A larger answer needs new buffers each time, and the operating system takes longer to provide them than
@@ -170,12 +170,16 @@ copying the values takes.
 """
 MAX_WAITING: Final = 256
 """Maximum number of combined batches that wait while the node accepts none."""
-LEAST_KEYS: Final = 16
+MIN_BATCH_KEYS: Final = 16
 """Minimum number of keys for a batch of their own: a batch costs as much as some fifty keys."""
-_KINDS_OF_READS: Final = 4
+_READ_KINDS: Final = 4
 _WRITES: Final = 4
-_REMOVALS: Final = 5
-_PLACES: Final[dict[type[OperationBatch], int]] = {LookupBatch: 3, OperationBatch: 6, NonIdempotentBatch: 7}
+_DELETES: Final = 5
+_FLUSH_POSITIONS: Final[dict[type[OperationBatch], int]] = {
+    LookupBatch: 3,
+    OperationBatch: 6,
+    NonIdempotentBatch: 7,
+}
 """Places of these batches among the open ones, which are in the order in which they leave."""
 
 
@@ -188,28 +192,30 @@ class Batcher:
     def __init__(
         self,
         new_future: Callable[[], Future[Any]],
-        times: Callable[[], Times],
+        deadlines: Callable[[], Deadlines],
         leased: type[LeasedReadBatch],
-        give_back: GiveBack,
+        release_lease: ReleaseLease,
         *,
         nearest: bool = False,
     ) -> None:
         self._new_future = new_future
-        self._times = times
+        self._deadlines = deadlines
         self._reads = OpenRows(partial(ReadBatch, nearest=nearest))
         self._hot = OpenSharedReads(HotReadBatch, SharedRows, nearest=True)
-        self._leased = OpenSharedReads(leased, partial(Sharers, give_back=give_back), nearest=False)
-        operations = {kind: OpenOperations(kind, place) for kind, place in _PLACES.items()}
+        self._leased = OpenSharedReads(
+            leased, partial(LeasedSharedRows, release_lease=release_lease), nearest=False
+        )
+        operations = {kind: OpenOperations(kind, position) for kind, position in _FLUSH_POSITIONS.items()}
         self._operations = operations
         self._writes = OpenWrites()
-        self._removals = OpenRows(DeleteBatch)
+        self._deletes = OpenRows(DeleteBatch)
         self._open: tuple[OpenBatch, ...] = (
             self._reads,
             self._hot,
             self._leased,
             operations[LookupBatch],
             self._writes,
-            self._removals,
+            self._deletes,
             operations[OperationBatch],
             operations[NonIdempotentBatch],
         )
@@ -217,36 +223,36 @@ class Batcher:
         self._changed: dict[str, int] = {}
         """For each key that they change, the place of the last one that does."""
         self._value_bytes = 0
-        self._small: deque[Batch] = deque()
-        self._large: deque[Batch] = deque()
-        self._large_is_next = False
-        self.is_alone = True
+        self._single_key: deque[Batch] = deque()
+        self._multi_key: deque[Batch] = deque()
+        self._multi_key_is_next = False
+        self.is_single_node = True
         """Whether the cluster has no other node.
 
         Then half of the waiting operations leave at a time, so that the client prepares one half while the
         node works on the other. With several nodes the others have work in the meantime, and fewer, larger
         batches cost less.
         """
-        self._bytes_a_read = 0.0
+        self._mean_value_bytes = 0.0
 
     @property
     def is_empty(self) -> bool:
-        return not (self._small or self._large or any(self._open))
+        return not (self._single_key or self._multi_key or any(self._open))
 
     @property
     def reads(self) -> int:
         """Number of single-key reads that would leave next."""
-        if self._small:
-            first = self._small[0]
+        if self._single_key:
+            first = self._single_key[0]
             return len(first.keys) if first.slot == Slot.READS else 0
-        return sum(map(len, self._open[:_KINDS_OF_READS]))
+        return sum(map(len, self._open[:_READ_KINDS]))
 
     def read(self, key: str) -> Future[bytes | None]:
         if key in self._changed:
             self.seal()
         reads = self._reads
         if not reads.keys:
-            reads.times = self._new_times()
+            reads.deadlines = self._new_deadlines()
         future = self._new_future()
         reads.keys.append(key)
         reads.futures.append(future)
@@ -270,26 +276,26 @@ class Batcher:
             if row is not None or len(reads.rows) == MAX_COMBINED:
                 self.seal()
             if not reads.rows:
-                reads.times = self._new_times()
+                reads.deadlines = self._new_deadlines()
             row = reads.rows[key] = []
         future = self._new_future()
         row.append(future)
         return future
 
-    def changes(self, key: str) -> bool:
+    def has_pending_write(self, key: str) -> bool:
         """Whether a single-key operation that changes the key is waiting."""
-        return key in self._changed or any(key in batch.changed for batch in self._small)
+        return key in self._changed or any(key in batch.changed for batch in self._single_key)
 
-    def changing(self) -> set[str]:
+    def pending_write_keys(self) -> set[str]:
         """Keys that the waiting single-key operations change."""
-        return set(self._changed).union(*(batch.changed for batch in self._small))
+        return set(self._changed).union(*(batch.changed for batch in self._single_key))
 
     def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Future[SetResult]:
         if self._changed.get(key, 0) > _WRITES:
             self.seal()
         writes = self._writes
         if not writes.keys:
-            writes.times = self._new_times()
+            writes.deadlines = self._new_deadlines()
         future = self._new_future()
         writes.keys.append(key)
         writes.values.append(value)
@@ -303,16 +309,16 @@ class Batcher:
         return future
 
     def remove(self, key: str) -> Future[bool]:
-        if self._changed.get(key, 0) > _REMOVALS:
+        if self._changed.get(key, 0) > _DELETES:
             self.seal()
-        removals = self._removals
-        if not removals.keys:
-            removals.times = self._new_times()
+        deletes = self._deletes
+        if not deletes.keys:
+            deletes.deadlines = self._new_deadlines()
         future = self._new_future()
-        removals.keys.append(key)
-        removals.futures.append(future)
-        self._changed[key] = _REMOVALS
-        if len(removals.keys) == MAX_COMBINED:
+        deletes.keys.append(key)
+        deletes.futures.append(future)
+        self._changed[key] = _DELETES
+        if len(deletes.keys) == MAX_COMBINED:
             self.seal()
         return future
 
@@ -321,16 +327,16 @@ class Batcher:
     ) -> Future[Any]:
         """Adds an operation of any kind, whose value has `size` bytes."""
         batch = self._operations[kind]
-        if self._changed.get(key, 0) > batch.place:
+        if self._changed.get(key, 0) > batch.position:
             self.seal()
         if not batch.keys:
-            batch.times = self._new_times()
+            batch.deadlines = self._new_deadlines()
         future = self._new_future()
         batch.keys.append(key)
         batch.operations.append(operation)
         batch.futures.append(future)
-        if batch.place >= _KINDS_OF_READS:
-            self._changed[key] = batch.place
+        if batch.position >= _READ_KINDS:
+            self._changed[key] = batch.position
         self._value_bytes += size
         if len(batch.keys) == MAX_COMBINED or self._value_bytes >= MAX_COMBINED_BYTES:
             self.seal()
@@ -338,135 +344,144 @@ class Batcher:
 
     def add(self, batch: Batch) -> None:
         """Adds a complete batch: that of a multi-key operation, or one that another node did not answer."""
-        if batch.is_large:
-            self._large.append(batch)
+        if batch.is_multi_key:
+            self._multi_key.append(batch)
         else:
-            self._small.append(batch)
+            self._single_key.append(batch)
 
-    def create_futures(self, new_future: Callable[[], Future[Any]]) -> None:
+    def set_future_factory(self, new_future: Callable[[], Future[Any]]) -> None:
         """Sets how the futures of later operations are created."""
         self._new_future = new_future
 
-    def _new_times(self) -> Times:
+    def _new_deadlines(self) -> Deadlines:
         """Returns the times for a new batch. Raises Overloaded if too many batches are waiting."""
-        if len(self._small) >= MAX_WAITING:
+        if len(self._single_key) >= MAX_WAITING:
             raise Overloaded(f"{MAX_WAITING} batches are already waiting for this node", retry_after_ms="100")
-        return self._times()
+        return self._deadlines()
 
     def seal(self, size: int = MAX_COMBINED) -> None:
         """Closes the open batches, in parts of at most `size` rows. Later operations start new ones."""
         for batch in self._open:
             while batch:
-                self._small.append(batch.take(size))
+                self._single_key.append(batch.take(size))
         self._changed.clear()
         self._value_bytes = 0
 
     def take(
         self,
-        small: bool,
-        large: bool,
+        single_key: bool,
+        multi_key: bool,
         in_flight: int,
-        in_flight_large: int = 0,
+        multi_key_in_flight: int = 0,
         *,
-        is_changing: bool = False,
-        is_fed: bool = False,
+        has_writes_in_flight: bool = False,
+        has_backlog: bool = False,
     ) -> list[Batch]:
         """Returns the batches that leave next, in one message. They are of different kinds.
 
-        `small` allows a combined batch, `large` that of a multi-key operation; if both are allowed and
-        waiting, they take turns.
+        `single_key` allows a combined batch, `multi_key` that of a multi-key operation; if both are allowed
+        and waiting, they take turns.
 
-        `in_flight` and `in_flight_large` are the numbers of operations in flight in batches of either class.
-        About half of all operations should be in flight, so that the node and the client are both busy.
+        `in_flight` and `multi_key_in_flight` are the numbers of operations in flight in batches of either
+        class. About half of all operations should be in flight, so that the node and the client are both
+        busy.
 
-        `is_changing` tells whether changes are in flight. With several nodes, further ones are then
+        `has_writes_in_flight` tells whether changes are in flight. With several nodes, further ones are then
         collected, because replicating some tens of them takes as long as replicating one.
 
-        `is_fed` tells whether the node has multi-key reads queued behind those that it is working on. Then
-        further ones are collected as long as more than half are in flight, and the answer has room for more
-        keys. Sending them earlier would only take more messages.
+        `has_backlog` tells whether the node has multi-key reads queued behind those that it is working on.
+        Then further ones are collected as long as more than half are in flight, and the answer has room for
+        more keys. Sending them earlier would only take more messages.
         """
-        if small and not self._small:
-            if self.is_alone:
+        if single_key and not self._single_key:
+            if self.is_single_node:
                 self._seal_half(in_flight)
-            elif is_changing:
+            elif has_writes_in_flight:
                 self._seal_reads()
             else:
                 self.seal()
-        if large and self._large and (self._large_is_next or not (small and self._small)):
-            batch = self._take_large(in_flight_large, is_fed=is_fed)
+        if (
+            multi_key
+            and self._multi_key
+            and (self._multi_key_is_next or not (single_key and self._single_key))
+        ):
+            batch = self._take_multi_key(multi_key_in_flight, has_backlog=has_backlog)
             if batch is not None:
-                self._large_is_next = False
+                self._multi_key_is_next = False
                 return [batch]
-        if not (small and self._small):
+        if not (single_key and self._single_key):
             return []
-        self._large_is_next = True
-        batches = [self._small.popleft()]
+        self._multi_key_is_next = True
+        batches = [self._single_key.popleft()]
         kinds = {type(batches[0])}
-        while self._small and type(self._small[0]) not in kinds:
-            kinds.add(type(self._small[0]))
-            batches.append(self._small.popleft())
+        while self._single_key and type(self._single_key[0]) not in kinds:
+            kinds.add(type(self._single_key[0]))
+            batches.append(self._single_key.popleft())
         return batches
 
-    def value_read(self, size: int) -> None:
-        """Records the size of a value, from time to time, so that reads can be cut to ANSWER_BYTES."""
-        self._bytes_a_read += (size - self._bytes_a_read) / 8
+    def record_value_size(self, size: int) -> None:
+        """Records the size of a value, from time to time, so that reads can be cut to
+        TARGET_RESPONSE_BYTES.
+        """
+        self._mean_value_bytes += (size - self._mean_value_bytes) / 8
 
-    def _take_large(self, in_flight: int, *, is_fed: bool) -> Batch | None:
+    def _take_multi_key(self, in_flight: int, *, has_backlog: bool) -> Batch | None:
         """Returns the first multi-key batch; joins reads with those behind it, up to half of all operations.
 
         Returns None while reads are being collected; see `take`.
         """
-        first = self._large[0]
+        first = self._multi_key[0]
         if not isinstance(first, ReadBatch) or first.tried:
-            return self._large.popleft()
-        most = max(LEAST_KEYS, min(MAX_COMBINED, int(ANSWER_BYTES / (self._bytes_a_read + 1))))
-        if len(first.keys) > most:
-            self._large[0] = first.select(range(most, len(first.keys)))
-            return first.select(range(most))
-        waiting = sum(len(batch.keys) for batch in self._large)
-        has_room = waiting + len(first.keys) <= most
-        if is_fed and in_flight > waiting and has_room and all(map(first.joins, self._large)):
+            return self._multi_key.popleft()
+        limit = max(
+            MIN_BATCH_KEYS, min(MAX_COMBINED, int(TARGET_RESPONSE_BYTES / (self._mean_value_bytes + 1)))
+        )
+        if len(first.keys) > limit:
+            self._multi_key[0] = first.select(range(limit, len(first.keys)))
+            return first.select(range(limit))
+        waiting = sum(len(batch.keys) for batch in self._multi_key)
+        has_room = waiting + len(first.keys) <= limit
+        if has_backlog and in_flight > waiting and has_room and all(map(first.can_join, self._multi_key)):
             return None
-        self._large.popleft()
-        most = min(most, (in_flight + waiting + 1) // 2)
+        self._multi_key.popleft()
+        limit = min(limit, (in_flight + waiting + 1) // 2)
         reads, size = [first], len(first.keys)
-        while self._large and size + len(self._large[0].keys) <= most:
-            batch = self._large[0]
-            if not (isinstance(batch, ReadBatch) and first.joins(batch)):
+        while self._multi_key and size + len(self._multi_key[0].keys) <= limit:
+            batch = self._multi_key[0]
+            if not (isinstance(batch, ReadBatch) and first.can_join(batch)):
                 break
             reads.append(batch)
             size += len(batch.keys)
-            self._large.popleft()
+            self._multi_key.popleft()
         return type(first).joined(reads)
 
     def _seal_reads(self) -> None:
-        for batch in self._open[:_KINDS_OF_READS]:
+        for batch in self._open[:_READ_KINDS]:
             while batch:
-                self._small.append(batch.take(MAX_COMBINED))
+                self._single_key.append(batch.take(MAX_COMBINED))
 
     def _seal_half(self, in_flight: int) -> None:
         batches = [batch for batch in self._open if batch]
         waiting = sum(len(batch) for batch in batches)
-        half = max(LEAST_KEYS, (in_flight + waiting + 1) // 2)
+        half = max(MIN_BATCH_KEYS, (in_flight + waiting + 1) // 2)
         if len(batches) == 1 and waiting > half and batches[0] in (self._reads, self._leased):
-            self._small.append(batches[0].take(half))
+            self._single_key.append(batches[0].take(half))
         else:
             self.seal(half)
 
     def take_all(self) -> list[Batch]:
         self.seal()
-        batches = [*self._small, *self._large]
-        self._small.clear()
-        self._large.clear()
+        batches = [*self._single_key, *self._multi_key]
+        self._single_key.clear()
+        self._multi_key.clear()
         return batches
 
-    def take_late(self, now: float) -> list[Batch]:
+    def take_overdue(self, now: float) -> list[Batch]:
         """Removes and returns the batches that have waited so long that another node should be tried."""
-        if any(batch and batch.times[1] <= now for batch in self._open):
+        if any(batch and batch.deadlines[1] <= now for batch in self._open):
             self.seal()
-        late = [batch for batch in (*self._small, *self._large) if batch.yields_at <= now]
+        late = [batch for batch in (*self._single_key, *self._multi_key) if batch.failover_at <= now]
         if late:
-            self._small = deque(batch for batch in self._small if batch.yields_at > now)
-            self._large = deque(batch for batch in self._large if batch.yields_at > now)
+            self._single_key = deque(batch for batch in self._single_key if batch.failover_at > now)
+            self._multi_key = deque(batch for batch in self._multi_key if batch.failover_at > now)
         return late

@@ -30,7 +30,7 @@ class ResultReceiver(Protocol):
         ...
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether no caller is waiting any more."""
         ...
 
@@ -72,7 +72,7 @@ class SingleKeyCallers:
         return self.futures
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return all(future.done() for future in self.futures)
 
     @property
@@ -111,7 +111,7 @@ class SharedRows:
         return [future for futures in self.rows for future in futures]
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return all(future.done() for futures in self.rows for future in futures)
 
     @property
@@ -159,7 +159,7 @@ class MultiKeyCaller:
         return (self.future,)
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return self.future.done()
 
     @property
@@ -181,7 +181,7 @@ class MultiKeyCaller:
             self.future.set_result(self._results)
 
 
-class Several:
+class JoinedCallers:
     """The callers of several batches that were joined into one, with the number of rows of each."""
 
     __slots__ = ("_parts",)
@@ -191,37 +191,37 @@ class Several:
 
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
         start = 0
-        for waiting, rows in self._parts:
-            waiting.done(keys[start : start + rows], results[start : start + rows])
+        for receiver, rows in self._parts:
+            receiver.done(keys[start : start + rows], results[start : start + rows])
             start += rows
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
-        for waiting, rows in self._parts:
+        for receiver, rows in self._parts:
             if row < rows:
-                waiting.failed(row, key, error)
+                receiver.failed(row, key, error)
                 return
             row -= rows
 
-    def select(self, rows: Sequence[int]) -> Several:
+    def select(self, rows: Sequence[int]) -> JoinedCallers:
         parts: list[tuple[ResultReceiver, int]] = []
         start = 0
-        for waiting, count in self._parts:
-            some = [row - start for row in rows if start <= row < start + count]
+        for receiver, count in self._parts:
+            chunk = [row - start for row in rows if start <= row < start + count]
             start += count
-            if some:
-                parts.append((waiting.select(some), len(some)))
-        return Several(parts)
+            if chunk:
+                parts.append((receiver.select(chunk), len(chunk)))
+        return JoinedCallers(parts)
 
     def callers(self, row: int) -> int:
         del row
         return 0
 
     def awaited(self) -> Sequence[Future[Any]]:
-        return [future for waiting, _ in self._parts for future in waiting.awaited()]
+        return [future for receiver, _ in self._parts for future in receiver.awaited()]
 
     @property
-    def is_over(self) -> bool:
-        return all(waiting.is_over for waiting, _ in self._parts)
+    def is_done(self) -> bool:
+        return all(receiver.is_done for receiver, _ in self._parts)
 
     @property
     def is_multi_key(self) -> bool:

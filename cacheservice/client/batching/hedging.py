@@ -15,15 +15,15 @@ from cacheservice.errors import CacheServiceError
 
 WINDOW = 128
 """Number of answers per node from which the delay is computed."""
-EVERY = 16
+RECOMPUTE_INTERVAL = 16
 """Number of answers after which the delay is computed again."""
 QUANTILE = 0.95
-LEAST_SECONDS = 0.001
-FIRST_SECONDS = 0.05
+MIN_DELAY_SECONDS = 0.001
+INITIAL_DELAY_SECONDS = 0.05
 """Delay until there are enough answers to compute it."""
-SHARE = 0.05
+MAX_HEDGE_RATIO = 0.05
 """Maximum share of all batches that are hedged. If everything is slow, more would make it slower."""
-MAX_SAVED = 10.0
+MAX_TOKENS = 10.0
 """Maximum number of hedges that are saved up for later, while there are none."""
 
 
@@ -33,41 +33,41 @@ class Hedging:
     def __init__(self) -> None:
         self._latencies: dict[str, deque[float]] = {}
         self._delays: dict[str, float] = {}
-        self._noted: dict[str, int] = {}
-        self._saved = 0.0
+        self._sample_counts: dict[str, int] = {}
+        self._tokens = 0.0
 
     def delay(self) -> float:
         """Returns the seconds to wait before hedging: the 95th percentile of the fastest node.
 
         Must be called once for each batch that is sent, because each adds to the budget for hedges.
         """
-        self._saved = min(MAX_SAVED, self._saved + SHARE)
-        return min(self._delays.values(), default=FIRST_SECONDS)
+        self._tokens = min(MAX_TOKENS, self._tokens + MAX_HEDGE_RATIO)
+        return min(self._delays.values(), default=INITIAL_DELAY_SECONDS)
 
-    def note(self, address: str, seconds: float) -> None:
+    def record(self, address: str, seconds: float) -> None:
         """Records how long the node took to answer."""
         latencies = self._latencies.get(address)
         if latencies is None:
             latencies = self._latencies[address] = deque(maxlen=WINDOW)
         latencies.append(seconds)
-        noted = self._noted[address] = self._noted.get(address, 0) + 1
-        if noted % EVERY == 0:
+        samples = self._sample_counts[address] = self._sample_counts.get(address, 0) + 1
+        if samples % RECOMPUTE_INTERVAL == 0:
             ordered = sorted(latencies)
-            self._delays[address] = max(LEAST_SECONDS, ordered[int(len(ordered) * QUANTILE)])
+            self._delays[address] = max(MIN_DELAY_SECONDS, ordered[int(len(ordered) * QUANTILE)])
 
     def retain(self, addresses: Collection[str]) -> None:
         """Forgets all nodes but these."""
         for gone in self._latencies.keys() - set(addresses):
-            del self._latencies[gone], self._noted[gone]
+            del self._latencies[gone], self._sample_counts[gone]
             self._delays.pop(gone, None)
 
     @property
     def may_hedge(self) -> bool:
         """Whether a batch may be hedged now. The caller then has to call `take`."""
-        return self._saved >= 1
+        return self._tokens >= 1
 
     def take(self) -> None:
-        self._saved -= 1
+        self._tokens -= 1
 
 
 class Race:
@@ -76,28 +76,28 @@ class Race:
     The first result of each row counts, and an error only if both nodes return one.
     """
 
-    __slots__ = ("_failed", "_rows", "_settled", "_waiting")
+    __slots__ = ("_failed", "_receiver", "_rows", "_settled")
 
     def __init__(
-        self, waiting: ResultReceiver, rows: Sequence[int], settled: set[int], failed: set[int]
+        self, receiver: ResultReceiver, rows: Sequence[int], settled: set[int], failed: set[int]
     ) -> None:
-        self._waiting = waiting
+        self._receiver = receiver
         self._rows = rows
-        """The rows of `waiting` that this race is about."""
+        """The rows of `receiver` that this race is about."""
         self._settled = settled
         self._failed = failed
 
     @classmethod
-    def of(cls, waiting: ResultReceiver, rows: int, asked_twice: Sequence[int]) -> Race:
-        """Creates a race for all `rows`, of which only `asked_twice` were sent to two nodes."""
-        return cls(waiting, range(rows), set(), set(range(rows)).difference(asked_twice))
+    def of(cls, receiver: ResultReceiver, rows: int, hedged_rows: Sequence[int]) -> Race:
+        """Creates a race for all `rows`, of which only `hedged_rows` were sent to two nodes."""
+        return cls(receiver, range(rows), set(), set(range(rows)).difference(hedged_rows))
 
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
         left = [position for position, row in enumerate(self._rows) if row not in self._settled]
         if left:
             rows = [self._rows[position] for position in left]
             self._settled.update(rows)
-            self._waiting.select(rows).done(
+            self._receiver.select(rows).done(
                 [keys[position] for position in left], [results[position] for position in left]
             )
 
@@ -107,22 +107,22 @@ class Race:
             return
         if failed in self._failed:
             self._settled.add(failed)
-            self._waiting.select([failed]).failed(0, key, error)
+            self._receiver.select([failed]).failed(0, key, error)
         self._failed.add(failed)
 
     def select(self, rows: Sequence[int]) -> Race:
-        return Race(self._waiting, [self._rows[row] for row in rows], self._settled, self._failed)
+        return Race(self._receiver, [self._rows[row] for row in rows], self._settled, self._failed)
 
     def callers(self, row: int) -> int:
-        return self._waiting.callers(self._rows[row])
+        return self._receiver.callers(self._rows[row])
 
     def awaited(self) -> Sequence[Future[Any]]:
-        return self._waiting.select(self._rows).awaited()
+        return self._receiver.select(self._rows).awaited()
 
     @property
-    def is_over(self) -> bool:
-        return self._waiting.is_over or all(row in self._settled for row in self._rows)
+    def is_done(self) -> bool:
+        return self._receiver.is_done or all(row in self._settled for row in self._rows)
 
     @property
     def is_multi_key(self) -> bool:
-        return self._waiting.is_multi_key
+        return self._receiver.is_multi_key

@@ -9,19 +9,19 @@ from random import random
 
 MAX_HOT = 1_000
 """Maximum number of keys. A node reports at most 40; the keys reported longest ago are forgotten first."""
-COMPANY = 3.0
+MIN_COALESCED_CALLERS = 3.0
 """If at least this many callers share each read on average, a hot key is read only from its primary.
 
 They share one row, so the primary hardly notices more of them. Another owner would only mean more
 batches.
 """
-_FADING = 1 / 8
+_SMOOTHING = 1 / 8
 
 
 @dataclass(slots=True)
 class _Hot:
     until: float
-    lot: float
+    owner_choice: float
     callers: float
 
 
@@ -39,7 +39,7 @@ class KnownHotKeys:
         self.entries: dict[str, _Hot] = {}
         """State by key, which may have expired. Empty if no key can be hot, which is quick to check."""
 
-    def note(self, key: str, hot_ms: int, callers: int = 0) -> None:
+    def record(self, key: str, hot_ms: int, callers: int = 0) -> None:
         """Records that the key is hot for `hot_ms` from now.
 
         `callers` is the number of this client's callers that read only this key in the batch; 0 for a
@@ -49,18 +49,18 @@ class KnownHotKeys:
         hot = self.entries.pop(key, None) or _Hot(until, self._random(), callers)
         hot.until = until
         if callers:
-            hot.callers += (callers - hot.callers) * _FADING
+            hot.callers += (callers - hot.callers) * _SMOOTHING
         self.entries[key] = hot
         if len(self.entries) > MAX_HOT:
             del self.entries[next(iter(self.entries))]
 
-    def lot(self, key: str) -> float:
+    def owner_choice(self, key: str) -> float:
         """Number from 0 to below 1 that selects the owner to read the hot key from.
 
-        It is 0, for the primary, if many callers share each read; see COMPANY.
+        It is 0, for the primary, if many callers share each read; see MIN_COALESCED_CALLERS.
         """
         hot = self.entries.get(key)
-        return 0.0 if hot is None or hot.callers >= COMPANY else hot.lot
+        return 0.0 if hot is None or hot.callers >= MIN_COALESCED_CALLERS else hot.owner_choice
 
     def __contains__(self, key: str) -> bool:
         hot = self.entries.get(key)

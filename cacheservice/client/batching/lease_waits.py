@@ -5,23 +5,25 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from cacheservice.client.batching.batch import GiveBack, LeasedMultiKeyCaller, LeasedRead
+from cacheservice.client.batching.batch import LeasedMultiKeyCaller, LeasedRead, ReleaseLease
 
 
-async def one_found(future: asyncio.Future[LeasedRead], key: str, give_back: GiveBack) -> LeasedRead:
+async def await_leased_read(
+    future: asyncio.Future[LeasedRead], key: str, release_lease: ReleaseLease
+) -> LeasedRead:
     try:
         return await future
     except asyncio.CancelledError:
         if _has_result(future) and (token := future.result().token):
-            give_back(key, token)
+            release_lease(key, token)
         raise
 
 
-async def all_found(caller: LeasedMultiKeyCaller) -> dict[str, LeasedRead]:
+async def await_leased_reads(caller: LeasedMultiKeyCaller) -> dict[str, LeasedRead]:
     try:
         return await caller.future
     except asyncio.CancelledError:
-        caller.leave()
+        caller.release_leases()
         raise
 
 

@@ -16,15 +16,15 @@ from typing import Any, Protocol
 
 from cacheservice.client.batching.batch import (
     Batch,
+    Deadlines,
     HotReadBatch,
     LeasedRead,
     LeasedReadBatch,
     OperationBatch,
     ReadBatch,
     Slot,
-    Times,
 )
-from cacheservice.client.batching.batcher import LEAST_KEYS, Batcher
+from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
 from cacheservice.client.batching.hedging import Hedging
 from cacheservice.client.batching.reconnect import keep_open
 from cacheservice.client.cluster.channel import NodeStubs
@@ -37,7 +37,7 @@ from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
-SMALL_WINDOW = 2
+SINGLE_NODE_WINDOW = 2
 """Maximum number of combined batches in flight if there is only one node. More would only be smaller."""
 READ_WINDOW = 3
 """Maximum number of combined batches of reads in flight if there are several nodes.
@@ -45,11 +45,11 @@ READ_WINDOW = 3
 The second and third are sent only if they are large enough to be worth a message. A batch of writes or
 deletions may be in flight too: reads need not wait until the replicas have those.
 """
-LARGE_WINDOW = 4
+MULTI_KEY_WINDOW = 4
 """Maximum number of batches of multi-key operations in flight."""
 HEDGED = (ReadBatch, HotReadBatch)
 """Kinds of batches that may be hedged."""
-MAX_LATE = 1_000
+MAX_ABANDONED = 1_000
 """Maximum number of abandoned batches that are remembered, to give back leases that arrive late.
 
 Beyond it, such leases are left to expire.
@@ -59,13 +59,13 @@ Beyond it, such leases are left to expire.
 class Dispatcher(Protocol):
     """The owner of the streams, which decides what happens to their batches."""
 
-    def times(self) -> Times:
+    def deadlines(self) -> Deadlines:
         """Returns the times for an operation that is requested now."""
         ...
 
-    def answered(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
+    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
 
-    def not_answered(
+    def fail_over(
         self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False
     ) -> None:
         """Called with `maybe_executed` if the node may have executed the batch."""
@@ -73,13 +73,13 @@ class Dispatcher(Protocol):
     def opened(self, stream: NodeStream) -> None:
         """Called when the stream has a new connection."""
 
-    def doubt(self, stream: NodeStream) -> None:
+    def probe_connections(self, stream: NodeStream) -> None:
         """Called when a batch has got no answer in time."""
 
     def hedge(self, stream: NodeStream, batch: Batch) -> None:
         """Called when the batch has been in flight for longer than most."""
 
-    def give_back(self, key: str, token: bytes) -> None:
+    def release_lease(self, key: str, token: bytes) -> None:
         """Gives back the lease of the key, because no caller here wants it any more."""
 
 
@@ -106,11 +106,11 @@ class NodeStream:
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
         self._pending = Batcher(
-            self._loop.create_future, dispatcher.times, leased, dispatcher.give_back, nearest=nearest
+            self._loop.create_future, dispatcher.deadlines, leased, dispatcher.release_lease, nearest=nearest
         )
         self._is_traced = False
         self._in_flight: dict[int, Batch] = {}
-        self._late: dict[int, LeasedReadBatch] = {}
+        self._abandoned: dict[int, LeasedReadBatch] = {}
         """Batches that other nodes were asked for instead, and whose leases may still arrive."""
         self._busy: Counter[Slot] = Counter()
         self._keys = {False: 0, True: 0}
@@ -127,7 +127,7 @@ class NodeStream:
         """Whether new operations have to call `wake`, because otherwise nothing would send them."""
         self._waker: asyncio.Future[None] | None = None
         """Ends the pause between two streams."""
-        self._why_closed = "the client was closed"
+        self._close_reason = "the client was closed"
         self._task = asyncio.create_task(keep_open(self, stubs))
         # Not in the task itself, because a task that is cancelled before its first step never runs.
         self._task.add_done_callback(self._closed)
@@ -135,11 +135,11 @@ class NodeStream:
     def trace(self) -> None:
         """Tells the node from now on which traced calls the operations belong to."""
         self._is_traced = True
-        self._pending.create_futures(partial(TracedFuture, self._loop))
+        self._pending.set_future_factory(partial(TracedFuture, self._loop))
 
-    def share(self, *, is_alone: bool) -> None:
+    def set_single_node(self, *, is_single_node: bool) -> None:
         """Sets whether this is the only node."""
-        self._pending.is_alone = is_alone
+        self._pending.is_single_node = is_single_node
 
     @property
     def is_open(self) -> bool:
@@ -169,16 +169,16 @@ class NodeStream:
             self.wake()
         return future
 
-    def changes(self, key: str) -> bool:
+    def has_pending_write(self, key: str) -> bool:
         """Whether a single-key write or deletion of the key has not been answered yet."""
-        return self._pending.changes(key) or any(
-            key in batch.changed for batch in self._in_flight.values() if not batch.is_large
+        return self._pending.has_pending_write(key) or any(
+            key in batch.changed for batch in self._in_flight.values() if not batch.is_multi_key
         )
 
-    def changing(self) -> set[str]:
+    def pending_write_keys(self) -> set[str]:
         """Keys of all single-key writes and deletions that have not been answered yet."""
-        batches = (batch for batch in self._in_flight.values() if not batch.is_large)
-        return self._pending.changing().union(*(batch.changed for batch in batches))
+        batches = (batch for batch in self._in_flight.values() if not batch.is_multi_key)
+        return self._pending.pending_write_keys().union(*(batch.changed for batch in batches))
 
     def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> asyncio.Future[Any]:
         future = self._pending.write(key, value, ttl_ms, stale_ms)
@@ -208,22 +208,22 @@ class NodeStream:
 
     def check(self, now: float) -> None:
         """Passes on batches that have waited too long, and lets others overtake those that are slow."""
-        late = [number for number, batch in self._in_flight.items() if batch.yields_at <= now]
+        late = [number for number, batch in self._in_flight.items() if batch.failover_at <= now]
         if late:
-            self._dispatcher.doubt(self)
+            self._dispatcher.probe_connections(self)
         for number in late:
             batch = self._forget(number)
             if isinstance(batch, LeasedReadBatch):
-                self._late[number] = batch
-                if len(self._late) > MAX_LATE:
-                    del self._late[next(iter(self._late))]
-            why = DeadlineExceeded(f"{self.address} did not answer within {now - batch.sent_at:.2g} s")
-            self._give_back(batch, why, maybe_executed=True)
-        for batch in self._pending.take_late(now):
-            self._give_back(batch, Unavailable(f"{self.address} could not be reached in time"))
+                self._abandoned[number] = batch
+                if len(self._abandoned) > MAX_ABANDONED:
+                    del self._abandoned[next(iter(self._abandoned))]
+            reason = DeadlineExceeded(f"{self.address} did not answer within {now - batch.sent_at:.2g} s")
+            self._fail_over(batch, reason, maybe_executed=True)
+        for batch in self._pending.take_overdue(now):
+            self._fail_over(batch, Unavailable(f"{self.address} could not be reached in time"))
         for batch in self._in_flight.values():
-            if batch.counts and now - batch.sent_at > SLOW_SECONDS:
-                self._no_longer_counts(batch)
+            if batch.holds_slot and now - batch.sent_at > SLOW_SECONDS:
+                self._free_slot(batch)
         if self._may_send:
             self.wake()
 
@@ -232,9 +232,9 @@ class NodeStream:
         if self._call is not None:
             self._call.probe(seconds)
 
-    def close(self, why: str | None = None) -> asyncio.Future[None]:
+    def close(self, reason: str | None = None) -> asyncio.Future[None]:
         """Ends the stream, and passes on what is waiting. Returns a future that is cancelled after that."""
-        self._why_closed = why or self._why_closed
+        self._close_reason = reason or self._close_reason
         self._task.cancel()
         return self._task
 
@@ -251,9 +251,9 @@ class NodeStream:
         if not (self.is_usable or self.is_open):
             batches = self._pending.take_all()
             # All or none, so that they stay in order.
-            taker = self if any(other.address in batch.tried for batch in batches) else other
+            target = self if any(other.address in batch.tried for batch in batches) else other
             for batch in batches:
-                taker.add(batch)
+                target.add(batch)
 
     def reopen(self, batch: Batch) -> None:
         """Ends the stream, so that another one is opened. The batch is passed on like those in flight.
@@ -262,10 +262,10 @@ class NodeStream:
         """
         self._pending.add(batch)
         self._is_ending = True
-        self._end_unless_needed()
+        self._end_if_safe()
 
-    def _end_unless_needed(self) -> None:
-        if self._call is not None and all(batch.may_repeat for batch in self._in_flight.values()):
+    def _end_if_safe(self) -> None:
+        if self._call is not None and all(batch.idempotent for batch in self._in_flight.values()):
             self._call.cancel()
 
     def ended(self) -> bool:
@@ -273,8 +273,8 @@ class NodeStream:
         self._call = None
         self._dictionaries = ReceivedDictionaries()
         self._may_send = False
-        had_answers, self._has_received = self._has_received, False
-        return had_answers
+        had_responses, self._has_received = self._has_received, False
+        return had_responses
 
     def failed(self, error: CacheServiceError, *, maybe_executed: bool = True) -> None:
         """Passes on all batches that are in flight or waiting.
@@ -284,21 +284,21 @@ class NodeStream:
         self.is_usable = False
         sent, waiting = list(self._in_flight.values()), self._pending.take_all()
         self._in_flight.clear()
-        self._late.clear()
+        self._abandoned.clear()
         self._keys = {False: 0, True: 0}
         for batch in sent:
-            self._dispatcher.not_answered(self, batch, error, maybe_executed=maybe_executed)
+            self._dispatcher.fail_over(self, batch, error, maybe_executed=maybe_executed)
         for batch in waiting:
-            self._dispatcher.not_answered(self, batch, error)
+            self._dispatcher.fail_over(self, batch, error)
 
     def _closed(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             _log.error(
                 "bug in the client; %s will not be used again", self.address, exc_info=task.exception()
             )
-        self.failed(Unavailable(self._why_closed))
+        self.failed(Unavailable(self._close_reason))
 
-    def rest(self) -> asyncio.Future[None] | None:
+    def begin_idle(self) -> asyncio.Future[None] | None:
         """Returns a future that is done when an operation is requested; None if one is waiting already."""
         if not self._pending.is_empty:
             return None
@@ -306,7 +306,7 @@ class NodeStream:
         self._may_send = True
         return self._waker
 
-    def rested(self) -> None:
+    def end_idle(self) -> None:
         self._waker = None
         self._may_send = False
 
@@ -327,7 +327,7 @@ class NodeStream:
         if call is None or self._is_ending or call.stream.is_blocked:
             return
         has_just_received, self._has_just_received = self._has_just_received, False
-        if has_just_received and self._in_flight and self._pending.is_alone:
+        if has_just_received and self._in_flight and self._pending.is_single_node:
             # The node has work in the meantime, and gets fewer, larger messages.
             self._loop.call_soon(self._send)
             return
@@ -335,19 +335,19 @@ class NodeStream:
             busy = self._busy
             batches = self._pending.take(
                 self._has_room,
-                busy[Slot.LARGE] < LARGE_WINDOW,
+                busy[Slot.MULTI_KEY] < MULTI_KEY_WINDOW,
                 self._keys[False],
                 self._keys[True],
-                is_changing=busy[Slot.CHANGES] > 0,
-                is_fed=self._is_fed,
+                has_writes_in_flight=busy[Slot.CHANGES] > 0,
+                has_backlog=self._has_backlog,
             )
             if not batches:
                 self._may_send = True
                 return
-            wanted = [batch for batch in batches if not batch.waiting.is_over]
+            wanted = [batch for batch in batches if not batch.receiver.is_done]
             if wanted:
                 call.stream.send(self._request(wanted).SerializeToString())
-            if self._pending.is_alone:
+            if self._pending.is_single_node:
                 self._loop.call_soon(self._send)
             else:
                 self.wake()
@@ -359,31 +359,33 @@ class NodeStream:
     def _has_room(self) -> bool:
         """Whether another combined batch may be sent."""
         busy = self._busy
-        if self._pending.is_alone:
-            return busy[Slot.READS] + busy[Slot.CHANGES] < SMALL_WINDOW
+        if self._pending.is_single_node:
+            return busy[Slot.READS] + busy[Slot.CHANGES] < SINGLE_NODE_WINDOW
         reads = busy[Slot.READS]
-        return not reads or (reads < READ_WINDOW and self._pending.reads >= LEAST_KEYS)
+        return not reads or (reads < READ_WINDOW and self._pending.reads >= MIN_BATCH_KEYS)
 
     @property
-    def _is_fed(self) -> bool:
+    def _has_backlog(self) -> bool:
         """Whether multi-key reads are queued at the node, and no multi-key writes that wait for replicas."""
         batches = self._in_flight.values()
-        return self._busy[Slot.LARGE] > 1 and not any(batch.is_large and batch.changed for batch in batches)
+        return self._busy[Slot.MULTI_KEY] > 1 and not any(
+            batch.is_multi_key and batch.changed for batch in batches
+        )
 
     def _request(self, batches: list[Batch]) -> pb.ExchangeRequest:
         """Returns one message for all the batches, which are in flight from now on."""
         request = pb.ExchangeRequest()
         for batch in batches:
             self._last_id += 1
-            batch.leaves(self._loop.time(), self.address)
+            batch.mark_sent(self._loop.time(), self.address)
             self._in_flight[self._last_id] = batch
             self._busy[batch.slot] += 1
-            self._keys[batch.is_large] += len(batch.keys)
+            self._keys[batch.is_multi_key] += len(batch.keys)
         first = self._last_id - len(batches) + 1
         for number, batch in enumerate(batches):
-            left_ms = max(1, round((batch.yields_at - batch.sent_at) * 1_000))
+            left_ms = max(1, round((batch.failover_at - batch.sent_at) * 1_000))
             if self._hedging and type(batch) in HEDGED and not batch.tried:
-                delay = self._hedging[batch.is_large].delay()
+                delay = self._hedging[batch.is_multi_key].delay()
                 self._loop.call_later(delay, self._hedge, first + number)
             own = request.more.add() if number else request
             batch.fill(own, first + number, left_ms)
@@ -400,35 +402,35 @@ class NodeStream:
                 # If this fails, the connection ends, and the batch is passed on with all others.
                 self._dictionaries.decompress(columns)
             batch = self._forget(response.batch_id)
-            self._has_just_received |= not batch.is_large
+            self._has_just_received |= not batch.is_multi_key
             if self._hedging and type(batch) in HEDGED:
-                self._hedging[batch.is_large].note(self.address, self._loop.time() - batch.sent_at)
-            if batch.is_large and columns.values:
-                self._pending.value_read(len(columns.values[0]))
+                self._hedging[batch.is_multi_key].record(self.address, self._loop.time() - batch.sent_at)
+            if batch.is_multi_key and columns.values:
+                self._pending.record_value_size(len(columns.values[0]))
             try:
-                self._dispatcher.answered(self, batch, response)
+                self._dispatcher.on_response(self, batch, response)
             except Exception:
                 batch.fail(InternalError("internal error in the client; its log has the details"))
                 raise
-        elif (late := self._late.pop(response.batch_id, None)) is not None:
+        elif (late := self._abandoned.pop(response.batch_id, None)) is not None:
             for lease in response.get.leases:
-                self._dispatcher.give_back(late.keys[lease.index], lease.token)
+                self._dispatcher.release_lease(late.keys[lease.index], lease.token)
         elif response.HasField("dictionary"):
-            self._dictionaries.take(response.dictionary)
+            self._dictionaries.add(response.dictionary)
         if self._may_send:
             self.wake()
 
     def _forget(self, batch_id: int) -> Batch:
         batch = self._in_flight.pop(batch_id)
-        if batch.counts:
-            self._no_longer_counts(batch)
+        if batch.holds_slot:
+            self._free_slot(batch)
         if self._is_ending:
-            self._end_unless_needed()
+            self._end_if_safe()
         return batch
 
-    def _no_longer_counts(self, batch: Batch) -> None:
-        batch.counts = False
-        self._keys[batch.is_large] -= len(batch.keys)
+    def _free_slot(self, batch: Batch) -> None:
+        batch.holds_slot = False
+        self._keys[batch.is_multi_key] -= len(batch.keys)
         self._busy[batch.slot] -= 1
 
     def _hedge(self, batch_id: int) -> None:
@@ -436,6 +438,6 @@ class NodeStream:
         if batch is not None:
             self._dispatcher.hedge(self, batch)
 
-    def _give_back(self, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False) -> None:
+    def _fail_over(self, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False) -> None:
         self.is_usable = False
-        self._dispatcher.not_answered(self, batch, error, maybe_executed=maybe_executed)
+        self._dispatcher.fail_over(self, batch, error, maybe_executed=maybe_executed)

@@ -24,8 +24,8 @@ class StreamUser(Protocol):
     def wake(self) -> None: ...
     def ended(self) -> bool: ...
     def failed(self, error: CacheServiceError, *, maybe_executed: bool) -> None: ...
-    def rest(self) -> asyncio.Future[None] | None: ...
-    def rested(self) -> None: ...
+    def begin_idle(self) -> asyncio.Future[None] | None: ...
+    def end_idle(self) -> None: ...
 
 
 async def keep_open(node: StreamUser, stubs: NodeStubs) -> None:
@@ -58,16 +58,16 @@ async def _use(node: StreamUser, stream: ClientCall, backoff: Backoff) -> tuple[
     else:
         return NotReady(f"{node.address} is about to stop"), False
     finally:
-        had_answers = node.ended()
+        had_responses = node.ended()
         await stream.close()
-        if had_answers:
+        if had_responses:
             backoff.reset()
 
 
 async def _pause(node: StreamUser, seconds: float) -> None:
     """Waits for that time, or only for the shortest pause if an operation is requested."""
     await asyncio.sleep(_FIRST_PAUSE_SECONDS)
-    asked = node.rest()
-    if asked is not None:
-        await asyncio.wait((asked,), timeout=seconds)
-        node.rested()
+    wakeup = node.begin_idle()
+    if wakeup is not None:
+        await asyncio.wait((wakeup,), timeout=seconds)
+        node.end_idle()

@@ -9,21 +9,21 @@ from typing import Any, TypeVar
 
 from cacheservice.client.batching.batch import (
     Batch,
+    Deadlines,
     DeleteBatch,
-    GiveBack,
     HotReadBatch,
     LeasedMultiKeyCaller,
     LeasedRead,
     LeasedReadBatch,
     ReadBatch,
-    Times,
+    ReleaseLease,
     WriteBatch,
-    is_no_answer,
+    is_retryable,
 )
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
-from cacheservice.client.batching.lease_waits import all_found, one_found
+from cacheservice.client.batching.lease_waits import await_leased_read, await_leased_reads
 from cacheservice.client.batching.node_stream import NodeStream
 from cacheservice.client.cluster.nodes import MAX_REFUSALS, Nodes, outcome_unknown
 from cacheservice.client.cluster.placement import Placement
@@ -41,7 +41,7 @@ Item = TypeVar("Item")
 MAX_CHUNK = 1_000
 """Maximum number of keys of one caller in a batch, so that others' batches can leave in between."""
 MAX_CHUNK_BYTES = 2 * 1024 * 1024
-LEAST_PROBE_SECONDS = 0.5
+MIN_PROBE_SECONDS = 0.5
 """Minimum time that a node has for a sign of life after a late answer, however short the timeout is."""
 CHECK_SECONDS = 0.05
 """Interval at which batches are checked for having waited too long."""
@@ -61,12 +61,12 @@ class Router:
         timeout: float,
         hot: KnownHotKeys,
         leased: type[LeasedReadBatch],
-        give_back: GiveBack,
+        release_lease: ReleaseLease,
         *,
         nearest: bool = False,
         hedging: Mapping[bool, Hedging],
     ) -> None:
-        self.give_back = give_back
+        self.release_lease = release_lease
         self._loop = asyncio.get_running_loop()
         self._hedging = hedging
         self._leased = leased
@@ -78,17 +78,17 @@ class Router:
         self._placement: Placement | None = None
         self._ring: Ring | None = None
         """The ring of the placement."""
-        self._copies = 0
+        self._replication_factor = 0
         self._by_owners: dict[tuple[str, ...], NodeStream] = {}
         """Stream of the preferred node, by the node ids of a key's owners; filled on demand."""
-        self._home: NodeStream | None = None
+        self._default_stream: NodeStream | None = None
         """Stream for all keys, while their owners are unknown or if there is only one node."""
         self._streams: dict[str, NodeStream] = {}
         self._leaving: list[NodeStream] = []
         """Streams that get no new operations, and are closed once the pending ones are answered."""
         self._closing: set[asyncio.Future[None]] = set()
         self._checking: asyncio.TimerHandle | None = None
-        self._has_waited = False
+        self._skipped_check = False
         self._is_closed = False
         self.is_traced = False
         """Whether nodes are told which traced calls the operations belong to."""
@@ -101,9 +101,9 @@ class Router:
 
     def stream(self, key: str) -> NodeStream:
         """Returns the stream of the preferred node for the key: its primary, if that is usable."""
-        stream = self._home
+        stream = self._default_stream
         if stream is None and self._ring is not None:
-            stream = self._by_owners.get(self._ring.owners(key, self._copies))
+            stream = self._by_owners.get(self._ring.owners(key, self._replication_factor))
         if stream is not None and stream.is_usable:
             return stream
         return self._find(key)
@@ -112,9 +112,9 @@ class Router:
         """Finds what `stream` has not stored: streams for new owners, and substitutes for unusable ones."""
         stream = self._choose(key, frozenset()) or self._stream(self._candidates(key)[0])
         if self._placement is None:
-            self._home = stream
+            self._default_stream = stream
         elif self._ring is not None and stream.address == self._placement.owners(key)[0]:
-            self._by_owners[self._ring.owners(key, self._copies)] = stream
+            self._by_owners[self._ring.owners(key, self._replication_factor)] = stream
         return stream
 
     def nearest_stream(self, key: str) -> NodeStream:
@@ -131,14 +131,14 @@ class Router:
         writes.
         """
         first = self.stream(key)
-        lot = self._hot.lot(key)
-        if not lot or self._placement is None or first.changes(key):
+        owner_choice = self._hot.owner_choice(key)
+        if not owner_choice or self._placement is None or first.has_pending_write(key):
             return first
         readers = self._placement.readers(key)
         streams = [
             stream for address in readers if (stream := self._streams.get(address)) and stream.is_usable
         ]
-        return streams[int(lot * len(streams))] if streams else first
+        return streams[int(owner_choice * len(streams))] if streams else first
 
     def read(self, key: str) -> asyncio.Future[bytes | None]:
         """Reads the key from its primary; if it is hot, from one of its owners."""
@@ -147,7 +147,12 @@ class Router:
         return self.stream(key).read(key)
 
     def read_many(
-        self, keys: list[str], times: Times, *, nearest: bool = False, kind: type[ReadBatch] = ReadBatch
+        self,
+        keys: list[str],
+        deadlines: Deadlines,
+        *,
+        nearest: bool = False,
+        kind: type[ReadBatch] = ReadBatch,
     ) -> asyncio.Future[dict[str, Any]]:
         """Reads distinct keys; returns the results of those that have a value. `kind` sets their type."""
         caller = self._caller(keys)
@@ -155,40 +160,44 @@ class Router:
         if kind is ReadBatch and not nearest and self._hot.has_all(keys):
             best, nearest = self.hot_stream, True
         for stream, rows in self._by_stream(keys, best=best).items():
-            for some in _chunks(rows):
-                stream.add(kind(_picked(keys, some), caller, times, nearest))
+            for chunk in _chunks(rows):
+                stream.add(kind(_select_rows(keys, chunk), caller, deadlines, nearest))
         return caller.future
 
     def read_leased(self, key: str) -> Awaitable[LeasedRead]:
         """Reads the key for a caller that would load a missing value."""
-        return one_found(self.stream(key).read_leased(key), key, self.give_back)
+        return await_leased_read(self.stream(key).read_leased(key), key, self.release_lease)
 
     def read_many_leased(self, keys: list[str]) -> Awaitable[dict[str, LeasedRead]]:
         """Like `read_leased`, for distinct keys."""
-        times = self.times()
-        caller = LeasedMultiKeyCaller(self._new_future(), len(keys), self.give_back)
+        deadlines = self.deadlines()
+        caller = LeasedMultiKeyCaller(self._new_future(), len(keys), self.release_lease)
         for stream, rows in self._by_stream(keys).items():
-            for some in _chunks(rows):
-                stream.add(self._leased(_picked(keys, some), caller, times))
-        return all_found(caller)
+            for chunk in _chunks(rows):
+                stream.add(self._leased(_select_rows(keys, chunk), caller, deadlines))
+        return await_leased_reads(caller)
 
     def write_many(
-        self, keys: list[str], values: list[bytes], ttl_ms: int, times: Times
+        self, keys: list[str], values: list[bytes], ttl_ms: int, deadlines: Deadlines
     ) -> asyncio.Future[dict[str, SetResult]]:
         """Writes distinct keys; returns the result of each."""
         caller = self._caller(keys)
         for stream, rows in self._by_stream(keys).items():
-            for some in _chunks(rows, lambda row: len(values[row])):
-                columns = [ttl_ms] * len(some), [0] * len(some)
-                stream.add(WriteBatch(_picked(keys, some), _picked(values, some), *columns, caller, times))
+            for chunk in _chunks(rows, lambda row: len(values[row])):
+                columns = [ttl_ms] * len(chunk), [0] * len(chunk)
+                stream.add(
+                    WriteBatch(
+                        _select_rows(keys, chunk), _select_rows(values, chunk), *columns, caller, deadlines
+                    )
+                )
         return caller.future
 
-    def remove_many(self, keys: list[str], times: Times) -> asyncio.Future[dict[str, bool]]:
+    def remove_many(self, keys: list[str], deadlines: Deadlines) -> asyncio.Future[dict[str, bool]]:
         """Deletes distinct keys; returns for each whether there was an entry."""
         caller = self._caller(keys)
         for stream, rows in self._by_stream(keys).items():
-            for some in _chunks(rows):
-                stream.add(DeleteBatch(_picked(keys, some), caller, times))
+            for chunk in _chunks(rows):
+                stream.add(DeleteBatch(_select_rows(keys, chunk), caller, deadlines))
         return caller.future
 
     def _by_stream(
@@ -212,29 +221,29 @@ class Router:
                 rows.setdefault(stream, []).append(row)
         return rows
 
-    def times(self) -> Times:
-        return self._times(self._loop.time() + self._timeout, frozenset())
+    def deadlines(self) -> Deadlines:
+        return self._deadlines(self._loop.time() + self._timeout, frozenset())
 
     def place(self, placement: Placement) -> None:
         """Routes by `placement` from now on."""
         if self._is_closed:
             return
         self._placement = placement
-        self._ring, self._copies = placement.ring, placement.copies
+        self._ring, self._replication_factor = placement.ring, placement.copies
         self._by_owners.clear()
         wanted = set(self._nodes.addresses).difference(placement.dead)
         for hedging in self._hedging.values():
             hedging.retain(wanted)
         for address in placement.addresses:
-            self._stream(address).share(is_alone=placement.is_one_node)
-        self._home = self._streams[placement.addresses[0]] if placement.is_one_node else None
+            self._stream(address).set_single_node(is_single_node=placement.is_one_node)
+        self._default_stream = self._streams[placement.addresses[0]] if placement.is_one_node else None
         for address in [address for address in self._streams if address not in wanted]:
             self._leaving.append(self._streams.pop(address))
-        self._close_left()
+        self._close_departed()
         if self._leaving:
-            self._watch_over()
+            self._schedule_check()
 
-    def _close_left(self) -> None:
+    def _close_departed(self) -> None:
         """Closes streams to nodes that have left, once everything is answered, and those to dead nodes.
 
         Not earlier: another node would repeat a write that the leaving node is still working on. When that
@@ -247,46 +256,46 @@ class Router:
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 
-    def answered(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
+    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
         placement = self._placement
         if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
-            self._watch.differs(stream.address, response.ring_epoch)
+            self._watch.on_ring_mismatch(stream.address, response.ring_epoch)
         if response.HasField("refused"):
             error = from_status(response.refused)
             if isinstance(error, Unauthenticated) and not batch.rounds:
                 # The stream has the certificate and the token of the time when it was opened.
                 stream.reopen(batch)
-            elif is_no_answer(error):
-                self.not_answered(stream, batch, error)
+            elif is_retryable(error):
+                self.fail_over(stream, batch, error)
             else:
                 batch.fail(error)
             return
         if response.get.hot_ms and placement is not None:
-            self._note_hot(batch, response)
+            self._record_hot_keys(batch, response)
         if response.get.leases and response.errors:
-            self._return_leases(batch, response)
-        elsewhere, again = batch.settle(response)
-        if elsewhere and batch.error is not None:
-            self.not_answered(stream, batch.select(elsewhere), batch.error)
-        if again:
-            stream.add(batch.select(again))
+            self._release_failed_leases(batch, response)
+        fail_over_rows, retry_rows = batch.settle(response)
+        if fail_over_rows and batch.error is not None:
+            self.fail_over(stream, batch.select(fail_over_rows), batch.error)
+        if retry_rows:
+            stream.add(batch.select(retry_rows))
 
-    def _note_hot(self, batch: Batch, response: pb.ExchangeResponse) -> None:
+    def _record_hot_keys(self, batch: Batch, response: pb.ExchangeResponse) -> None:
         """Records the hot keys. Until the client knows that a key is hot, each of its callers has a row."""
         callers = Counter[str]()
         for row in response.get.hot:
-            callers[batch.keys[row]] += batch.waiting.callers(row)
+            callers[batch.keys[row]] += batch.receiver.callers(row)
         for key, count in callers.items():
-            self._hot.note(key, response.get.hot_ms, count)
+            self._hot.record(key, response.get.hot_ms, count)
 
-    def _return_leases(self, batch: Batch, response: pb.ExchangeResponse) -> None:
+    def _release_failed_leases(self, batch: Batch, response: pb.ExchangeResponse) -> None:
         """Gives back the leases of rows that have an error, because no caller gets them."""
         failed = {error.index for error in response.errors}
         for lease in response.get.leases:
             if lease.index in failed:
-                self.give_back(batch.keys[lease.index], lease.token)
+                self.release_lease(batch.keys[lease.index], lease.token)
 
-    def not_answered(
+    def fail_over(
         self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False
     ) -> None:
         """Sends the batch to other nodes; fails it if none is left, or if its time is up.
@@ -298,8 +307,8 @@ class Router:
         one has refused the batch because it is about to stop.
         """
         if not self._is_closed:
-            sdk.unanswered(stream.address, len(batch.keys), error)
-        if maybe_executed and not batch.may_repeat:
+            sdk.count_unanswered(stream.address, len(batch.keys), error)
+        if maybe_executed and not batch.idempotent:
             batch.fail(outcome_unknown(stream.address, error))
             return
         tried = batch.tried | {stream.address}
@@ -307,8 +316,8 @@ class Router:
         rounds = batch.rounds
         if not self._is_closed and self._loop.time() < batch.deadline:
             rows_by_stream = self._by_stream(batch.keys, tried)
-            most = MAX_REFUSALS if isinstance(error, NotReady) else 1
-            if not (rows_by_stream or rounds >= most or stream.is_open):
+            limit = MAX_REFUSALS if isinstance(error, NotReady) else 1
+            if not (rows_by_stream or rounds >= limit or stream.is_open):
                 tried, rounds = frozenset(), rounds + 1
                 rows_by_stream = self._by_stream(batch.keys)
         left = set(range(len(batch.keys)))
@@ -317,11 +326,11 @@ class Router:
             part.tried = tried
             part.rounds = rounds
             part.error = error
-            part.deadline, part.yields_at = self._times(batch.deadline, tried)
+            part.deadline, part.failover_at = self._deadlines(batch.deadline, tried)
             left.difference_update(rows)
             other.add(part)
         if left:
-            batch.select(sorted(left)).fail(self._nodes.explained(stream.address, error))
+            batch.select(sorted(left)).fail(self._nodes.with_connect_error(stream.address, error))
 
     def opened(self, stream: NodeStream) -> None:
         """Gives the stream what waits for failed nodes because no better one was there."""
@@ -329,9 +338,9 @@ class Router:
             for other in (*self._streams.values(), *self._leaving):
                 other.hand_over(stream)
 
-    def doubt(self, stream: NodeStream) -> None:
+    def probe_connections(self, stream: NodeStream) -> None:
         """Checks the connection, and idle ones: they may have failed too, and each would cost a timeout."""
-        seconds = min(PROBE_SECONDS, max(LEAST_PROBE_SECONDS, self._timeout / 2))
+        seconds = min(PROBE_SECONDS, max(MIN_PROBE_SECONDS, self._timeout / 2))
         for each in (stream, *[other for other in self._streams.values() if other.is_idle]):
             each.probe(seconds)
 
@@ -340,25 +349,25 @@ class Router:
 
         Keys that this client is changing are left out, because the other owners may not have the change yet.
         """
-        hedging = self._hedging[batch.is_large]
+        hedging = self._hedging[batch.is_multi_key]
         if self._is_closed or not hedging.may_hedge:
             return
         rows_by_stream: dict[NodeStream, list[int]] = {}
-        changing = stream.changing()
+        pending_write_keys = stream.pending_write_keys()
         for row, key in enumerate(batch.keys):
-            other = None if key in changing else self._other_owner(key, stream)
+            other = None if key in pending_write_keys else self._other_owner(key, stream)
             if other is not None:
                 rows_by_stream.setdefault(other, []).append(row)
         if not rows_by_stream:
             return
         hedging.take()
         race = Race.of(
-            batch.waiting, len(batch.keys), [row for rows in rows_by_stream.values() for row in rows]
+            batch.receiver, len(batch.keys), [row for rows in rows_by_stream.values() for row in rows]
         )
-        batch.waiting = race
+        batch.receiver = race
         for other, rows in rows_by_stream.items():
             keys = [batch.keys[row] for row in rows]
-            second = HotReadBatch(keys, race.select(rows), batch.times, nearest=True)
+            second = HotReadBatch(keys, race.select(rows), batch.deadlines, nearest=True)
             second.tried = batch.tried | {stream.address}
             other.add(second)
 
@@ -369,9 +378,9 @@ class Router:
         others = (self._stream(address) for address in addresses if address != stream.address)
         return next((other for other in others if other.is_usable), None)
 
-    def seconds_left(self, times: Times) -> float:
+    def seconds_left(self, deadlines: Deadlines) -> float:
         """Time until the callers' deadline; negative once it has passed."""
-        return times[0] - self._loop.time()
+        return deadlines[0] - self._loop.time()
 
     def close(self) -> Awaitable[object]:
         """Closes all streams; done when their sockets are closed."""
@@ -383,11 +392,11 @@ class Router:
         self._streams.clear()
         self._leaving.clear()
         self._by_owners.clear()
-        self._placement = self._ring = self._home = None
+        self._placement = self._ring = self._default_stream = None
         return asyncio.gather(*closing, return_exceptions=True)
 
     def _caller(self, keys: Sequence[str]) -> MultiKeyCaller:
-        self._watch_over()
+        self._schedule_check()
         return MultiKeyCaller(self._new_future(), len(keys))
 
     def _new_future(self) -> asyncio.Future[Any]:
@@ -420,14 +429,14 @@ class Router:
                 stream.trace()
         return stream
 
-    def _times(self, deadline: float, tried: frozenset[str]) -> Times:
+    def _deadlines(self, deadline: float, tried: frozenset[str]) -> Deadlines:
         """Returns the times of a batch: half of what remains is for this node, if another one is left."""
-        self._watch_over()
+        self._schedule_check()
         now = self._loop.time()
         others = len(self._nodes.addresses) - len(tried)
         return deadline, now + (deadline - now) / 2 if others > 1 else deadline
 
-    def _watch_over(self) -> None:
+    def _schedule_check(self) -> None:
         """Starts checking deadlines, which continues until no operation is waiting."""
         if self._checking is None:
             due = self._loop.time() + CHECK_SECONDS
@@ -435,20 +444,20 @@ class Router:
 
     def _check(self, due: float) -> None:
         """Checks deadlines. If the event loop was blocked, it first processes answers that have arrived."""
-        sdk.look()
+        sdk.detect()
         self._checking = None
         now = self._loop.time()
-        self._has_waited = now - due >= CHECK_SECONDS and not self._has_waited
+        self._skipped_check = now - due >= CHECK_SECONDS and not self._skipped_check
         streams = [*self._streams.values(), *self._leaving]
-        if not self._has_waited:
+        if not self._skipped_check:
             for stream in streams:
                 stream.check(now)
-        self._close_left()
+        self._close_departed()
         if not all(stream.is_idle for stream in streams):
-            self._watch_over()
+            self._schedule_check()
 
 
-def _picked(column: list[Item], rows: Sequence[int]) -> list[Item]:
+def _select_rows(column: list[Item], rows: Sequence[int]) -> list[Item]:
     return column if len(rows) == len(column) else [column[row] for row in rows]
 
 

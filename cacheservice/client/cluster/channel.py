@@ -38,7 +38,7 @@ class NodeStubs:
         self._address = address
         self._connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)
         self._channel = Channel(address, self._connector, traceparent)
-        self.trouble = ""
+        self.connect_error = ""
         """Why the last attempt to open an Exchange stream failed; empty if it worked."""
         self.connect = self._channel.connect
         self.probe = self._channel.probe
@@ -73,9 +73,9 @@ class NodeStubs:
                 self._address, EXCHANGE, on_message, on_writable, seconds, self._exchange_header()
             )
         except ConnectFailed as failure:
-            self.trouble = from_call(*failure.status).message
+            self.connect_error = from_call(*failure.status).message
             raise
-        self.trouble = ""
+        self.connect_error = ""
         return call
 
 

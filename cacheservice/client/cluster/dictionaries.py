@@ -29,7 +29,7 @@ class ReceivedDictionaries:
     def __init__(self) -> None:
         self._decompressors: dict[int, Decompressor] = {}
 
-    def take(self, dictionary: pb.Dictionary) -> None:
+    def add(self, dictionary: pb.Dictionary) -> None:
         """Keeps the dictionary, in the place of an earlier one with its number."""
         try:
             self._decompressors[dictionary.number] = Decompressor(_checked_data(dictionary))
@@ -39,11 +39,11 @@ class ReceivedDictionaries:
     def decompress(self, columns: pb.GetResultColumns) -> None:
         """Replaces the compressed values by those that were written."""
         try:
-            self._expand(columns)
+            self._decompress(columns)
         except Exception as error:
             raise ConnectionError(f"the node has sent values that cannot be expanded: {error!r}") from error
 
-    def _expand(self, columns: pb.GetResultColumns) -> None:
+    def _decompress(self, columns: pb.GetResultColumns) -> None:
         if len(columns.compressed) > MAX_BATCH:
             raise ValueError(f"compressed must have at most {MAX_BATCH} positions")
         values = columns.values
@@ -53,8 +53,8 @@ class ReceivedDictionaries:
             rows_by_number.setdefault(dictionary_number(received[row]), []).append(row)
         for number, rows in rows_by_number.items():
             decompressed = self._decompressors[number].decompress_all([received[row] for row in rows])
-            for place, row in enumerate(rows):
-                values[row] = decompressed[place]
+            for index, row in enumerate(rows):
+                values[row] = decompressed[index]
 
 
 def _checked_data(dictionary: pb.Dictionary) -> bytes:

@@ -27,9 +27,9 @@ from cacheservice.wire import CLUSTER_HEADER, from_call
 
 MAX_REFUSALS = 3
 """Number of times that an operation is repeated at all addresses because the last node refused it."""
-_SET_ASIDE_SECONDS = 1.0
+_PENALTY_SECONDS = 1.0
 
-NO_ANSWER = (Unavailable, DeadlineExceeded)
+NO_RESPONSE = (Unavailable, DeadlineExceeded)
 """The exact types of errors after which a call may have been executed."""
 _FINAL = (OutcomeUnknown, TooFewReplicas)
 """Errors that the owner itself returns; other nodes would return the same."""
@@ -38,7 +38,7 @@ Response = TypeVar("Response")
 
 
 class Nodes:
-    """Calls the nodes in turn until one answers. Starts with `targets`; `learn` adds the other nodes.
+    """Calls the nodes in turn until one answers. Starts with `targets`; `set_members` adds the other nodes.
 
     A node that does not answer is tried last for a second. Can be used from a single event loop.
     """
@@ -50,22 +50,22 @@ class Nodes:
         certificates: Certificates | None = None,
         traceparent: Callable[[], str] = str,
         *,
-        expands: bool = True,
+        decompresses: bool = True,
     ) -> None:
-        """For `traceparent`, see Channel. With `expands`, Exchange streams ask for compressed values."""
+        """For `traceparent`, see Channel. With `decompresses`, Exchange streams ask for compressed values."""
         if not targets:
             raise ValueError("a client needs the address of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
         self._timeout = timeout
         self.certificates = certificates
         self._traceparent = traceparent
-        self.exchange_header: Callable[[], bytes] = dictionaries_header if expands else bytes
+        self.exchange_header: Callable[[], bytes] = dictionaries_header if decompresses else bytes
         """Returns the header that Exchange streams have beside those of all calls."""
         self._stubs: dict[str, NodeStubs] = {}
         self.addresses: Sequence[str] = self.targets
         """Addresses of all known nodes."""
-        self._aside_until: dict[str, float] = {}
-        self._of_members: set[str] = set()
+        self._penalized_until: dict[str, float] = {}
+        self._member_addresses: set[str] = set()
         """Those of the addresses at which a member is or was, unlike that of a load balancer."""
         self._cluster_header = b""
         self._turn = 0
@@ -77,18 +77,18 @@ class Nodes:
         return self._cluster_header
 
     def _headers_for(self, address: str) -> bytes:
-        return self._cluster_header if address in self._of_members else b""
+        return self._cluster_header if address in self._member_addresses else b""
 
-    def learn(self, members: Sequence[str], cluster_id: str = "") -> None:
+    def set_members(self, members: Sequence[str], cluster_id: str = "") -> None:
         """Replaces the known nodes, and closes the channels to those that are gone.
 
         The targets are kept, because the members' own addresses may not be reachable from here.
         """
         self.addresses = list(dict.fromkeys([*members, *self.targets]))
         wanted = set(self.addresses)
-        self._of_members = self._of_members.union(members) & wanted
+        self._member_addresses = self._member_addresses.union(members) & wanted
         self._cluster_header = encode_headers([(CLUSTER_HEADER, quote(cluster_id))])
-        self._aside_until = {a: until for a, until in self._aside_until.items() if a in wanted}
+        self._penalized_until = {a: until for a, until in self._penalized_until.items() if a in wanted}
         for gone in [address for address in self._stubs if address not in wanted]:
             # Calls in flight get the time to finish: they all end within the timeout.
             closing = asyncio.create_task(self._stubs.pop(gone).close(self._timeout))
@@ -99,27 +99,27 @@ class Nodes:
         self,
         rpc: Callable[[NodeStubs, float], Awaitable[Response]],
         *,
-        repeatable: bool,
+        idempotent: bool,
         timeout: float | None = None,
         first: str | None = None,
     ) -> Response:
         """Calls `rpc`, with a node's stubs and a timeout in seconds, on one node after another.
 
         Returns the first response. The node at the address `first` is tried first, if it answered recently.
-        Raises the errors of cacheservice.errors. A call that is not `repeatable` is made again only if it was
+        Raises the errors of cacheservice.errors. A call that is not `idempotent` is made again only if it was
         certainly not executed; otherwise OutcomeUnknown says that it may have been.
 
         When all addresses have failed, they are tried again, as for batches: one may be that of a load
-        balancer, which then leads to another node. `_most_rounds` says how often.
+        balancer, which then leads to another node. `_max_rounds` says how often.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (self._timeout if timeout is None else timeout)
-        untried = self._in_turn(loop.time(), first)
+        untried = self._attempt_order(loop.time(), first)
         rounds = 0
         while True:
             address = untried.pop(0)
             left = deadline - loop.time()
-            attempt = left / 2 if untried and repeatable else left
+            attempt = left / 2 if untried and idempotent else left
             try:
                 node = self.at(address)
                 await node.connect(left / 2 if untried else left)
@@ -129,16 +129,16 @@ class Nodes:
                 if type(error) is DeadlineExceeded:
                     error = DeadlineExceeded(f"{address} did not answer within {attempt:.2g} s")
                     self.probe()
-                if not untried and rounds < _most_rounds(failure, error, maybe_executed=maybe_executed):
+                if not untried and rounds < _max_rounds(failure, error, maybe_executed=maybe_executed):
                     rounds += 1
-                    untried = self._in_turn(loop.time(), first)
-            no_answer = type(error) in NO_ANSWER
-            if no_answer:
-                self._aside_until[address] = loop.time() + _SET_ASIDE_SECONDS
-                sdk.unanswered(address, 1, error)
+                    untried = self._attempt_order(loop.time(), first)
+            no_response = type(error) in NO_RESPONSE
+            if no_response:
+                self._penalized_until[address] = loop.time() + _PENALTY_SECONDS
+                sdk.count_unanswered(address, 1, error)
                 # A load balancer's address leads to the nodes even if all of them have moved.
-                untried.sort(key=self._of_members.__contains__)
-            if no_answer and maybe_executed and not repeatable:
+                untried.sort(key=self._member_addresses.__contains__)
+            if no_response and maybe_executed and not idempotent:
                 raise outcome_unknown(address, error)
             is_final = not isinstance(error, Unavailable | DeadlineExceeded) or isinstance(error, _FINAL)
             if is_final or not untried or loop.time() >= deadline:
@@ -152,7 +152,7 @@ class Nodes:
     async def topology(self) -> Topology:
         """Returns the cluster as one of the nodes sees it."""
         response = await self.call(
-            lambda node, timeout: node.cluster.Describe(DescribeRequest(), timeout=timeout), repeatable=True
+            lambda node, timeout: node.cluster.Describe(DescribeRequest(), timeout=timeout), idempotent=True
         )
         return response.topology
 
@@ -171,24 +171,24 @@ class Nodes:
             )
         return node
 
-    def explained(self, address: str, error: CacheServiceError) -> CacheServiceError:
+    def with_connect_error(self, address: str, error: CacheServiceError) -> CacheServiceError:
         """Adds to the error why there is no connection to the node at `address`, if that is known."""
         node = self._stubs.get(address)
-        if node is None or type(error) is not Unavailable or node.trouble in error.message:
+        if node is None or type(error) is not Unavailable or node.connect_error in error.message:
             return error
-        return Unavailable(f"{error.message}: {node.trouble}")
+        return Unavailable(f"{error.message}: {node.connect_error}")
 
     async def close(self) -> None:
         self._is_closed = True
         await asyncio.gather(*(node.close() for node in self._stubs.values()), *self._closing)
         self._stubs.clear()
 
-    def _in_turn(self, now: float, first: str | None) -> list[str]:
+    def _attempt_order(self, now: float, first: str | None) -> list[str]:
         """Returns all addresses: `first`, then the others in turn. Those that failed recently are last."""
         self._turn = (self._turn + 1) % len(self.addresses)
         rotated = [*self.addresses[self._turn :], *self.addresses[: self._turn]]
         return sorted(
-            rotated, key=lambda address: (self._aside_until.get(address, 0.0) > now, address != first)
+            rotated, key=lambda address: (self._penalized_until.get(address, 0.0) > now, address != first)
         )
 
 
@@ -198,20 +198,20 @@ def error_of(failure: CallFailed) -> tuple[CacheServiceError, bool]:
     return error, failure.maybe_executed and type(error) is not NotReady
 
 
-def _most_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed: bool) -> int:
+def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed: bool) -> int:
     """Returns how often all addresses are tried again if the last one has failed in this way."""
     if isinstance(failure, ConnectFailed):
         return 1
     if not maybe_executed:
         return MAX_REFUSALS  # Its node is not ready, or about to stop.
-    was_cut = type(error) is Unavailable
-    return 1 if was_cut else 0
+    was_disconnected = type(error) is Unavailable
+    return 1 if was_disconnected else 0
 
 
 def outcome_unknown(address: str, error: CacheServiceError) -> OutcomeUnknown:
     """Returns the error of a call that the node at `address` may have executed, and must not be repeated."""
-    why = error.message if address in error.message else f"{address}: {error.message}"
-    unknown = OutcomeUnknown(f"{why}; the call may have been executed")
+    reason = error.message if address in error.message else f"{address}: {error.message}"
+    unknown = OutcomeUnknown(f"{reason}; the call may have been executed")
     unknown.__cause__ = error
     return unknown
 

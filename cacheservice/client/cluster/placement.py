@@ -57,12 +57,12 @@ class Placement:
         self.copies = self.ring.replication_factor
         """Number of nodes that hold a key."""
         self._address = {member.node_id: member.address for member in members}
-        self._last = frozenset(member.node_id for member in members if member.state not in _ALIVE)
-        self._near = frozenset(
+        self._suspects = frozenset(member.node_id for member in members if member.state not in _ALIVE)
+        self._same_zone = frozenset(
             member.address for member in members if zone and member.zone == zone and member.state in _ALIVE
         )
-        self._found: dict[tuple[str, ...], tuple[str, ...]] = {}
-        self._doubtful = frozenset(self._address[node_id] for node_id in self._last)
+        self._owner_addresses: dict[tuple[str, ...], tuple[str, ...]] = {}
+        self._suspect_addresses = frozenset(self._address[node_id] for node_id in self._suspects)
 
     @property
     def addresses(self) -> list[str]:
@@ -80,17 +80,17 @@ class Placement:
         Nodes that are suspected to have failed are last.
         """
         node_ids = self.ring.owners(key, self.copies)
-        found = self._found.get(node_ids)
+        found = self._owner_addresses.get(node_ids)
         if found is None:
-            in_order = sorted(node_ids, key=lambda node_id: node_id in self._last)
-            found = self._found[node_ids] = tuple(self._address[node_id] for node_id in in_order)
+            in_order = sorted(node_ids, key=lambda node_id: node_id in self._suspects)
+            found = self._owner_addresses[node_ids] = tuple(self._address[node_id] for node_id in in_order)
         return found
 
     def readers(self, key: str) -> list[str]:
         """Addresses of the nodes that hold the key and are not suspected."""
-        return [address for address in self.owners(key) if address not in self._doubtful]
+        return [address for address in self.owners(key) if address not in self._suspect_addresses]
 
     def nearest(self, key: str) -> str:
         """Address of an unsuspected owner in the client's zone; otherwise of the first one to ask."""
         owners = self.owners(key)
-        return next((address for address in owners if address in self._near), owners[0])
+        return next((address for address in owners if address in self._same_zone), owners[0])

@@ -9,7 +9,7 @@ from typing import Any
 
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.otel import apart
+from cacheservice.otel import untraced_context
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1.cluster_pb2 import (
     DescribeRequest,
@@ -19,7 +19,7 @@ from cacheservice.v1.cluster_pb2 import (
 
 _FIRST_PAUSE_SECONDS = 0.1
 _LONGEST_PAUSE_SECONDS = 5.0
-_QUESTION_SECONDS = 1.0
+_REFRESH_SECONDS = 1.0
 
 
 class TopologyWatch:
@@ -46,8 +46,8 @@ class TopologyWatch:
         self._node = node
         self._on_change = on_change
         self._watching: asyncio.Task[None] | None = None
-        self._asking: asyncio.Task[None] | None = None
-        self._ask_again_at = 0.0
+        self._refreshing: asyncio.Task[None] | None = None
+        self._next_refresh_at = 0.0
         self._is_closed = False
         self.cluster_id = ""
         self.placement: Placement | None = None
@@ -56,18 +56,18 @@ class TopologyWatch:
         if self._watching is None and not self._is_closed:
             self._watching = asyncio.create_task(self._watch())
 
-    def differs(self, address: str, epoch: int) -> None:
+    def on_ring_mismatch(self, address: str, epoch: int) -> None:
         """Called when a node's answer shows that it has another ring; asks that node for its topology."""
         now = asyncio.get_running_loop().time()
         if self._is_closed:
             return
-        if now >= self._ask_again_at and (self._asking is None or self._asking.done()):
-            self._ask_again_at = now + random.uniform(0.5, 1.5) * _QUESTION_SECONDS
-            self._asking = asyncio.create_task(self._ask(address, epoch), context=apart())
+        if now >= self._next_refresh_at and (self._refreshing is None or self._refreshing.done()):
+            self._next_refresh_at = now + random.uniform(0.5, 1.5) * _REFRESH_SECONDS
+            self._refreshing = asyncio.create_task(self._refresh(address, epoch), context=untraced_context())
 
     async def close(self) -> None:
         self._is_closed = True
-        tasks = [task for task in (self._watching, self._asking) if task is not None]
+        tasks = [task for task in (self._watching, self._refreshing) if task is not None]
         for task in tasks:
             task.cancel()
         if tasks:
@@ -75,9 +75,9 @@ class TopologyWatch:
 
     async def _watch(self) -> None:
         backoff = Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
-        has_heard = False
+        is_reachable = False
         while True:
-            had_heard, has_heard = has_heard, False
+            was_reachable, is_reachable = is_reachable, False
             addresses = list(self._addresses())
             random.shuffle(addresses)
             for address in addresses:
@@ -86,36 +86,34 @@ class TopologyWatch:
                     async for response in topologies:
                         # A target may be a member's address, too: all others are asked first.
                         is_early = (
-                            had_heard or has_heard
+                            was_reachable or is_reachable
                         ) and response.topology.cluster_id != self.cluster_id
                         if is_early or not self._is_ours(address, response.topology):
                             topologies.cancel()
                             break
-                        has_heard = True
+                        is_reachable = True
                         backoff.reset()
-                        self._take(response.topology)
+                        self._apply(response.topology)
                 except CallFailed:
                     continue
             await asyncio.sleep(backoff.next())
 
-    async def _ask(self, address: str, epoch: int) -> None:
+    async def _refresh(self, address: str, epoch: int) -> None:
         # The change is also pushed, and usually arrives in the meantime.
         await asyncio.sleep(random.uniform(0, 0.1))
         if self.placement is not None and self.placement.epoch == epoch:
             return
         try:
-            response = await self._node(address).cluster.Describe(
-                DescribeRequest(), timeout=_QUESTION_SECONDS
-            )
+            response = await self._node(address).cluster.Describe(DescribeRequest(), timeout=_REFRESH_SECONDS)
         except CallFailed:
             return
         if self._is_ours(address, response.topology):
-            self._take(response.topology)
+            self._apply(response.topology)
 
     def _is_ours(self, address: str, topology: Topology) -> bool:
         return address in self._targets or topology.cluster_id == self.cluster_id
 
-    def _take(self, topology: Topology) -> None:
+    def _apply(self, topology: Topology) -> None:
         self.cluster_id = topology.cluster_id
         try:
             self.placement = Placement(topology, self._zone)

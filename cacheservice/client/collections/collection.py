@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, Protocol, TypedDict, cast
 
 from typing_extensions import TypeVar
 
-from cacheservice.client.loading.load import CachingOptions, loads_around
+from cacheservice.client.loading.load import CachingOptions, enclosing_loads
 from cacheservice.client.loading.single_flight import NESTED_WAIT_SECONDS
 from cacheservice.client.values.arguments import (
     Duration,
@@ -30,7 +30,7 @@ from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
 
-THERE: Final = b""
+EXISTS: Final = b""
 """Stands for a collection that others have written in the meantime."""
 
 _KINDS: Final[dict[type, str]] = {
@@ -58,7 +58,7 @@ class CollectionCalls(Protocol[Value]):
     """A client, or what does the same for threads: there none of these coroutines ever waits."""
 
     _values: Values[Value]
-    _kept_prefixes: tuple[str, ...]
+    _cached_prefixes: tuple[str, ...]
     """What the keys start with of which the near cache keeps copies."""
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
@@ -78,12 +78,12 @@ class CollectionCalls(Protocol[Value]):
         key: str,
         loader: Callable[[str], Any],
         encode: Callable[[Any], bytes | None],
-        terms: CachingOptions,
+        options: CachingOptions,
         wait: float | None,
     ) -> bytes | None:
         """Lets one of all callers load the collection.
 
-        Returns it as `encode` does, None if it is empty; or THERE, if it has to be read.
+        Returns it as `encode` does, None if it is empty; or EXISTS, if it has to be read.
         """
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
@@ -261,7 +261,7 @@ class Collection(Generic[Value]):
 
     async def _write(self, request: Any, options: WriteOptions, *, is_idempotent: bool = True) -> Any:
         """A write that would not be idempotent gets a name, so that it can be repeated on another node."""
-        set_terms(request.terms, is_idempotent, **options)
+        apply_write_options(request.terms, is_idempotent, **options)
         return await self._client._operate(self.key, request, is_write=True)
 
     async def _read_or_load(
@@ -280,18 +280,18 @@ class Collection(Generic[Value]):
         def encode(contents: Any) -> bytes | None:
             return operation_of(write(contents, _LOADED)).SerializeToString() if contents else None
 
-        terms, wait = _load_terms(**options)
-        loaded = await self._client._load_collection(self.key, loader, encode, terms, wait)
-        if loaded == THERE:
+        caching, wait = _load_options(**options)
+        loaded = await self._client._load_collection(self.key, loader, encode, caching, wait)
+        if loaded == EXISTS:
             return await self._read(request)
         return write({}, _LOADED) if loaded is None else request_in(KeyOperation.FromString(loaded))
 
 
-def checked_count(count: int, most: int = MAX_BATCH) -> int:
+def checked_count(count: int, limit: int = MAX_BATCH) -> int:
     """Returns how many members or elements are meant. Nodes would take 0 for as many as possible."""
     count = checked_int64("count", count)
-    if not 1 <= count <= most:
-        raise InvalidArgument.of("count", f"1 to {most}", str(count))
+    if not 1 <= count <= limit:
+        raise InvalidArgument.of("count", f"1 to {limit}", str(count))
     return count
 
 
@@ -304,18 +304,18 @@ def check_complete(key: str, received: int, expected: int) -> None:
         )
 
 
-def _load_terms(
+def _load_options(
     ttl: Duration = 0, tags: Iterable[str] = (), wait: Duration = None
 ) -> tuple[CachingOptions, float | None]:
     ttl_ms = checked_milliseconds("ttl", ttl)
-    terms = CachingOptions(ttl_ms, absent_ttl_ms=ttl_ms, tags=checked_texts("tags", tags, "tag"))
-    if wait is None and loads_around():
+    caching = CachingOptions(ttl_ms, absent_ttl_ms=ttl_ms, tags=checked_texts("tags", tags, "tag"))
+    if wait is None and enclosing_loads():
         # The caller is a loader, for which the collection's loader may be waiting in turn.
-        return terms, NESTED_WAIT_SECONDS
-    return terms, checked_wait(wait)
+        return caching, NESTED_WAIT_SECONDS
+    return caching, checked_wait(wait)
 
 
-def set_terms(
+def apply_write_options(
     terms: pb.CollectionTerms,
     is_idempotent: bool,
     ttl: Duration = 0,

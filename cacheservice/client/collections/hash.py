@@ -54,7 +54,7 @@ class Hash(Collection[Value]):
         With `field_ttl`, these fields alone are removed after so many seconds. `ttl` is that of the hash.
         """
         seconds = checked_milliseconds("field_ttl", field_ttl) / 1_000
-        request = self._setting(fields)
+        request = self._set_request(fields)
         request.if_absent = bool(if_absent)
         if seconds:
             for field in request.fields:
@@ -86,7 +86,7 @@ class Hash(Collection[Value]):
 
         One caller loads the hash, while all others, in any process, wait for it. There may be 10,000 fields.
         """
-        found = await self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._setting, options)
+        found = await self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._set_request, options)
         return self._all_fields(found)
 
     async def incr(
@@ -109,7 +109,7 @@ class Hash(Collection[Value]):
     async def size(self) -> int:
         return int((await self._get((_ANY_NAME,))).size)
 
-    def _setting(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:
+    def _set_request(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:
         check_mapping(argument, fields, "names to values")
         encode = self._client._values.encode
         return pb.HashSetRequest(

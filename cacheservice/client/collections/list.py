@@ -16,13 +16,13 @@ from cacheservice.client.collections.collection import (
     Pop,
     Popped,
     WriteOptions,
+    apply_write_options,
     check_complete,
     checked_count,
-    set_terms,
     state_of,
 )
-from cacheservice.client.loading.load import heard
-from cacheservice.client.values.arguments import checked_int32, checked_not_one, checked_uint32
+from cacheservice.client.loading.load import consume_exception
+from cacheservice.client.values.arguments import check_iterable, checked_int32, checked_uint32
 from cacheservice.client.values.codecs import Value
 from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, format_key
 from cacheservice.v1 import collections_pb2 as pb
@@ -51,7 +51,7 @@ class ValueList(Collection[Value]):
 
         With `keep_newest`, only so many stay, and those at the other end go.
         """
-        request = self._pushing(elements)
+        request = self._push_request(elements)
         request.at_front = bool(at_front)
         request.keep_newest = checked_uint32("keep_newest", keep_newest)
         return CollectionWrite(*state_of(await self._write(request, options, is_idempotent=False)))
@@ -70,7 +70,7 @@ class ValueList(Collection[Value]):
         request = pb.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
         )
-        set_terms(request.terms, False, **options)
+        apply_write_options(request.terms, False, **options)
         pop = Pop(request)
         try:
             response = await self._client._pop(pop)
@@ -105,14 +105,14 @@ class ValueList(Collection[Value]):
         One caller loads the list, while all others, in any process, wait for it. There may be 10,000.
         """
         request = self._positions(first, count)
-        return self._elements(request, await self._read_or_load(request, loader, self._pushing, options))
+        return self._elements(request, await self._read_or_load(request, loader, self._push_request, options))
 
     async def size(self) -> int:
         return int((await self._read(self._positions(0, 1))).size)
 
-    def _pushing(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
+    def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
         if type(elements) is not tuple:
-            checked_not_one(name, elements, "values")
+            check_iterable(name, elements, "values")
         encode = self._client._values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
@@ -180,7 +180,7 @@ class Pops:
         self._sent += 1
         pop.sequence = self._sent
         pop.response = asyncio.create_task(self._write(pop.request))
-        pop.response.add_done_callback(heard)
+        pop.response.add_done_callback(consume_exception)
         await asyncio.wait([pop.response])
         return pop.response.result()
 
@@ -226,5 +226,5 @@ def _reversal(pop: Pop, popped: pb.ListPopResponse) -> pb.ListPushRequest:
     """Returns the push that restores the elements, and the time to live and tags of an emptied list."""
     elements = [data for position, data in enumerate(popped.elements) if position not in pop.excluded]
     push = pb.ListPushRequest(key=pop.request.key, elements=elements[::-1], at_front=pop.request.at_front)
-    set_terms(push.terms, False, ttl=popped.ttl_seconds, tags=popped.tags)
+    apply_write_options(push.terms, False, ttl=popped.ttl_seconds, tags=popped.tags)
     return push

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 
 from cacheservice.client.batching.batch import LeasedRead, OperationBatch
-from cacheservice.client.collections.collection import THERE, request_in
+from cacheservice.client.collections.collection import EXISTS, request_in
 from cacheservice.client.loading.backend import (
-    CallOwner,
+    CallPrimary,
     Execute,
     Fill,
     FillOutcome,
@@ -22,31 +22,31 @@ from cacheservice.v1 import collections_pb2
 class CollectionBackend(ValueBackend):
     """Reads and stores collections for SingleFlight.
 
-    A read only finds out whether the key exists, and then has the value THERE. The data of a Fill is the
+    A read only finds out whether the key exists, and then has the value EXISTS. The data of a Fill is the
     serialized operation that writes the whole collection.
     """
 
-    def __init__(self, read: ReadLeased, call_owner: CallOwner, execute: Execute) -> None:
-        super().__init__(lambda key: _existence(read(key)), self._read_each, call_owner, execute)
+    def __init__(self, read: ReadLeased, call_primary: CallPrimary, execute: Execute) -> None:
+        super().__init__(lambda key: _existence(read(key)), self._read_each, call_primary, execute)
 
     async def wait(self, key: str, seconds: float) -> LeasedRead:
         return await _existence(super().wait(key, seconds))
 
-    async def store(self, fills: Sequence[Fill], longer: float) -> list[FillOutcome]:
-        return [await self._store_one(fill, longer) for fill in fills]
+    async def store(self, fills: Sequence[Fill], extra_seconds: float) -> list[FillOutcome]:
+        return [await self._store_one(fill, extra_seconds) for fill in fills]
 
     async def _read_each(self, keys: list[str]) -> dict[str, LeasedRead]:
         return {key: await self.read(key) for key in keys}
 
-    async def _store_one(self, fill: Fill, longer: float) -> FillOutcome:
+    async def _store_one(self, fill: Fill, extra_seconds: float) -> FillOutcome:
         if fill.data is None:
-            return await super()._store_one(fill, longer)  # An empty collection is cached as absent.
+            return await super()._store_one(fill, extra_seconds)  # An empty collection is cached as absent.
         operation = pb.KeyOperation.FromString(fill.data)
         terms = request_in(operation).terms
         terms.ttl_seconds = fill.options.ttl_ms / 1_000
         terms.tags.extend(fill.options.tags)
         terms.lease_token = fill.token
-        response = await self._execute(OperationBatch, fill.key, operation, len(fill.data), longer)
+        response = await self._execute(OperationBatch, fill.key, operation, len(fill.data), extra_seconds)
         is_void = response.state.outcome == collections_pb2.COLLECTION_OUTCOME_LEASE_VOID
         return FillOutcome.OUTDATED if is_void else FillOutcome.STORED
 
@@ -56,5 +56,5 @@ async def _existence(read: Awaitable[LeasedRead]) -> LeasedRead:
     try:
         found = await read
     except WrongKind:
-        return LeasedRead(THERE, is_answer=True)
-    return found if found.value is None else found._replace(value=THERE)
+        return LeasedRead(EXISTS, is_servable=True)
+    return found if found.value is None else found._replace(value=EXISTS)

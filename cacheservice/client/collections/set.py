@@ -17,7 +17,7 @@ from cacheservice.client.collections.collection import (
     checked_count,
     members_write,
 )
-from cacheservice.client.values.arguments import checked_not_one
+from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
 from cacheservice.limits import MAX_BATCH
@@ -41,7 +41,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         self._members = Members(key, member)
 
     async def add(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
-        return members_write(await self._write(self._adding(members), options))
+        return members_write(await self._write(self._add_request(members), options))
 
     async def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         request = pb.SetRemoveRequest(key=self.key, members=self._members.texts(members))
@@ -78,7 +78,9 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
         One caller loads the set, while all others, in any process, wait for it. There may be 10,000 members.
         """
-        found = await self._read_or_load(pb.SetMembersRequest(key=self.key), loader, self._adding, options)
+        found = await self._read_or_load(
+            pb.SetMembersRequest(key=self.key), loader, self._add_request, options
+        )
         if isinstance(found, pb.SetMembersResponse) and found.size > len(found.members):
             return await self.members()
         return set(self._members.read(found.members))
@@ -104,9 +106,9 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
     def _check_several(self, name: str, members: Iterable[Member]) -> None:
         if type(members) is not tuple:
-            checked_not_one(name, members, self._members.kind.__name__)
+            check_iterable(name, members, self._members.kind.__name__)
 
-    def _adding(self, members: Iterable[Member], name: str = "members") -> pb.SetAddRequest:
+    def _add_request(self, members: Iterable[Member], name: str = "members") -> pb.SetAddRequest:
         self._check_several(name, members)
         return pb.SetAddRequest(key=self.key, members=self._members.texts(members))
 

@@ -82,7 +82,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         """
         if only_if not in _RULES:
             raise ValueError(f"only_if must be one of {get_args(OnlyIf)}, not {only_if!r}")
-        request = self._adding(scores)
+        request = self._add_request(scores)
         request.rule = _RULES[only_if]
         request.keep_highest = checked_uint32("keep_highest", keep_highest)
         request.keep_lowest = checked_uint32("keep_lowest", keep_lowest)
@@ -118,7 +118,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     ) -> MembersWrite:
         """Removes `count` members from the rank `first` on."""
         ranks = pb.RankRange(
-            first=checked_uint32("first", first), count=checked_count(count, most=_MAX_RANKS)
+            first=checked_uint32("first", first), count=checked_count(count, limit=_MAX_RANKS)
         )
         request = pb.SortedSetRemoveRequest(key=self.key, ranks=ranks, highest_first=bool(highest_first))
         return members_write(await self._write(request, options, is_idempotent=False))
@@ -172,15 +172,15 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         But if the near cache keeps this key, the members come from there, and the values from `get_many`.
         """
         request = self._ranks(first, checked_count(count), highest_first)
-        if self.key.startswith(self._client._kept_prefixes):
-            return await self._kept_entries(request, checked_text("prefix", prefix))
+        if self.key.startswith(self._client._cached_prefixes):
+            return await self._near_cached_entries(request, checked_text("prefix", prefix))
         request.values_under = checked_text("prefix", prefix)
         request.without_scores = True
         found = await self._read(request)
         texts = found.members[:]  # Slices are faster than to iterate over the fields.
         failed = {error.index: prefix + texts[error.index] for error in found.errors[:]}
-        lacking = {*found.missing[:], *failed}
-        values: list[Value | None] = self._client._values.read_all(texts, found.values[:], lacking)
+        missing = {*found.missing[:], *failed}
+        values: list[Value | None] = self._client._values.read_all(texts, found.values[:], missing)
         if failed:
             # Ask for these again. Usually they did not fit into the answer for all callers.
             again = await self._client.get_many(failed.values())
@@ -204,7 +204,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         One caller loads the set, while all others, in any process, wait for it. There may be 10,000 members.
         """
         request = self._ranks(first, count, highest_first)
-        found = await self._read_or_load(request, loader, self._adding, options)
+        found = await self._read_or_load(request, loader, self._add_request, options)
         if not isinstance(found, pb.SortedSetAddRequest):
             return self._pairs(request, found)
         ranked = sorted((each.score, each.member.encode(), each.member) for each in found.members)
@@ -233,7 +233,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     async def size(self) -> int:
         return int((await self._read(self._ranks(0, 1, highest_first=False))).size)
 
-    async def _kept_entries(
+    async def _near_cached_entries(
         self, request: pb.SortedSetRangeRequest, prefix: str
     ) -> list[tuple[Member, Value | None]]:
         texts = (await self._read(request)).members
@@ -241,7 +241,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         values = await self._client.get_many(valid_keys(keys, {}))  # Too long a key has no value.
         return list(zip(self._members.read(texts), map(values.get, keys), strict=True))
 
-    def _adding(self, scores: Mapping[Member, float], name: str = "scores") -> pb.SortedSetAddRequest:
+    def _add_request(self, scores: Mapping[Member, float], name: str = "scores") -> pb.SortedSetAddRequest:
         check_mapping(name, scores, "members to scores")
         request = pb.SortedSetAddRequest(key=self.key)
         add, text = request.members.add, self._members.text

@@ -17,7 +17,7 @@ ReadLeased = Callable[[str], Awaitable[LeasedRead]]
 """Reads a key, and takes its lease if its value has to be loaded."""
 ReadManyLeased = Callable[[list[str]], Awaitable[dict[str, LeasedRead]]]
 """Reads distinct keys, and takes the leases of the values that have to be loaded."""
-CallOwner = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float], Awaitable[Any]]
+CallPrimary = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float], Awaitable[Any]]
 """Makes an idempotent call, preferably to a key's primary.
 
 Takes the rpc, the key and extra timeout in seconds.
@@ -50,42 +50,46 @@ class FillOutcome(Enum):
 class ValueBackend:
     """Reads and stores plain values for SingleFlight.
 
-    `longer` is in seconds, on top of the client's timeout.
+    `extra_seconds` is in seconds, on top of the client's timeout.
     """
 
     def __init__(
-        self, read: ReadLeased, read_many: ReadManyLeased, call_owner: CallOwner, execute: Execute
+        self, read: ReadLeased, read_many: ReadManyLeased, call_primary: CallPrimary, execute: Execute
     ) -> None:
         self.read = read
         self.read_many = read_many
-        self._call_owner = call_owner
+        self._call_primary = call_primary
         self._execute = execute
 
     async def wait(self, key: str, seconds: float) -> LeasedRead:
         """Reads the key, and lets the node wait up to `seconds` for another caller's load (long polling)."""
         request = pb.GetRequest(key=key, lease=pb.LeaseOptions(wait_ms=max(1, round(seconds * 1_000))))
-        response = await self._call_owner(
+        response = await self._call_primary(
             lambda node, timeout: node.cache.Get(request, timeout=timeout), key, seconds
         )
         return LeasedRead.of(response)
 
-    async def store(self, fills: Sequence[Fill], longer: float) -> Sequence[FillOutcome | CacheServiceError]:
+    async def store(
+        self, fills: Sequence[Fill], extra_seconds: float
+    ) -> Sequence[FillOutcome | CacheServiceError]:
         """Stores loaded values, and returns the outcome of each. Safe to retry: a lease works only once."""
         if len(fills) == 1:
-            return [await self._store_one(fills[0], longer)]
+            return [await self._store_one(fills[0], extra_seconds)]
         request = pb.BatchSetRequest(requests=map(_set_request, fills))
-        batch = await self._call_owner(
-            lambda node, timeout: node.cache.BatchSet(request, timeout=timeout), fills[0].key, longer
+        batch = await self._call_primary(
+            lambda node, timeout: node.cache.BatchSet(request, timeout=timeout), fills[0].key, extra_seconds
         )
         return [
             from_status(result.error) if result.HasField("error") else _outcome(result.response)
             for result in batch.results
         ]
 
-    async def release(self, key: str, token: bytes, error: str, longer: float) -> LeasedRead | None:
+    async def release(self, key: str, token: bytes, error: str, extra_seconds: float) -> LeasedRead | None:
         """Releases a lease, reporting the loader's `error`. Returns a stale entry if one may be served."""
         request = pb.ReleaseLeaseRequest(key=key, lease_token=token, error=error)
-        response = await self._execute(OperationBatch, key, pb.KeyOperation(release=request), 0, longer)
+        response = await self._execute(
+            OperationBatch, key, pb.KeyOperation(release=request), 0, extra_seconds
+        )
         return LeasedRead.of(response.fallback) if response.HasField("fallback") else None
 
     async def renew(self, leases: Sequence[tuple[str, bytes]]) -> None:
@@ -93,14 +97,14 @@ class ValueBackend:
         request = pb.RenewLeasesRequest(
             leases=[pb.HeldLease(key=key, lease_token=token) for key, token in leases]
         )
-        await self._call_owner(
+        await self._call_primary(
             lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), leases[0][0], 0
         )
 
-    async def _store_one(self, fill: Fill, longer: float) -> FillOutcome:
+    async def _store_one(self, fill: Fill, extra_seconds: float) -> FillOutcome:
         operation = pb.KeyOperation(set=_set_request(fill))
         return _outcome(
-            await self._execute(OperationBatch, fill.key, operation, len(fill.data or b""), longer)
+            await self._execute(OperationBatch, fill.key, operation, len(fill.data or b""), extra_seconds)
         )
 
 

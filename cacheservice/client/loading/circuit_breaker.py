@@ -24,32 +24,32 @@ class CacheBreaker:
 
     def __init__(self) -> None:
         self._failures = 0
-        self._answered_at = 0.0
-        self._closed_from = 0.0
+        self._succeeded_at = 0.0
+        self._next_probe_at = 0.0
 
     def may_call(self) -> bool:
         """Whether the caller may ask the nodes. While the circuit is open, only one per OPEN_SECONDS may."""
         if self._failures < FAILURES:
             return True
         now = time.monotonic()
-        if now < self._closed_from:
+        if now < self._next_probe_at:
             return False
-        self._closed_from = now + OPEN_SECONDS
+        self._next_probe_at = now + OPEN_SECONDS
         return True
 
-    def answered(self) -> None:
+    def succeeded(self) -> None:
         """Records an answer, which closes the circuit."""
-        self._answered_at = time.monotonic()
+        self._succeeded_at = time.monotonic()
         if self._failures:
             self._failures = 0
             _log.info("the cache is reachable again")
 
     def failed(self, began: float, error: CacheServiceError) -> None:
         """Records a failed call that started at `began`, a time of the monotonic clock."""
-        if type(error) not in (Unavailable, DeadlineExceeded) or began <= self._answered_at:
+        if type(error) not in (Unavailable, DeadlineExceeded) or began <= self._succeeded_at:
             return
         if not self._failures:
             _log.warning("loading from the origin without the cache: %s", error)
         self._failures += 1
         if self._failures >= FAILURES:
-            self._closed_from = time.monotonic() + OPEN_SECONDS
+            self._next_probe_at = time.monotonic() + OPEN_SECONDS

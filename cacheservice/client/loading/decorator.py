@@ -162,7 +162,7 @@ def _through_cache(
         call = functools.partial(function, *arguments, **keywords)
         return read(keys.key(arguments, keywords), keys.tags(arguments, keywords), call)
 
-    def call_here(*arguments: Any, **keywords: Any) -> Any:
+    def call_sync(*arguments: Any, **keywords: Any) -> Any:
         try:
             return begin(arguments, keywords)
         except LoadFailed as failure:
@@ -182,7 +182,7 @@ def _through_cache(
     def invalidate(*arguments: Any, **keywords: Any) -> Any:
         return remove(key(*arguments, **keywords))
 
-    call = functools.wraps(function)(call_async if inspect.iscoroutinefunction(read) else call_here)
+    call = functools.wraps(function)(call_async if inspect.iscoroutinefunction(read) else call_sync)
     vars(call).update(key=key, invalidate=invalidate)
     return call
 
@@ -202,14 +202,14 @@ def _is_in_class(function: Callable[..., Any]) -> bool:
 
 _HASH_MARK: Final = "#"
 _HASH_BYTES: Final = 64
-_LONGEST_CHARACTER: Final = 4
-_LONGEST_PLAIN: Final = MAX_KEY_BYTES - _LONGEST_CHARACTER
+_MAX_CHARACTER_BYTES: Final = 4
+_MAX_UNHASHED_BYTES: Final = MAX_KEY_BYTES - _MAX_CHARACTER_BYTES
 """Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
 _SEPARATOR: Final = ":"
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
-_TOLD_BY_TEXT: Final = (
+_UNAMBIGUOUS_TYPES: Final = (
     Number,
     UUID,
     date,
@@ -284,7 +284,7 @@ class CallKeys:
         return tuple(tag.format(**named) for tag in self._tags)
 
     def _from_template(self, *arguments: Any, **keywords: Any) -> str:
-        return self._template.filled_in(self._named(arguments, keywords))
+        return self._template.render(self._named(arguments, keywords))
 
     def _named(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
         bound = self._signature.bind(*arguments, **keywords)
@@ -391,7 +391,7 @@ class _Template:
         escaped = re.compile(f"[{re.escape(''.join(sorted(ends)))}\ud800-\udfff]")
         return cls(tuple(literals), tuple(found), escaped)
 
-    def filled_in(self, named: Mapping[str, Any]) -> str:
+    def render(self, named: Mapping[str, Any]) -> str:
         first, *others = self.literals
         texts = (self.escaped.sub(_escape, field.text(named)) for field in self.fields)
         return first + "".join(text + literal for text, literal in zip(texts, others, strict=True))
@@ -404,7 +404,7 @@ def _escape(match: re.Match[str]) -> str:
 def _bounded(key: str) -> str:
     """Returns the key, or its beginning and a hash if it is too long."""
     data = key.encode(errors="surrogatepass")
-    if len(data) <= _LONGEST_PLAIN:
+    if len(data) <= _MAX_UNHASHED_BYTES:
         return key
     begin = data[: MAX_KEY_BYTES - _HASH_BYTES - len(_HASH_MARK)].decode(errors="ignore")
     return f"{begin}{_HASH_MARK}{sha256(data).hexdigest()}"
@@ -422,7 +422,7 @@ def _text(value: Any, declared: type | None, name: str) -> str:
     if kind is str:
         looks_other = _MARKED.fullmatch(value) or (declared is None and _NUMBER.fullmatch(value))
         return f"'{value}'" if looks_other or declared not in (None, str) else value
-    if (declared is None and kind in _PLAIN) or (kind is declared and isinstance(value, _TOLD_BY_TEXT)):
+    if (declared is None and kind in _PLAIN) or (kind is declared and isinstance(value, _UNAMBIGUOUS_TYPES)):
         return str(value)
     return _literal(value, name)
 
@@ -437,7 +437,7 @@ def _literal(value: Any, name: str) -> str:
         return f"{kind}({value.value if value.name is None else value.name})"
     if isinstance(value, str | bytes | bytearray | memoryview):
         return f"{kind}({(value.tobytes() if isinstance(value, memoryview) else value)!r})"
-    if isinstance(value, _TOLD_BY_TEXT):
+    if isinstance(value, _UNAMBIGUOUS_TYPES):
         return f"{kind}({value})"
     if isinstance(value, tzinfo) and type(value).__repr__ is not object.__repr__:
         return f"{kind}({value!r})"  # Two time zones may have the same name, which str() gives.

@@ -14,19 +14,19 @@ from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.load import CachingOptions, Load
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable, format_key
 from cacheservice.limits import MAX_BATCH
-from cacheservice.otel import apart
+from cacheservice.otel import untraced_context
 
 _log = logging.getLogger(__name__)
 
 MAX_ERROR_BYTES = 1_024
-MAX_RETURNS = 32
+MAX_CONCURRENT_RELEASES = 32
 """Maximum number of leases that are released at a time."""
-AGAIN_SECONDS = (0.1, 0.5, 2.0)
+RETRY_DELAYS_SECONDS = (0.1, 0.5, 2.0)
 """Pauses before each new attempt to store a loaded value or to release a lease.
 
 Otherwise others would wait for the value until the lease expires.
 """
-LATER_SECONDS = 5.0
+RETRY_EXTRA_SECONDS = 5.0
 """How much longer than usual such an attempt may take, because nobody waits for the answer.
 
 A busy node refuses calls that it could not begin in time.
@@ -44,19 +44,19 @@ class LeaseKeeper:
     def __init__(self, backend: ValueBackend) -> None:
         self._backend = backend
         self._unwanted: deque[tuple[str, bytes]] = deque(maxlen=MAX_UNWANTED)
-        self._returning = 0
+        self._releasers = 0
         """Number of tasks that release unwanted leases."""
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_closed = False
 
-    async def fill(self, loaded: Sequence[tuple[Load, bytes | None]], terms: CachingOptions) -> set[str]:
+    async def fill(self, loaded: Sequence[tuple[Load, bytes | None]], options: CachingOptions) -> set[str]:
         """Stores the loaded values under their leases; None records that there is no such value.
 
         Returns the keys whose values the nodes rejected as outdated.
         """
         outdated: set[str] = set()
         for start in range(0, len(loaded), MAX_BATCH):
-            outdated |= await self._fill(loaded[start : start + MAX_BATCH], terms)
+            outdated |= await self._fill(loaded[start : start + MAX_BATCH], options)
         return outdated
 
     async def release(self, key: str, token: bytes, error: BaseException | None = None) -> LeasedRead | None:
@@ -66,13 +66,13 @@ class LeaseKeeper:
         """
         if not token:
             return None
-        send = partial(self._backend.release, key, token, "" if error is None else described(error))
+        send = partial(self._backend.release, key, token, "" if error is None else describe_error(error))
         try:
             return await send(0)
         except CacheServiceError as failure:
             _log.debug("could not release the lease of %s: %s", format_key(key), failure)
             if isinstance(failure, Overloaded):
-                self._keep(self._again(send))
+                self._spawn(self._retry(send))
             return None
 
     async def renew(self, held: Sequence[tuple[str, bytes]]) -> None:
@@ -84,14 +84,14 @@ class LeaseKeeper:
             except CacheServiceError as failure:
                 _log.debug("could not renew %d leases: %s", len(part), failure)
 
-    def give_back(self, key: str, token: bytes) -> None:
+    def release_lease(self, key: str, token: bytes) -> None:
         """Releases a lease in the background, because nobody in this process wants it any more."""
         if self._is_closed or not token:
             return
         self._unwanted.append((key, token))
-        if self._returning < MAX_RETURNS:
-            self._returning += 1
-            self._keep(self._return_all())
+        if self._releasers < MAX_CONCURRENT_RELEASES:
+            self._releasers += 1
+            self._spawn(self._release_unwanted())
 
     async def close(self) -> None:
         self._is_closed = True
@@ -101,45 +101,45 @@ class LeaseKeeper:
         if tasks:
             await asyncio.wait(tasks)
 
-    def _keep(self, work: Coroutine[Any, Any, object]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
         if self._is_closed:
             work.close()
             return
-        task = asyncio.create_task(work, context=apart())
+        task = asyncio.create_task(work, context=untraced_context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _return_all(self) -> None:
+    async def _release_unwanted(self) -> None:
         try:
             while self._unwanted:
                 await self.release(*self._unwanted.popleft())
         finally:
-            self._returning -= 1
+            self._releasers -= 1
 
-    async def _again(self, send: Callable[[float], Awaitable[object]]) -> CacheServiceError | None:
+    async def _retry(self, send: Callable[[float], Awaitable[object]]) -> CacheServiceError | None:
         """Makes new attempts, in the background; returns the last error if all fail.
 
         `send` takes by how many seconds its timeout is longer than usual.
         """
         error: CacheServiceError | None = None
-        for pause in AGAIN_SECONDS:
+        for pause in RETRY_DELAYS_SECONDS:
             await asyncio.sleep(pause)
             try:
-                await send(LATER_SECONDS)
+                await send(RETRY_EXTRA_SECONDS)
             except CacheServiceError as failure:
                 error = failure
             else:
                 return None
         return error
 
-    async def _fill(self, loaded: Sequence[tuple[Load, bytes | None]], terms: CachingOptions) -> set[str]:
-        fills = [Fill(load.key, load.token, data, terms, load.seconds()) for load, data in loaded]
+    async def _fill(self, loaded: Sequence[tuple[Load, bytes | None]], options: CachingOptions) -> set[str]:
+        fills = [Fill(load.key, load.token, data, options, load.seconds()) for load, data in loaded]
         outdated = set()
         try:
             outcomes = await self._store(fills, 0)
         except (Unavailable, DeadlineExceeded, Overloaded) as error:
             _log.debug("loaded %d values that are not cached yet: %s", len(fills), error)
-            self._keep(self._store_later(fills))
+            self._spawn(self._store_later(fills))
         except CacheServiceError as error:
             await asyncio.gather(*(self._abandon(fill, error) for fill in fills))
         else:
@@ -150,11 +150,13 @@ class LeaseKeeper:
         return outdated
 
     async def _store_later(self, fills: Sequence[Fill]) -> None:
-        if error := await self._again(partial(self._store, fills)):
+        if error := await self._retry(partial(self._store, fills)):
             await asyncio.gather(*(self._abandon(fill, error) for fill in fills))
 
-    async def _store(self, fills: Sequence[Fill], longer: float) -> Sequence[FillOutcome | CacheServiceError]:
-        outcomes = await self._backend.store(fills, longer)
+    async def _store(
+        self, fills: Sequence[Fill], extra_seconds: float
+    ) -> Sequence[FillOutcome | CacheServiceError]:
+        outcomes = await self._backend.store(fills, extra_seconds)
         for fill, outcome in zip(fills, outcomes, strict=True):
             if isinstance(outcome, CacheServiceError):
                 await self._abandon(fill, outcome)
@@ -165,7 +167,7 @@ class LeaseKeeper:
         await self.release(fill.key, fill.token)
 
 
-def described(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Returns how an error is told to other processes."""
     try:
         text = f"{type(error).__name__}: {error}"

@@ -15,7 +15,7 @@ from weakref import ref
 from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.errors import LoadFailed
 
-SHORT_PAUSE_MS = 250
+MAX_RETRY_DELAY_MS = 250
 """Longest retry delay that callers wait out. After a first failure nobody may load for this long."""
 
 
@@ -32,7 +32,7 @@ class CachingOptions:
     """Tells whether a value may be cached; None means all."""
 
 
-class Ended(NamedTuple):
+class LoadResult(NamedTuple):
     """Result of a load in this process that did not fail."""
 
     value: bytes | None
@@ -42,7 +42,7 @@ class Ended(NamedTuple):
     one."""
 
 
-OnLost = Callable[[str, bytes, "asyncio.Future[Ended]"], None]
+OnLost = Callable[[str, bytes, "asyncio.Future[LoadResult]"], None]
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -58,7 +58,7 @@ class Load:
     """The lease's token. Empty if the cache cannot be reached; the value is then not cached either."""
     current: LeasedRead | None
     """The cached entry that may still be served during the load (a refresh); None if there is none."""
-    done: asyncio.Future[Ended]
+    done: asyncio.Future[LoadResult]
     lost: OnLost
     """Called, in any thread, if this object is garbage collected before the load ended."""
     lease_seconds: float = 0
@@ -95,7 +95,7 @@ class Acquired:
     failed: list[LoadFailed] = field(default_factory=list)
 
 
-_around: ContextVar[tuple[ref[Load], ...]] = ContextVar("cacheservice_loads_around", default=())
+_enclosing: ContextVar[tuple[ref[Load], ...]] = ContextVar("cacheservice_loads_around", default=())
 
 
 def raisable(error: BaseException) -> BaseException:
@@ -111,30 +111,30 @@ def raisable(error: BaseException) -> BaseException:
 
 
 @contextmanager
-def within(loads: Iterable[Load]) -> Iterator[None]:
+def running_loads(loads: Iterable[Load]) -> Iterator[None]:
     """Marks the loads as the ones whose loader runs in this context."""
-    before = _around.set((*_around.get(), *map(ref, loads)))
+    before = _enclosing.set((*_enclosing.get(), *map(ref, loads)))
     try:
         yield
     finally:
-        _around.reset(before)
+        _enclosing.reset(before)
 
 
-def loads_around() -> list[Load]:
+def enclosing_loads() -> list[Load]:
     """Returns the loads, of any client, whose loaders this code runs in."""
-    return [load for reference in _around.get() if (load := reference()) is not None]
+    return [load for reference in _enclosing.get() if (load := reference()) is not None]
 
 
-def short_pause(found: LeasedRead) -> float:
+def retry_delay(found: LeasedRead) -> float:
     """Returns how many seconds to wait after another caller's failed load, or 0 not to wait.
 
     Callers wait only if loading is blocked for a short time, as after a single failure. So one error of the
     origin reaches only the caller that loaded and those that waited for that load. Callers that come later,
     perhaps the same one again, get another attempt.
     """
-    if found.is_answer or found.failure is None or found.is_awaited:
+    if found.is_servable or found.failure is None or found.is_pending:
         return 0
-    if found.failure.retry_after_ms > SHORT_PAUSE_MS:
+    if found.failure.retry_after_ms > MAX_RETRY_DELAY_MS:
         return 0
     return max(1, found.failure.retry_after_ms) / 1_000
 
@@ -145,12 +145,12 @@ def is_cancelled() -> bool:
     return task is None or task.cancelling() > 0
 
 
-def heard(task: asyncio.Task[Any]) -> None:
+def consume_exception(task: asyncio.Task[Any]) -> None:
     """Marks the task's error as retrieved: if its callers have gone, nobody else asks for it."""
     if not task.cancelled():
         task.exception()
 
 
-def finite(seconds: float) -> float | None:
+def timeout_or_none(seconds: float) -> float | None:
     """Returns None, as asyncio has it, for a wait without an end."""
     return None if seconds == math.inf else seconds

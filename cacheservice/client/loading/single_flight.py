@@ -20,17 +20,17 @@ from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
-from cacheservice.client.loading.leases import LeaseKeeper, described
+from cacheservice.client.loading.leases import LeaseKeeper, describe_error
 from cacheservice.client.loading.load import (
     Acquired,
     CachingOptions,
-    Ended,
     Load,
-    finite,
-    heard,
-    loads_around,
+    LoadResult,
+    consume_exception,
+    enclosing_loads,
     raisable,
-    short_pause,
+    retry_delay,
+    timeout_or_none,
 )
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.error_copies import copy_error, detached
@@ -44,23 +44,23 @@ from cacheservice.errors import (
     Unavailable,
     format_key,
 )
-from cacheservice.otel import apart
+from cacheservice.otel import untraced_context
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
-WAIT_AT_A_TIME_SECONDS = 5.0
+LONG_POLL_SECONDS = 5.0
 """Maximum duration of one call that waits for another process's load; then the call is repeated."""
 FIRST_PAUSE_SECONDS = 0.02
 LONGEST_PAUSE_SECONDS = 0.5
-TURN_PAUSES = 4
+THROTTLED_BACKOFF_FACTOR = 4
 """How much longer the pauses are for those who wait for their turn to load: there may be very many."""
-RENEWALS_IN_A_LEASE = 3
+RENEWALS_PER_LEASE = 3
 LONGEST_RENEWAL_PAUSE_SECONDS = 1.0
-TURN_SECONDS = 10.0
+THROTTLE_TIMEOUT_SECONDS = 10.0
 """How long a caller without a limit of its own, or a loader, waits for its turn while too many other values
 are loaded. It must not be longer than NESTED_WAIT_SECONDS: nobody loads without having a turn."""
-KEPT_SECONDS = 1.0
+LEASE_GRACE_SECONDS = 1.0
 """How long a lease is kept for callers that have stopped waiting for it."""
 NESTED_WAIT_SECONDS = 10.0
 """Maximum time for which a loader waits for another process's load, before it loads the value itself. The
@@ -91,11 +91,11 @@ class SingleFlight:
         self.telemetry = telemetry
         self._backend = backend
         self._leases = LeaseKeeper(backend)
-        self.give_back = self._leases.give_back
+        self.release_lease = self._leases.release_lease
         self._circuit = CacheBreaker()
         self.in_flight: WeakValueDictionary[str, Load] = WeakValueDictionary()
         self._waits: dict[str, _Wait] = {}
-        self._limited_until = 0.0
+        self._throttled_until = 0.0
         """Until when to believe that the nodes limit loads, by the monotonic clock."""
         self._renewing: asyncio.Task[None] | None = None
         self._errors = LastErrors()
@@ -106,32 +106,32 @@ class SingleFlight:
         While no node answers, values are loaded without leases, once in this process. Raises RecursiveLoad if
         this is called from the loader of one of the keys.
         """
-        reads = await self.ask(self._backend.read_many, keys, keys)
+        reads = await self.try_read(self._backend.read_many, keys, keys)
         if reads is None:
-            return self._count(self._unanswered(keys))
-        pauses = {key: pause for key, found in reads.items() if (pause := short_pause(found))}
+            return self._count(self._without_cache(keys))
+        pauses = {key: pause for key, found in reads.items() if (pause := retry_delay(found))}
         if pauses:
             await asyncio.sleep(max(pauses.values()))
-            again = await self.ask(self._backend.read_many, list(pauses), pauses)
+            again = await self.try_read(self._backend.read_many, list(pauses), pauses)
             reads |= again or {}
-        acquired = self._sorted(reads)
+        acquired = self._classify(reads)
         if len(reads) < len(keys):
             # The nodes of these keys did not answer, while those of others did.
-            left = self._unanswered([key for key in keys if key not in reads])
+            left = self._without_cache([key for key in keys if key not in reads])
             acquired.loads += left.loads
             acquired.awaited += left.awaited
         return self._count(acquired)
 
     async def acquire_one(self, key: str) -> LeasedRead | Acquired:
         """Like `acquire`, for a single key. Returns only the entry if nothing has to be loaded or awaited."""
-        found: LeasedRead | None = await self.ask(self._backend.read, key, (key,))
-        if found is not None and (pause := short_pause(found)):
+        found: LeasedRead | None = await self.try_read(self._backend.read, key, (key,))
+        if found is not None and (pause := retry_delay(found)):
             await asyncio.sleep(pause)
-            found = await self.ask(self._backend.read, key, (key,))
+            found = await self.try_read(self._backend.read, key, (key,))
         if found is None:
-            return self._count(self._unanswered([key]))
-        if found.token or not found.is_answer:
-            return self._count(self._sorted({key: found}))
+            return self._count(self._without_cache([key]))
+        if found.token or not found.is_servable:
+            return self._count(self._classify({key: found}))
         if self.telemetry.is_enabled:
             self.telemetry.count_read_through({"absent" if found.value is None else "hit": 1})
         return found
@@ -152,33 +152,33 @@ class SingleFlight:
             self.telemetry.count_read_through(counts)
         return acquired
 
-    async def ask(self, read: Callable[[T], Awaitable[Any]], what: T, keys: Iterable[str]) -> Any:
-        """Returns what the nodes answer to `read(what)`, perhaps for some keys only.
+    async def try_read(self, read: Callable[[T], Awaitable[Any]], argument: T, keys: Iterable[str]) -> Any:
+        """Returns what the nodes answer to `read(argument)`, perhaps for some keys only.
 
         Returns None if there is no answer, or none to expect. Raises RecursiveLoad as `acquire` does.
         """
-        if around := self._around():
-            _refuse({load.key for load in around}.intersection(keys))
+        if enclosing := self._enclosing():
+            _raise_recursive({load.key for load in enclosing}.intersection(keys))
         if not self._circuit.may_call():
             return None
         began = time.monotonic()
         try:
-            found = await read(what)
+            found = await read(argument)
         except _NO_CACHE as error:
             self._circuit.failed(began, error)
             _log.debug("loading without the cache: %s", error)
             return error.found or None
         except CacheServiceError as error:
             for key, found in error.found.items():
-                self.give_back(key, found.token)
+                self.release_lease(key, found.token)
             raise
-        self._circuit.answered()
+        self._circuit.succeeded()
         return found
 
-    def _unanswered(self, keys: list[str]) -> Acquired:
+    def _without_cache(self, keys: list[str]) -> Acquired:
         """Like `unleased`. But if loads are limited, `wait` first finds out whether the nodes are only busy
         with all those who wait."""
-        return Acquired(awaited=keys) if time.monotonic() < self._limited_until else self.unleased(keys)
+        return Acquired(awaited=keys) if time.monotonic() < self._throttled_until else self.unleased(keys)
 
     def unleased(self, keys: Iterable[str]) -> Acquired:
         """Starts loads without leases, except for keys that others in this process are loading."""
@@ -190,23 +190,23 @@ class SingleFlight:
                 acquired.loads.append(self._begin(key))
         return acquired
 
-    def _sorted(self, reads: Mapping[str, LeasedRead]) -> Acquired:
+    def _classify(self, reads: Mapping[str, LeasedRead]) -> Acquired:
         acquired = Acquired()
         for key, found in reads.items():
             if found.token:
                 acquired.loads.append(self._begin(key, found))
-            elif found.is_answer:
+            elif found.is_servable:
                 acquired.found[key] = found.value
-            elif found.failure is not None and not found.is_awaited:
+            elif found.failure is not None and not found.is_pending:
                 acquired.failed.append(self._errors.failed(key, found.failure))
             else:
-                self._note_limit(found)
+                self._record_throttling(found)
                 acquired.awaited.append(key)
         return acquired
 
-    def _note_limit(self, found: LeasedRead) -> None:
+    def _record_throttling(self, found: LeasedRead) -> None:
         if found.failure is not None and found.failure.may_wait:
-            self._limited_until = time.monotonic() + TURN_SECONDS
+            self._throttled_until = time.monotonic() + THROTTLE_TIMEOUT_SECONDS
 
     async def wait(self, key: str, seconds: float | None) -> bytes | Load | None:
         """Returns the value that others are loading, or the load itself if it is now up to this caller.
@@ -214,46 +214,46 @@ class SingleFlight:
         Raises a copy of their loader's exception if it ran here, otherwise LoadFailed; DeadlineExceeded if
         they take longer than `seconds`; and RecursiveLoad if they are waiting for a load that this caller is
         part of. While nobody may load the key because too many others are loaded, the same holds, but without
-        `seconds`, LoadFailed is raised after TURN_SECONDS.
+        `seconds`, LoadFailed is raised after THROTTLE_TIMEOUT_SECONDS.
         """
-        around = self._around()
-        for load in around:
+        enclosing = self._enclosing()
+        for load in enclosing:
             load.awaits.append(key)
         try:
-            return await self._wait(key, math.inf if seconds is None else seconds, around)
+            return await self._wait(key, math.inf if seconds is None else seconds, enclosing)
         finally:
-            for load in around:
+            for load in enclosing:
                 load.awaits.remove(key)
 
-    async def _wait(self, key: str, seconds: float, around: Sequence[Load]) -> bytes | Load | None:
+    async def _wait(self, key: str, seconds: float, enclosing: Sequence[Load]) -> bytes | Load | None:
         now = asyncio.get_running_loop().time
         began = now()
-        patience = TURN_SECONDS if around or seconds == math.inf else math.inf
+        throttle_timeout = THROTTLE_TIMEOUT_SECONDS if enclosing or seconds == math.inf else math.inf
         while (left := began + seconds - now()) > 0:
             load = self.in_flight.get(key)
             if load is not None:
-                self._refuse_cycle(key, around)
+                self._refuse_cycle(key, enclosing)
                 done, load = load.done, None
-                await asyncio.wait((done,), timeout=finite(left))
+                await asyncio.wait((done,), timeout=timeout_or_none(left))
                 if done.done() and not done.cancelled() and not (ended := _result(done)).is_outdated:
                     return ended.value
                 continue
-            if around and now() - began >= NESTED_WAIT_SECONDS:
+            if enclosing and now() - began >= NESTED_WAIT_SECONDS:
                 return self._begin(key)
-            found = await self._from_elsewhere(key, min(left, NESTED_WAIT_SECONDS) if around else left)
+            found = await self._wait_for_remote(key, min(left, NESTED_WAIT_SECONDS) if enclosing else left)
             if isinstance(found, Load):
                 return found
             if found is None:
                 continue
-            if found.is_answer:
+            if found.is_servable:
                 return found.value
             if found.failure is not None:
-                is_over = now() - began + FIRST_PAUSE_SECONDS >= patience
-                if is_over or not found.is_awaited:
+                is_done = now() - began + FIRST_PAUSE_SECONDS >= throttle_timeout
+                if is_done or not found.is_pending:
                     raise self._errors.failed(key, found.failure)
         raise DeadlineExceeded(f"{format_key(key)} was not loaded by others within {seconds:g} s")
 
-    async def _from_elsewhere(self, key: str, left: float) -> LeasedRead | Load | None:
+    async def _wait_for_remote(self, key: str, left: float) -> LeasedRead | Load | None:
         """Waits for another process's load. All callers in this process share one call.
 
         Returns the entry; or the load, for one of the callers, if it has to be done here; or None if neither
@@ -261,15 +261,15 @@ class SingleFlight:
         """
         wait = self._waits.get(key)
         if wait is None:
-            wait = self._waits[key] = _Wait(asyncio.create_task(self._wait_elsewhere(key, left)))
-            wait.task.add_done_callback(heard)
+            wait = self._waits[key] = _Wait(asyncio.create_task(self._poll_remote(key, left)))
+            wait.task.add_done_callback(consume_exception)
         wait.callers += 1
         wait.is_wanted.set()
         try:
-            done, _ = await asyncio.wait((wait.task,), timeout=finite(left))
+            done, _ = await asyncio.wait((wait.task,), timeout=timeout_or_none(left))
         except asyncio.CancelledError:
             if wait.callers == 1 and not wait.is_claimed and wait.latest is not None and wait.task.done():
-                self.give_back(key, wait.latest.token)
+                self.release_lease(key, wait.latest.token)
             raise
         finally:
             wait.callers -= 1
@@ -294,7 +294,7 @@ class SingleFlight:
         self,
         loads: Sequence[Load],
         values: Sequence[bytes | None],
-        terms: CachingOptions,
+        options: CachingOptions,
         cached: Sequence[bool],
     ) -> None:
         """Stores loaded values, None if there is none, and hands them to all callers that wait for them.
@@ -307,13 +307,13 @@ class SingleFlight:
         ]
         for load, is_cached in zip(loads, cached, strict=True):
             if not is_cached:
-                self.give_back(load.key, load.token)
-        outdated = await self._leases.fill(to_fill, terms)
+                self.release_lease(load.key, load.token)
+        outdated = await self._leases.fill(to_fill, options)
         for load, value in loaded:
             self._errors.forget(load.key)
             self._end(load)
             if not load.done.done():
-                load.done.set_result(Ended(value, load.key in outdated))
+                load.done.set_result(LoadResult(value, load.key in outdated))
 
     async def fail(self, load: Load, error: BaseException | None) -> LeasedRead | None:
         """Releases the lease because the load failed, or because nobody wants it any more (None).
@@ -328,7 +328,7 @@ class SingleFlight:
         if load.done.done():
             return fallback
         if fallback is not None:
-            load.done.set_result(Ended(fallback.value, is_outdated=False))
+            load.done.set_result(LoadResult(fallback.value, is_outdated=False))
         elif error is None:
             load.done.cancel()
         else:
@@ -357,7 +357,7 @@ class SingleFlight:
             load.done, load.lost = loop.create_future(), self._lost
             self.in_flight[load.key] = load
         if self.in_flight:
-            loop.call_soon_threadsafe(self._renew_from_now_on)
+            loop.call_soon_threadsafe(self._start_renewing)
 
     def _begin(self, key: str, found: LeasedRead | None = None) -> Load:
         """Registers a load of the key in this process, under the lease in `found` if there is one."""
@@ -365,9 +365,9 @@ class SingleFlight:
         if found is None:
             load = Load(key, b"", None, done, self._lost)
         else:
-            current = found if found.is_answer else None
+            current = found if found.is_servable else None
             load = Load(key, found.token, current, done, self._lost, found.lease_ms / 1_000)
-            self._renew_from_now_on()
+            self._start_renewing()
         self.in_flight[key] = load
         return load
 
@@ -375,33 +375,33 @@ class SingleFlight:
         if self.in_flight.get(load.key) is load:
             del self.in_flight[load.key]
 
-    def _lost(self, key: str, token: bytes, done: asyncio.Future[Ended]) -> None:
-        def give_up() -> None:
+    def _lost(self, key: str, token: bytes, done: asyncio.Future[LoadResult]) -> None:
+        def abort() -> None:
             if not done.done():
                 done.cancel()
-                self.give_back(key, token)
+                self.release_lease(key, token)
 
         with suppress(RuntimeError):  # The loop is closed.
-            done.get_loop().call_soon_threadsafe(give_up)
+            done.get_loop().call_soon_threadsafe(abort)
 
-    def _around(self) -> list[Load]:
+    def _enclosing(self) -> list[Load]:
         """Returns this client's loads whose loaders the caller runs in."""
-        return [load for load in loads_around() if self.in_flight.get(load.key) is load]
+        return [load for load in enclosing_loads() if self.in_flight.get(load.key) is load]
 
-    def _refuse_cycle(self, key: str, around: Sequence[Load]) -> None:
-        """Raises RecursiveLoad if the key's load waits, even indirectly, for a load in `around`."""
-        own = {load.key for load in around}
+    def _refuse_cycle(self, key: str, enclosing: Sequence[Load]) -> None:
+        """Raises RecursiveLoad if the key's load waits, even indirectly, for a load in `enclosing`."""
+        own = {load.key for load in enclosing}
         seen, ahead = {key}, [key]
         while own and ahead:
             load = self.in_flight.get(ahead.pop())
             new = set(load.awaits) - seen if load else set()
-            _refuse(own & new)
+            _raise_recursive(own & new)
             seen |= new
             ahead += new
 
-    def _renew_from_now_on(self) -> None:
+    def _start_renewing(self) -> None:
         if self._renewing is None or self._renewing.done():
-            self._renewing = asyncio.create_task(self._renew(), context=apart())
+            self._renewing = asyncio.create_task(self._renew(), context=untraced_context())
 
     async def _renew(self) -> None:
         """Renews the leases of all loads until there are none."""
@@ -414,20 +414,20 @@ class SingleFlight:
         lengths = [load.lease_seconds for load in self.in_flight.values() if load.token]
         if not lengths:
             return None
-        return min(LONGEST_RENEWAL_PAUSE_SECONDS, min(lengths) / RENEWALS_IN_A_LEASE)
+        return min(LONGEST_RENEWAL_PAUSE_SECONDS, min(lengths) / RENEWALS_PER_LEASE)
 
     def _due(self) -> list[tuple[str, bytes]]:
         now = time.monotonic()
         due = [
             load
             for load in self.in_flight.values()
-            if load.token and now - load.renewed >= load.lease_seconds / (RENEWALS_IN_A_LEASE + 1)
+            if load.token and now - load.renewed >= load.lease_seconds / (RENEWALS_PER_LEASE + 1)
         ]
         for load in due:
             load.renewed = now
         return [(load.key, load.token) for load in due]
 
-    async def _wait_elsewhere(self, key: str, seconds: float) -> LeasedRead:
+    async def _poll_remote(self, key: str, seconds: float) -> LeasedRead:
         """Waits until another process has loaded the key, or until the time is up.
 
         A lease that nobody in this process waits for any more is released. A node with too many waiting
@@ -435,24 +435,24 @@ class SingleFlight:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
-        turn_by = deadline if seconds < math.inf else loop.time() + TURN_SECONDS
+        throttle_deadline = deadline if seconds < math.inf else loop.time() + THROTTLE_TIMEOUT_SECONDS
         pauses = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
-        found = LeasedRead(None, is_answer=False)
+        found = LeasedRead(None, is_servable=False)
         wait = self._waits[key]
         try:
             while (
-                found.is_awaited
+                found.is_pending
                 and wait.callers
-                and (left := (deadline if found.failure is None else turn_by) - loop.time()) > 0
+                and (left := (deadline if found.failure is None else throttle_deadline) - loop.time()) > 0
             ):
-                wait.latest = found = await self._read_waiting(key, min(left, WAIT_AT_A_TIME_SECONDS))
-                if found.is_awaited:
-                    pause = pauses.next() * (1 if found.failure is None else TURN_PAUSES)
+                wait.latest = found = await self._read_waiting(key, min(left, LONG_POLL_SECONDS))
+                if found.is_pending:
+                    pause = pauses.next() * (1 if found.failure is None else THROTTLED_BACKOFF_FACTOR)
                     await asyncio.sleep(min(pause, deadline - loop.time()))
             if found.token and not wait.callers:
                 # A thread that waits for several values may be loading another one, and come back.
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(KEPT_SECONDS):
+                    async with asyncio.timeout(LEASE_GRACE_SECONDS):
                         await wait.is_wanted.wait()
             if found.token and not wait.callers:
                 wait.is_claimed = True
@@ -465,10 +465,10 @@ class SingleFlight:
         try:
             found = await self._backend.wait(key, seconds)
         except (Overloaded, DeadlineExceeded) as error:
-            if time.monotonic() >= self._limited_until:
+            if time.monotonic() >= self._throttled_until:
                 raise
             return LeasedRead(None, False, failure=pb.LoadFailure(error=error.message, may_wait=True))
-        self._note_limit(found)
+        self._record_throttling(found)
         return found
 
 
@@ -480,11 +480,11 @@ def _result(shared: asyncio.Future[T]) -> T:
     return shared.result()
 
 
-def _forget(key: str, token: bytes, done: asyncio.Future[Ended]) -> None:
+def _forget(key: str, token: bytes, done: asyncio.Future[LoadResult]) -> None:
     """Replaces `_lost` once the client is closed: the lease of an abandoned load is left to expire."""
 
 
-def _refuse(keys: Iterable[str]) -> None:
+def _raise_recursive(keys: Iterable[str]) -> None:
     """Raises RecursiveLoad for the first of the keys, if there are any."""
     for key in keys:
         raise RecursiveLoad(
@@ -522,6 +522,6 @@ class LastErrors:
             retry_after_ms=str(failure.retry_after_ms),
         )
         error = self._errors.get(key)
-        if error is not None and described(error) == failure.error:
+        if error is not None and describe_error(error) == failure.error:
             failed.__cause__ = detached(error)
         return failed

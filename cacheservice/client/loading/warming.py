@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
-from cacheservice.client.values.arguments import checked_not_one
+from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.results import Warmed
 from cacheservice.errors import CacheServiceError, InvalidArgument
 
-KEYS_AT_A_TIME = 100
+LOOKUP_BATCH_KEYS = 100
 """Number of keys that are looked up together, to load only what is missing."""
-MAX_NAMED = 1_000
+MAX_ERRORS = 1_000
 """Maximum number of keys whose errors are kept."""
 
 
@@ -37,16 +37,16 @@ class Warming:
         self._seconds_each = 1 / rate if rate else 0.0
         self._clock = clock
         self._next_at = clock()
-        self._cached = self._loaded = self._absent = self._failed = 0
+        self._cached = self._run_loader = self._absent = self._failed = 0
         self._errors: dict[str, Exception] = {}
         self._on_progress = on_progress
 
     @staticmethod
     def parts(keys: Iterable[str]) -> Iterator[list[str]]:
         """Yields distinct keys, some at a time. Takes them from `keys` only when they are needed."""
-        checked_not_one("keys", keys)
+        check_iterable("keys", keys)
         waiting = iter(keys)
-        while part := list(islice(waiting, KEYS_AT_A_TIME)):
+        while part := list(islice(waiting, LOOKUP_BATCH_KEYS)):
             yield list(dict.fromkeys(part))
 
     def missing(self, keys: list[str], found: Mapping[str, Any]) -> list[str]:
@@ -57,12 +57,14 @@ class Warming:
         """
         errors = {key: value for key, value in found.items() if isinstance(value, CacheServiceError)}
         outages = [error for error in errors.values() if not isinstance(error, InvalidArgument)]
-        if len(outages) == len(keys) and not (self._cached or self._loaded or self._absent or self._failed):
+        if len(outages) == len(keys) and not (
+            self._cached or self._run_loader or self._absent or self._failed
+        ):
             raise outages[0]
         for key, error in errors.items():
             self.fail(key, error)
         self._cached += len(found) - len(errors)
-        self._tell()
+        self._report_progress()
         return [key for key in keys if key not in found]
 
     def pause(self) -> float:
@@ -77,19 +79,19 @@ class Warming:
         if value is None:
             self._absent += 1
         else:
-            self._loaded += 1
-        self._tell()
+            self._run_loader += 1
+        self._report_progress()
 
     def fail(self, key: str, error: Exception) -> None:
         self._failed += 1
-        if len(self._errors) < MAX_NAMED:
+        if len(self._errors) < MAX_ERRORS:
             self._errors[key] = error
-        self._tell()
+        self._report_progress()
 
     @property
     def result(self) -> Warmed:
-        return Warmed(self._loaded, self._cached, self._absent, self._failed, self._errors)
+        return Warmed(self._run_loader, self._cached, self._absent, self._failed, self._errors)
 
-    def _tell(self) -> None:
+    def _report_progress(self) -> None:
         if self._on_progress is not None:
             self._on_progress(self.result)

@@ -12,7 +12,13 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from weakref import ref
 
 from cacheservice.client.loading.load import is_cancelled
-from cacheservice.client.values.arguments import Duration, WrongFunction, called, checked_int64, checked_wait
+from cacheservice.client.values.arguments import (
+    Duration,
+    WrongFunction,
+    call_async,
+    checked_int64,
+    checked_wait,
+)
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.results import SetResult
 from cacheservice.error_copies import copy_error
@@ -78,7 +84,7 @@ class WriteBehind:
         self._max_pending = max_pending
         self._max_batch = max_batch
         self._waiting: dict[str, _Queued] = {}
-        self._written: dict[str, _Queued] = {}
+        self._in_flight: dict[str, _Queued] = {}
         """Values that the writer has been given but has not confirmed."""
         self._last_position = 0
         self._unverified: dict[str, int] = {}
@@ -91,7 +97,7 @@ class WriteBehind:
         """Why the last call of the writer has failed, if it has."""
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
-        self._mistake: WrongFunction | None = None
+        self._usage_error: WrongFunction | None = None
 
     async def __aenter__(self) -> WriteBehind:
         return self
@@ -104,11 +110,13 @@ class WriteBehind:
     @property
     def pending(self) -> Mapping[str, Any]:
         """Values that are not written to the origin yet, by key."""
-        return {key: each.value for key, each in {**self._written, **self._waiting}.items()}
+        return {key: each.value for key, each in {**self._in_flight, **self._waiting}.items()}
 
     def unsaved(self, keys: Iterable[str]) -> dict[str, Any]:
         """Returns the part of `pending` that has these keys."""
-        return {key: each.value for key in keys if (each := self._waiting.get(key) or self._written.get(key))}
+        return {
+            key: each.value for key in keys if (each := self._waiting.get(key) or self._in_flight.get(key))
+        }
 
     async def set(self, key: str, value: Any) -> None:
         """Caches the value and queues it to be written.
@@ -119,7 +127,7 @@ class WriteBehind:
         """
         async with self._time_limit() as limit, self._changed:
             await self._changed.wait_for(lambda: self._is_closed or self._has_room(key))
-            self._raise_mistake()
+            self._raise_usage_error()
             if self._is_closed:
                 raise RuntimeError("this WriteBehind is closed")
             limit.reschedule(None)  # The client has its own timeout.
@@ -142,8 +150,8 @@ class WriteBehind:
         """
         key = checked_key(key)
         async with self._time_limit() as limit, self._changed:
-            await self._changed.wait_for(lambda: self._mistake or key not in self._written)
-            self._raise_mistake()
+            await self._changed.wait_for(lambda: self._usage_error or key not in self._in_flight)
+            self._raise_usage_error()
             limit.reschedule(None)
             was_waiting = self._waiting.pop(key, None) is not None
             self._changed.notify_all()
@@ -194,11 +202,11 @@ class WriteBehind:
         last = self._last_position
 
         def is_written() -> bool:
-            oldest = next(chain(self._written.values(), self._waiting.values()), None)
+            oldest = next(chain(self._in_flight.values(), self._waiting.values()), None)
             return oldest is None or oldest.position > last
 
-        await self._changed.wait_for(lambda: self._mistake or is_written())
-        self._raise_mistake()
+        await self._changed.wait_for(lambda: self._usage_error or is_written())
+        self._raise_usage_error()
 
     @asynccontextmanager
     async def _time_limit(self) -> AsyncIterator[asyncio.Timeout]:
@@ -213,39 +221,39 @@ class WriteBehind:
                 f"{len(self.pending):,} (`pending`)"
             ) from self._failure
 
-    def _raise_mistake(self) -> None:
-        if self._mistake is not None:
-            raise copy_error(self._mistake)
+    def _raise_usage_error(self) -> None:
+        if self._usage_error is not None:
+            raise copy_error(self._usage_error)
 
     def _has_room(self, key: str) -> bool:
-        pending = len(self._waiting) + sum(each not in self._waiting for each in self._written)
+        pending = len(self._waiting) + sum(each not in self._waiting for each in self._in_flight)
         return (
             max(pending, len(self._unverified)) < self._max_pending
             or key in self._waiting
-            or key in self._written
+            or key in self._in_flight
         )
 
     async def _write_all(self) -> None:
         pause = FIRST_PAUSE_SECONDS
-        while self._mistake is None and (self._waiting or self._written):
-            if not self._written:
+        while self._usage_error is None and (self._waiting or self._in_flight):
+            if not self._in_flight:
                 for key in list(islice(self._waiting, self._max_batch)):
-                    self._written[key] = self._waiting.pop(key)
+                    self._in_flight[key] = self._waiting.pop(key)
             try:
-                await called(self._writer, {key: each.value for key, each in self._written.items()})
-            except WrongFunction as mistake:
-                _log.error("could not write %d values: %s", len(self._written), mistake)
-                self._mistake, self._is_closed = mistake, True
+                await call_async(self._writer, {key: each.value for key, each in self._in_flight.items()})
+            except WrongFunction as error:
+                _log.error("could not write %d values: %s", len(self._in_flight), error)
+                self._usage_error, self._is_closed = error, True
             except (Exception, asyncio.CancelledError) as failure:
                 if isinstance(failure, asyncio.CancelledError) and is_cancelled():
                     raise
-                _log.warning("could not write %d values; retrying", len(self._written), exc_info=True)
+                _log.warning("could not write %d values; retrying", len(self._in_flight), exc_info=True)
                 self._failure = failure
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
             else:
-                self._verify_later({key: each.version for key, each in self._written.items()})
-                self._written.clear()
+                self._verify_later({key: each.version for key, each in self._in_flight.items()})
+                self._in_flight.clear()
                 self._failure, pause = None, FIRST_PAUSE_SECONDS
             async with self._changed:
                 self._changed.notify_all()
@@ -261,7 +269,7 @@ class WriteBehind:
         # While `flush` verifies, it has the keys. It puts them back if it fails or is cancelled.
         while self._unverified or self._verifying.locked():
             if not await self._verify():
-                if self._is_closed and (self._mistake or not self.pending):
+                if self._is_closed and (self._usage_error or not self.pending):
                     self._abandon_unverified()
                     return
                 await asyncio.sleep(pause)

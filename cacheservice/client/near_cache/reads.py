@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from cacheservice.client.batching.batch import LeasedRead, Times, Versioned, VersionedReadBatch
+from cacheservice.client.batching.batch import Deadlines, LeasedRead, Versioned, VersionedReadBatch
 from cacheservice.client.batching.router import Router
 from cacheservice.client.cluster.nodes import Nodes
-from cacheservice.client.near_cache.store import Copies, NearCache, Ticket, kept_prefixes
+from cacheservice.client.near_cache.store import NearCache, NearCacheStore, Ticket, cached_prefixes
 from cacheservice.client.near_cache.watch import NearWatch
 from cacheservice.errors import CacheServiceError
 from cacheservice.v1 import collections_pb2 as pb
@@ -21,36 +21,36 @@ class NearReads:
     Keys of which copies are kept are read from their primary, even if a replica is nearer.
     """
 
-    def __init__(self, option: NearCache, nodes: Nodes, differs: Callable[[str, int], None]) -> None:
-        self.copies = Copies(option.max_bytes)
-        self._prefixes = kept_prefixes(option)
-        self.watch = NearWatch(nodes, option.prefixes, self.copies, differs)
+    def __init__(self, option: NearCache, nodes: Nodes, on_ring_mismatch: Callable[[str, int], None]) -> None:
+        self.copies = NearCacheStore(option.max_bytes)
+        self._prefixes = cached_prefixes(option)
+        self.watch = NearWatch(nodes, option.prefixes, self.copies, on_ring_mismatch)
 
-    def keeps(self, key: str) -> bool:
+    def covers(self, key: str) -> bool:
         return key.startswith(self._prefixes)
 
     async def read(self, router: Router, key: str) -> bytes | None:
         """Reads one key of which copies are kept."""
-        return (await self._read_all(router, [key], router.times())).get(key)
+        return (await self._read_all(router, [key], router.deadlines())).get(key)
 
     async def read_many(
-        self, router: Router, keys: list[str], times: Times, *, nearest: bool
+        self, router: Router, keys: list[str], deadlines: Deadlines, *, nearest: bool
     ) -> dict[str, bytes]:
         """Reads distinct keys; returns the values of those that have one."""
         found: dict[str, bytes] = {}
         near: list[str] = []
-        far: list[str] = []
+        uncached: list[str] = []
         for key in keys:
             value = self.copies.get(key)
             if value is not None:
                 found[key] = value
             else:
-                (near if self.keeps(key) else far).append(key)
+                (near if self.covers(key) else uncached).append(key)
         reads: list[Awaitable[dict[str, bytes]]] = []
-        if far:
-            reads.append(router.read_many(far, times, nearest=nearest))
+        if uncached:
+            reads.append(router.read_many(uncached, deadlines, nearest=nearest))
         if near:
-            reads.append(self._read_all(router, near, times))
+            reads.append(self._read_all(router, near, deadlines))
         failed: dict[str, CacheServiceError] = {}
         for read in await asyncio.gather(*reads, return_exceptions=True):
             if isinstance(read, CacheServiceError) and read.failed:
@@ -68,7 +68,7 @@ class NearReads:
         """Reads the key for a caller that would load a missing value."""
         value = self.copies.get(key)
         if value is not None:
-            return LeasedRead(value, is_answer=True)
+            return LeasedRead(value, is_servable=True)
         ticket = self.copies.begin()
         found = await router.read_leased(key)
         self._keep(key, found, ticket)
@@ -77,11 +77,11 @@ class NearReads:
     async def read_many_leased(self, router: Router, keys: list[str]) -> dict[str, LeasedRead]:
         """Like `read_leased`, for distinct keys."""
         kept = {key: value for key in keys if (value := self.copies.get(key)) is not None}
-        found = {key: LeasedRead(value, is_answer=True) for key, value in kept.items()}
+        found = {key: LeasedRead(value, is_servable=True) for key, value in kept.items()}
         ticket = self.copies.begin()
-        far = [key for key in keys if key not in kept]
+        uncached = [key for key in keys if key not in kept]
         try:
-            reads = await router.read_many_leased(far) if far else {}
+            reads = await router.read_many_leased(uncached) if uncached else {}
         except CacheServiceError as error:
             raise error.beside(found | error.found, error.failed) from None
         for key, read in reads.items():
@@ -89,14 +89,14 @@ class NearReads:
         return found | reads
 
     def _keep(self, key: str, found: LeasedRead, ticket: Ticket | None) -> None:
-        if found.copy is not None and self.keeps(key):
+        if found.copy is not None and self.covers(key):
             self.copies.offer(key, found.copy, ticket)
 
-    async def _read_all(self, router: Router, keys: list[str], times: Times) -> dict[str, bytes]:
+    async def _read_all(self, router: Router, keys: list[str], deadlines: Deadlines) -> dict[str, bytes]:
         ticket = self.copies.begin()
         reads: dict[str, Versioned]
         try:
-            reads = await router.read_many(keys, times, kind=VersionedReadBatch)
+            reads = await router.read_many(keys, deadlines, kind=VersionedReadBatch)
         except CacheServiceError as error:
             values = {key: read.value for key, read in error.found.items()}
             raise error.beside(values, error.failed) from None
@@ -118,14 +118,14 @@ _MARKS: Final = {kind: bytes([number]) for number, kind in enumerate(_RESPONSES)
 
 
 async def read_collection(
-    copies: Copies, key: str, request: Any, send: Callable[[str, Any], Awaitable[Any]]
+    copies: NearCacheStore, key: str, request: Any, send: Callable[[str, Any], Awaitable[Any]]
 ) -> Any:
     """Returns the response to a read: from a copy, or else from `send`, and then keeps a copy of it."""
-    if not _follows_from_key(request):
+    if not _is_cacheable(request):
         return await send(key, request)
     request.for_copy = True
-    asked = _MARKS[type(request)] + request.SerializeToString()
-    kept = copies.answer(key, asked)
+    request_key = _MARKS[type(request)] + request.SerializeToString()
+    kept = copies.get_response(key, request_key)
     if kept is not None:
         return _RESPONSES[type(request)].FromString(kept)
     ticket = copies.begin()
@@ -134,13 +134,13 @@ async def read_collection(
         # No event tells of an eviction. A copy would keep `get_or_load` from loading what this read lacks.
         copies.forget(key)
     elif response.HasField("copy_terms"):
-        terms, answer = response.copy_terms, response.SerializeToString()
-        found = Versioned(answer, response.version, terms.ttl_ms, terms.ring_epoch, may_be_kept=True)
-        copies.offer_answer(key, asked, found, ticket)
+        terms, data = response.copy_terms, response.SerializeToString()
+        found = Versioned(data, response.version, terms.ttl_ms, terms.ring_epoch, is_cacheable=True)
+        copies.offer_response(key, request_key, found, ticket)
     return response
 
 
-def _follows_from_key(request: Any) -> bool:
+def _is_cacheable(request: Any) -> bool:
     """Whether the answer depends neither on chance nor on other keys."""
     if isinstance(request, pb.SetMembersRequest):
         return not request.at_random

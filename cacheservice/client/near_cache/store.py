@@ -20,11 +20,11 @@ MAX_REMEMBERED = 10_000
 """Maximum number of changes remembered, to recognise reads that were in flight when the change came."""
 COPY_BYTES = 500
 """Approximate overhead of a copy in bytes, in addition to its key and value."""
-ANSWERS_BYTES = 200
+RESPONSE_TABLE_BYTES = 200
 """What that of a collection has in addition, for the table of its answers."""
-ANSWER_BYTES = 150
+RESPONSE_BYTES = 150
 """Approximate overhead of each answer, in addition to itself and its request."""
-MAX_ANSWERS = 1_000
+MAX_RESPONSES = 1_000
 """Maximum number of answers kept of one collection. A hit keeps all of them, also those that nobody wants."""
 
 
@@ -53,7 +53,7 @@ class NearCache:
                 raise ValueError(f"each of prefixes must have 1 to {MAX_KEY_BYTES} bytes, not {prefix!r}")
 
 
-def kept_prefixes(option: NearCache | None) -> tuple[str, ...]:
+def cached_prefixes(option: NearCache | None) -> tuple[str, ...]:
     """Returns what the keys start with of which a client with this option keeps copies."""
     return () if option is None else tuple(option.prefixes) or ("",)
 
@@ -61,7 +61,7 @@ def kept_prefixes(option: NearCache | None) -> tuple[str, ...]:
 class Ticket(NamedTuple):
     """State of the near cache when a read began."""
 
-    era: int
+    generation: int
     changes: int
     began: float
 
@@ -73,11 +73,11 @@ class _Copy(NamedTuple):
     """When the copy expires."""
     version: int
     size: int
-    answers: dict[bytes, bytes] | None = None
+    responses: dict[bytes, bytes] | None = None
     """Of a collection: the answers by their requests, the oldest first."""
 
 
-class Copies:
+class NearCacheStore:
     """The copies, and recent changes of keys. Times are in seconds of `now`.
 
     Whoever watches the nodes sets `live_until` and `ring_epoch`. Copies are served until `live_until`, and
@@ -91,9 +91,9 @@ class Copies:
         self._now = now
         self._max_bytes = max_bytes
         self._copies: LRUCache[str, _Copy] = LRUCache(max_bytes, _size_of)
-        self._era = 0
+        self._generation = 0
         self._changes = 0
-        self._remembered: OrderedDict[str, tuple[int, int]] = OrderedDict()
+        self._recent_changes: OrderedDict[str, tuple[int, int]] = OrderedDict()
         """Recent changes by key, the latest last.
 
         The first number is the minimum version of a copy. A read must have begun when there had been at least
@@ -118,16 +118,16 @@ class Copies:
             del self._copies[key]
         return None
 
-    def answer(self, key: str, request: bytes) -> bytes | None:
+    def get_response(self, key: str, request: bytes) -> bytes | None:
         """Returns the answer to this read of a collection if there is a copy that may be served."""
         copy = self._copies.get(key)
-        if copy is None or copy.answers is None:
+        if copy is None or copy.responses is None:
             return None
         now = self._now()
         if now >= copy.until:
             del self._copies[key]
             return None
-        response = copy.answers.get(request) if now < self.live_until else None
+        response = copy.responses.get(request) if now < self.live_until else None
         if self.on_hit is not None and response is not None:
             self.on_hit()
         return response
@@ -135,7 +135,7 @@ class Copies:
     def begin(self) -> Ticket | None:
         """Returns a ticket for `offer`, to be taken before a read is sent; None if nothing is kept now."""
         now = self._now()
-        return Ticket(self._era, self._changes, now) if now < self.live_until else None
+        return Ticket(self._generation, self._changes, now) if now < self.live_until else None
 
     def offer(self, key: str, found: Versioned, ticket: Ticket | None) -> None:
         """Keeps a copy of what was read, unless the key may have changed since the ticket was issued."""
@@ -146,29 +146,29 @@ class Copies:
         if size <= self._max_bytes:
             self._copies[key] = _Copy(found.value, _until(found, ticket), found.version, size)
 
-    def offer_answer(self, key: str, request: bytes, found: Versioned, ticket: Ticket | None) -> None:
+    def offer_response(self, key: str, request: bytes, found: Versioned, ticket: Ticket | None) -> None:
         """Like `offer`, for the answer to a read of a collection. It joins others of the same version."""
         if ticket is None or not self._is_latest(key, found, ticket):
             return
-        answers: dict[bytes, bytes] = {}
-        size, until = COPY_BYTES + ANSWERS_BYTES + len(key), _until(found, ticket)
-        added = _answer_size(request, found.value)
+        responses: dict[bytes, bytes] = {}
+        size, until = COPY_BYTES + RESPONSE_TABLE_BYTES + len(key), _until(found, ticket)
+        added = _response_size(request, found.value)
         fits = size + added <= self._max_bytes
         copy = self._copies.pop(key, None)
-        if copy is not None and copy.answers and copy.version == found.version and self._now() < copy.until:
-            answers, size, until = copy.answers, copy.size, min(until, copy.until)
-        if fits and request not in answers:
-            answers[request] = found.value
+        if copy is not None and copy.responses and copy.version == found.version and self._now() < copy.until:
+            responses, size, until = copy.responses, copy.size, min(until, copy.until)
+        if fits and request not in responses:
+            responses[request] = found.value
             size += added
-            while size > self._max_bytes or len(answers) > MAX_ANSWERS:
-                oldest = next(iter(answers))
-                size -= _answer_size(oldest, answers.pop(oldest))
-        if answers:
-            self._copies[key] = _Copy(None, until, found.version, size, answers)
+            while size > self._max_bytes or len(responses) > MAX_RESPONSES:
+                oldest = next(iter(responses))
+                size -= _response_size(oldest, responses.pop(oldest))
+        if responses:
+            self._copies[key] = _Copy(None, until, found.version, size, responses)
 
     def changed(self, key: str, version: int) -> None:
         """Records that a node has this version of the key, or of its deletion."""
-        known, changes = self._remembered.get(key, (0, 0))
+        known, changes = self._recent_changes.get(key, (0, 0))
         self._remember(key, max(known, version), changes)
         copy = self._copies.pop(key, None)
         if copy is not None and copy.version >= version:
@@ -180,7 +180,7 @@ class Copies:
 
     def clear(self) -> None:
         """Drops all copies, and also the results of reads in flight."""
-        self._era += 1
+        self._generation += 1
         self._copies.clear()
 
     @contextmanager
@@ -193,7 +193,7 @@ class Copies:
             self._drop(keys)
 
     @contextmanager
-    def sweeping(self) -> Iterator[None]:
+    def invalidating(self) -> Iterator[None]:
         """Drops all copies before and after this client invalidates a tag or a prefix."""
         self.clear()
         try:
@@ -204,13 +204,13 @@ class Copies:
     def _is_latest(self, key: str, found: Versioned, ticket: Ticket) -> bool:
         """Whether no later version of the key is known, and none can have gone unnoticed."""
         if (
-            not found.may_be_kept
-            or ticket.era != self._era
+            not found.is_cacheable
+            or ticket.generation != self._generation
             or found.ring_epoch != self.ring_epoch
             or self._changes - ticket.changes >= MAX_REMEMBERED
         ):
             return False
-        version, changes = self._remembered.get(key, (0, 0))
+        version, changes = self._recent_changes.get(key, (0, 0))
         if found.version < version or ticket.changes < changes:
             return False
         copy = self._copies.get(key)
@@ -218,24 +218,24 @@ class Copies:
 
     def _drop(self, keys: Collection[str]) -> None:
         for key in keys:
-            version, _ = self._remembered.get(key, (0, 0))
+            version, _ = self._recent_changes.get(key, (0, 0))
             self._remember(key, version, self._changes + 1)
             self._copies.pop(key, None)
 
     def _remember(self, key: str, version: int, changes: int) -> None:
         self._changes += 1
-        self._remembered.pop(key, None)
-        self._remembered[key] = version, changes
-        if len(self._remembered) > MAX_REMEMBERED:
-            self._remembered.popitem(last=False)
+        self._recent_changes.pop(key, None)
+        self._recent_changes[key] = version, changes
+        if len(self._recent_changes) > MAX_REMEMBERED:
+            self._recent_changes.popitem(last=False)
 
 
 def _until(found: Versioned, ticket: Ticket) -> float:
     return ticket.began + found.ttl_ms / 1_000 if found.ttl_ms else inf
 
 
-def _answer_size(request: bytes, answer: bytes) -> int:
-    return ANSWER_BYTES + len(request) + len(answer)
+def _response_size(request: bytes, response: bytes) -> int:
+    return RESPONSE_BYTES + len(request) + len(response)
 
 
 def _size_of(copy: _Copy) -> int:

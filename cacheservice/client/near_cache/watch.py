@@ -10,13 +10,13 @@ from functools import partial
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.client.near_cache.store import Copies
+from cacheservice.client.near_cache.store import NearCacheStore
 from cacheservice.errors import Unavailable
 from cacheservice.remote_clock import RemoteClock
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import cache_pb2 as pb
 
-_UNHEARD = (0.0, 0)
+_UNCONFIRMED = (0.0, 0)
 _STEP_SECONDS = 0.1
 """Minimum progress for which the state is updated."""
 
@@ -28,46 +28,46 @@ class Sources:
     differs, all copies are dropped. Times are in seconds.
     """
 
-    def __init__(self, copies: Copies) -> None:
+    def __init__(self, copies: NearCacheStore) -> None:
         self._copies = copies
-        self._heard: dict[str, tuple[float, int]] = {}
+        self._confirmed: dict[str, tuple[float, int]] = {}
 
     def expect(self, names: Collection[str], ring_epoch: int) -> None:
         """Sets the nodes that have to be heard, and the ring that they should have."""
-        if ring_epoch == self._copies.ring_epoch and self._heard.keys() == set(names):
+        if ring_epoch == self._copies.ring_epoch and self._confirmed.keys() == set(names):
             return
-        self._heard = {name: self._heard.get(name, _UNHEARD) for name in names}
+        self._confirmed = {name: self._confirmed.get(name, _UNCONFIRMED) for name in names}
         self._copies.ring_epoch = ring_epoch
-        self._doubt()
+        self._invalidate()
 
-    def heard(self, name: str, until: float, ring_epoch: int) -> None:
+    def confirm(self, name: str, until: float, ring_epoch: int) -> None:
         """Records the time until which copies may be served without hearing from the node again.
 
         Adds the node if it was not expected.
         """
-        before, epoch_before = self._heard.get(name, _UNHEARD)
+        before, epoch_before = self._confirmed.get(name, _UNCONFIRMED)
         if ring_epoch == epoch_before and until - before < _STEP_SECONDS:
             return
-        self._heard[name] = max(before, until), ring_epoch
+        self._confirmed[name] = max(before, until), ring_epoch
         if epoch_before and ring_epoch != epoch_before:
-            self._doubt()
+            self._invalidate()
         else:
-            self._reckon()
+            self._update_live_until()
 
     def lost(self, name: str) -> None:
         """Records that changes on the node may have been missed. No copy is served until it is heard."""
-        self._heard[name] = _UNHEARD
-        self._doubt()
+        self._confirmed[name] = _UNCONFIRMED
+        self._invalidate()
 
-    def _doubt(self) -> None:
+    def _invalidate(self) -> None:
         self._copies.clear()
-        self._reckon()
+        self._update_live_until()
 
-    def _reckon(self) -> None:
+    def _update_live_until(self) -> None:
         epoch = self._copies.ring_epoch
-        agrees = all(of_node == epoch for _, of_node in self._heard.values())
-        heard = [until for until, _ in self._heard.values()]
-        self._copies.live_until = min(heard, default=0.0) if agrees else 0.0
+        agrees = all(of_node == epoch for _, of_node in self._confirmed.values())
+        deadlines = [until for until, _ in self._confirmed.values()]
+        self._copies.live_until = min(deadlines, default=0.0) if agrees else 0.0
 
 
 LIVE_SECONDS = 2.0
@@ -84,14 +84,16 @@ class NearWatch:
         self,
         nodes: Nodes,
         prefixes: Sequence[str],
-        copies: Copies,
-        differs: Callable[[str, int], None],
+        copies: NearCacheStore,
+        on_ring_mismatch: Callable[[str, int], None],
     ) -> None:
-        """`differs` is called with the address and ring epoch of a node that has an unexpected ring."""
+        """`on_ring_mismatch` is called with the address and ring epoch of a node that has an unexpected
+        ring.
+        """
         self._nodes = nodes
         self._prefixes = prefixes
         self._copies = copies
-        self._differs = differs
+        self._on_ring_mismatch = on_ring_mismatch
         self._sources = Sources(copies)
         self._streams: dict[str, asyncio.Task[None]] = {}
         self._relayed: asyncio.Task[None] | None = None
@@ -107,12 +109,12 @@ class NearWatch:
             self._streams.pop(address).cancel()
         for address in addresses:
             if address not in self._streams:
-                hearing = self._streams[address] = asyncio.create_task(self._keep_hearing(address))
-                hearing.add_done_callback(partial(self._ended, address))
+                task = self._streams[address] = asyncio.create_task(self._watch_node(address))
+                task.add_done_callback(partial(self._ended, address))
 
     def start_relayed(self) -> None:
         if self._relayed is None and not self._is_closed:
-            self._relayed = asyncio.create_task(self._keep_hearing_relayed())
+            self._relayed = asyncio.create_task(self._watch_relay())
             self._relayed.add_done_callback(lambda _: self._sources.expect((), 0))
 
     async def close(self) -> None:
@@ -124,49 +126,50 @@ class NearWatch:
         if tasks:
             await asyncio.wait(tasks)
 
-    def _ended(self, address: str, hearing: asyncio.Task[None]) -> None:
+    def _ended(self, address: str, task: asyncio.Task[None]) -> None:
         """Lets no copy be served once the event loop ends. Does nothing if the node has left the cluster."""
-        if self._streams.get(address) is hearing:
+        if self._streams.get(address) is task:
             self._sources.lost(address)
 
-    async def _keep_hearing(self, address: str) -> None:
+    async def _watch_node(self, address: str) -> None:
         backoff = Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
 
-        def take(message: pb.WatchResponse, until: float) -> None:
+        def on_message(message: pb.WatchResponse, until: float) -> None:
             backoff.reset()
             if message.ring_epoch != self._copies.ring_epoch:
-                self._differs(address, message.ring_epoch)
-            self._take(address, message, until)
+                self._on_ring_mismatch(address, message.ring_epoch)
+            self._apply(address, message, until)
 
         while True:
-            await self._hear(address, take, this_node_only=True)
+            await self._consume(address, on_message, this_node_only=True)
             self._sources.lost(address)
             await asyncio.sleep(backoff.next())
 
-    async def _keep_hearing_relayed(self) -> None:
+    async def _watch_relay(self) -> None:
         backoff = Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
         relay = ""
 
-        def take(message: pb.WatchResponse, until: float) -> None:
+        def on_message(message: pb.WatchResponse, until: float) -> None:
             nonlocal relay
             backoff.reset()
             relay = relay or message.node
             if message.node == relay and message.ring_epoch != self._copies.ring_epoch:
                 # After this, the relay reports each of the other nodes.
                 self._sources.expect((relay,), message.ring_epoch)
-            self._take(message.node, message, until)
+            self._apply(message.node, message, until)
 
         while True:
             for address in list(self._nodes.addresses):
                 relay = ""
-                await self._hear(address, take, this_node_only=False)
+                await self._consume(address, on_message, this_node_only=False)
                 self._sources.expect((), 0)
             await asyncio.sleep(backoff.next())
 
-    async def _hear(
-        self, address: str, take: Callable[[pb.WatchResponse, float], None], *, this_node_only: bool
+    async def _consume(
+        self, address: str, on_message: Callable[[pb.WatchResponse, float], None], *, this_node_only: bool
     ) -> None:
-        """Watches one node, and calls `take` with each message and the time until which it is sufficient.
+        """Watches one node, and calls `on_message` with each message and the time until which it is
+        sufficient.
 
         Copies may be served until then without hearing from the node again. Returns when the stream ends, or
         when events are missing that the node did not report as lost.
@@ -184,14 +187,14 @@ class NearWatch:
                     if message.sequence != expected and not message.HasField("gap"):
                         return
                     numbers[message.node] = message.sequence
-                    at = remote.here(message.moment_ms, time.monotonic() * 1_000) / 1_000
-                    take(message, at + LIVE_SECONDS)
+                    at = remote.to_local(message.moment_ms, time.monotonic() * 1_000) / 1_000
+                    on_message(message, at + LIVE_SECONDS)
             finally:
                 call.cancel()
         except (CallFailed, Unavailable):
             return
 
-    def _take(self, name: str, message: pb.WatchResponse, until: float) -> None:
+    def _apply(self, name: str, message: pb.WatchResponse, until: float) -> None:
         match message.WhichOneof("event"):
             case "gap":
                 self._sources.lost(name)
@@ -200,4 +203,4 @@ class NearWatch:
                 self._copies.changed(message.invalidation.key, message.invalidation.version)
             case "invalidation":
                 self._copies.clear()
-        self._sources.heard(name, until, message.ring_epoch)
+        self._sources.confirm(name, until, message.ring_epoch)

@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
-from cacheservice.client.sync.direct_reads import LoneReads
+from cacheservice.client.sync.direct_reads import DirectReader
 from cacheservice.greenlets import Gate, GreenletGate, RealThread, is_patched, refuse_eventlet
 
 try:
@@ -106,8 +106,8 @@ async def _raise(error: BaseException) -> None:
 class Background:
     """Runs calls of many threads on one event loop. Calls that arrive while it is busy start together."""
 
-    def __init__(self, client: Client[Any], before: Background | None = None) -> None:
-        """Starts the thread. It takes over the loads that this process's threads began with `before`."""
+    def __init__(self, client: Client[Any], previous: Background | None = None) -> None:
+        """Starts the thread. It takes over the loads that this process's threads began with `previous`."""
         refuse_eventlet()
         forking.warn_if_uwsgi_will_fork()
         self._client = client
@@ -126,10 +126,12 @@ class Background:
         """Calls in progress that may wait for any length of time."""
         self._loop = new_event_loop()
         self._stopping = asyncio.Event()
-        self._lone = LoneReads(client, self._loop) if client.reads_plainly and not is_patched() else None
-        if before is not None and before._process == self._process:
-            for flight, begun in zip(flights, before._loads, strict=True):
-                flight.take_over(list(begun.values()), self._loop)
+        self._direct = (
+            DirectReader(client, self._loop) if client.allows_direct_reads and not is_patched() else None
+        )
+        if previous is not None and previous._process == self._process:
+            for flight, loads in zip(flights, previous._loads, strict=True):
+                flight.take_over(list(loads.values()), self._loop)
         self._thread_id = 0
         new_thread = RealThread if is_patched() else threading.Thread
         self._thread = new_thread(target=self._work, name="cacheservice", daemon=True)
@@ -146,9 +148,9 @@ class Background:
 
     def read(self, keys: list[str]) -> list[bytes | None] | None:
         """Lets the calling thread read the values by itself if it is alone. Returns None if it is not."""
-        if self._lone is None or self._in_flight or self._waiting or self.is_stopped:
+        if self._direct is None or self._in_flight or self._waiting or self.is_stopped:
             return None
-        return self._lone.read(keys)
+        return self._direct.read(keys)
 
     def begin(self, call: ThreadCall[Any]) -> bool:
         """Starts the call. Returns False if this instance has been stopped.
@@ -232,7 +234,7 @@ class Background:
                 wait.cancel()
             if self._in_flight:
                 await asyncio.wait(self._in_flight)
-            if self._lone is not None:
-                self._lone.close()
+            if self._direct is not None:
+                self._direct.close()
         # gRPC still uses the loop for a moment, to report the end of all calls.
         await asyncio.sleep(_LAST_EVENTS_SECONDS)

@@ -13,7 +13,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 from weakref import finalize
 
 from cacheservice.certificates import Tls
-from cacheservice.client.client import AT_A_TIME, Client, ReadPreference, Routing, parts
+from cacheservice.client.client import MAX_KEYS_IN_FLIGHT, Client, ReadPreference, Routing, parts
 from cacheservice.client.collections.collection import Member
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
@@ -21,10 +21,10 @@ from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.loading.decorator import Arguments, Cached, cached
 from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.loading.read_through import ReadThrough, loaded_on
+from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
-from cacheservice.client.near_cache.store import NearCache, kept_prefixes
+from cacheservice.client.near_cache.store import NearCache, cached_prefixes
 from cacheservice.client.scan import SyncScan
 from cacheservice.client.sync import forking
 from cacheservice.client.sync import read_through as sync_read_through
@@ -42,7 +42,7 @@ from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
     WrongFunction,
-    called_here,
+    call_sync,
     checked_texts,
     checked_wait,
 )
@@ -105,7 +105,7 @@ class SyncClient(Generic[Value]):
         )
         self._values = Values(codec, compress_above)
         self.target = self._new_client().nodes.targets[0]
-        self._kept_prefixes = kept_prefixes(near_cache)
+        self._cached_prefixes = cached_prefixes(near_cache)
         self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
         self._background: Background | None = None
         self._finalizer: finalize[..., SyncClient[Value]] | None = None
@@ -120,8 +120,8 @@ class SyncClient(Generic[Value]):
 
     def __reduce__(self) -> tuple[Callable[[], SyncClient[Value]], tuple[()]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
-        made = self._new_client
-        return partial(type(self), *made.args, **made.keywords), ()
+        factory = self._new_client
+        return partial(type(self), *factory.args, **factory.keywords), ()
 
     def __enter__(self) -> SyncClient[Value]:
         return self
@@ -249,8 +249,8 @@ class SyncClient(Generic[Value]):
     ) -> dict[str, bool | CacheServiceError]: ...
     def delete_many(self, keys: Iterable[str], **options: Any) -> Any:
         """Deletes the entries and returns how many there were. Handles errors like `set_many`."""
-        doomed = distinct(keys)
-        return self._run(lambda cache: cache.delete_many(doomed, **options))
+        unique_keys = distinct(keys)
+        return self._run(lambda cache: cache.delete_many(unique_keys, **options))
 
     def get_or_load(
         self,
@@ -270,9 +270,9 @@ class SyncClient(Generic[Value]):
         `loader` runs in the calling thread, also when it refreshes a value that other callers still get as it
         is. See `Client.get_or_load` for the options.
         """
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
-        load = partial(called_here, loader, key)
-        found: Value | None = self._loaded(checked_key(key), load, terms, checked_wait(wait))
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+        load = partial(call_sync, loader, key)
+        found: Value | None = self._load_one(checked_key(key), load, options, checked_wait(wait))
         return found
 
     def get_or_load_many(
@@ -290,13 +290,13 @@ class SyncClient(Generic[Value]):
     ) -> dict[str, Value]:
         """Like `get_or_load` for several keys. Calls `loader` once, with all keys that it has to load."""
         with self._telemetry.load_span("get_or_load_many") as span:
-            terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+            options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
             load = partial(self._load_saved, partial(self._call_loader, loader))
             found: dict[str, Any] = {}
             wanted = checked_keys(keys)
             span.set_key_count(len(wanted))
-            for part in parts(wanted, AT_A_TIME):
-                found |= sync_read_through.get(self._step, part, load, terms, checked_wait(wait))
+            for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
+                found |= sync_read_through.get(self._step, part, load, options, checked_wait(wait))
             return {key: value for key, value in found.items() if value is not None}
 
     def warm(
@@ -317,13 +317,13 @@ class SyncClient(Generic[Value]):
 
         `loader` runs in the calling thread, for one key after the other. See `Client.warm`.
         """
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
         warming = Warming(rate, on_progress)
         for part in warming.parts(keys):
             for key in warming.missing(part, self.get_many(part, return_errors=True)):
                 time.sleep(warming.pause())
                 try:
-                    warming.load(self._loaded(key, partial(called_here, loader, key), terms, None))
+                    warming.load(self._load_one(key, partial(call_sync, loader, key), options, None))
                 except Exception as error:
                     warming.fail(key, error)
         return warming.result
@@ -348,13 +348,13 @@ class SyncClient(Generic[Value]):
         tags, ignore = checked_texts("tags", tags, "tag"), checked_texts("ignore", ignore, "name")
         if absent_ttl is None:
             absent_ttl = ttl
-        terms = loaded_on(ttl, stale, stale_if_error, absent_ttl, (), cache_if)
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, (), cache_if)
 
         seconds = checked_wait(wait)
 
         def read(key: str, tags: tuple[str, ...], call: Callable[[], Any]) -> Any:
-            load = partial(called_here, call)
-            return self._loaded(checked_key(key), load, replace(terms, tags=tags), seconds)
+            load = partial(call_sync, call)
+            return self._load_one(checked_key(key), load, replace(options, tags=tags), seconds)
 
         def decorate(function: Callable[Arguments, T]) -> Cached[Arguments, T, bool]:
             return cached(function, key, tags, ignore, read, self.delete)
@@ -374,17 +374,17 @@ class SyncClient(Generic[Value]):
     ) -> None:
         """Calls `writer` in this thread to store the value in the origin, then caches it (write-through)."""
         with self._telemetry.parent_span("write_through"):
-            terms = loaded_on(ttl, stale, stale_if_error, 0, tags)
+            options = load_options(ttl, stale, stale_if_error, 0, tags)
             key = checked_key(key)
             for queue in self._unsaved.queues_with(key):
                 queue.flush()  # Its older value must not reach the origin after this one.
             load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
             try:
-                called_here(writer, key, value)
+                call_sync(writer, key, value)
             except BaseException:
                 self._run(lambda cache: cache.read_through.abort_write(load, key, cache.delete))
                 raise
-            self._run(lambda cache: cache.read_through.end_write(load, key, value, terms, cache.delete))
+            self._run(lambda cache: cache.read_through.end_write(load, key, value, options, cache.delete))
 
     def write_behind(
         self,
@@ -482,14 +482,16 @@ class SyncClient(Generic[Value]):
             except Interrupted:
                 continue
 
-    def _loaded(self, key: str, call: Callable[[], Any], terms: CachingOptions, wait: float | None) -> Any:
+    def _load_one(
+        self, key: str, call: Callable[[], Any], options: CachingOptions, wait: float | None
+    ) -> Any:
         with self._telemetry.load_span("get_or_load"):
             load = partial(self._load_saved, lambda _: {key: self._call_loader(call)})
-            return sync_read_through.get(self._step, [key], load, terms, wait)[key]
+            return sync_read_through.get(self._step, [key], load, options, wait)[key]
 
     def _call_loader(self, loader: Callable[..., Any], *arguments: Any) -> Any:
         with self._telemetry.time_loader() as timer:
-            value = called_here(loader, *arguments)
+            value = call_sync(loader, *arguments)
             timer.is_absent = value is None
         return value
 

@@ -29,7 +29,7 @@ from cacheservice.client.collections.sorted_set import OnlyIf, SortedSet
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.read_through import ReadThrough
 from cacheservice.client.sync import read_through
-from cacheservice.client.values.arguments import Duration, called_here
+from cacheservice.client.values.arguments import Duration, call_sync
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
 
@@ -40,7 +40,7 @@ class BlockingClient(Protocol[Value]):
     """The part of SyncClient that its collections use."""
 
     _values: Values[Value]
-    _kept_prefixes: tuple[str, ...]
+    _cached_prefixes: tuple[str, ...]
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
 
@@ -55,7 +55,7 @@ class BlockingCalls(Generic[Value]):
     def __init__(self, client: BlockingClient[Value]) -> None:
         self._client = client
         self._values = client._values
-        self._kept_prefixes = client._kept_prefixes
+        self._cached_prefixes = client._cached_prefixes
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
         return self._client._run(lambda cache: cache._operate(key, request, is_write=is_write))
@@ -74,13 +74,13 @@ class BlockingCalls(Generic[Value]):
         key: str,
         loader: Callable[[str], Any],
         encode: Callable[[Any], bytes | None],
-        terms: CachingOptions,
+        options: CachingOptions,
         wait: float | None,
     ) -> bytes | None:
         def load(_: object) -> dict[str, bytes | None]:
-            return {key: encode(called_here(loader, key))}
+            return {key: encode(call_sync(loader, key))}
 
-        loaded: bytes | None = read_through.get(self._step, [key], load, terms, wait)[key]
+        loaded: bytes | None = read_through.get(self._step, [key], load, options, wait)[key]
         return loaded
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
@@ -90,7 +90,7 @@ class BlockingCalls(Generic[Value]):
         return self._client._run(lambda cache: step(cache._collection_loading()), is_wait=is_wait)
 
 
-def _now(call: Coroutine[Any, Any, T]) -> T:
+def _run_to_completion(call: Coroutine[Any, Any, T]) -> T:
     """Returns the result of a coroutine that never waits."""
     try:
         call.send(None)
@@ -105,9 +105,9 @@ class SyncSortedSet(Generic[Member, Value]):
 
     __slots__ = ("_set", "key")
 
-    def __init__(self, there: SortedSet[Member, Value]) -> None:
-        self._set = there
-        self.key = there.key
+    def __init__(self, collection: SortedSet[Member, Value]) -> None:
+        self._set = collection
+        self.key = collection.key
 
     def add(
         self,
@@ -119,7 +119,7 @@ class SyncSortedSet(Generic[Member, Value]):
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
         """Adds members with their scores, and writes the scores of those that are there."""
-        return _now(
+        return _run_to_completion(
             self._set.add(
                 scores, only_if=only_if, keep_highest=keep_highest, keep_lowest=keep_lowest, **options
             )
@@ -135,31 +135,33 @@ class SyncSortedSet(Generic[Member, Value]):
         **options: Unpack[WriteOptions],
     ) -> Incremented[float]:
         """Adds `delta` to the score of a member; that of a new one was 0."""
-        return _now(
+        return _run_to_completion(
             self._set.incr(member, delta, keep_highest=keep_highest, keep_lowest=keep_lowest, **options)
         )
 
     def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Removes members."""
-        return _now(self._set.remove(*members, **options))
+        return _run_to_completion(self._set.remove(*members, **options))
 
     def remove_ranks(
         self, first: int, count: int, *, highest_first: bool = False, **options: Unpack[WriteOptions]
     ) -> MembersWrite:
         """Removes `count` members from the rank `first` on."""
-        return _now(self._set.remove_ranks(first, count, highest_first=highest_first, **options))
+        return _run_to_completion(
+            self._set.remove_ranks(first, count, highest_first=highest_first, **options)
+        )
 
     def remove_scores(
         self, low: float = -math.inf, high: float = math.inf, **options: Unpack[WriteOptions]
     ) -> MembersWrite:
         """Removes the members with scores from `low` to `high`, both included."""
-        return _now(self._set.remove_scores(low, high, **options))
+        return _run_to_completion(self._set.remove_scores(low, high, **options))
 
     def range(
         self, first: int = 0, count: int | None = None, *, highest_first: bool = False
     ) -> list[tuple[Member, float]]:
         """Returns the members with their scores from the rank `first` on: all, or up to `count`."""
-        return _now(self._set.range(first, count, highest_first=highest_first))
+        return _run_to_completion(self._set.range(first, count, highest_first=highest_first))
 
     def range_by_score(
         self,
@@ -171,19 +173,19 @@ class SyncSortedSet(Generic[Member, Value]):
         highest_first: bool = False,
     ) -> list[tuple[Member, float]]:
         """Returns the members with scores from `low` to `high`, both included."""
-        return _now(
+        return _run_to_completion(
             self._set.range_by_score(low, high, offset=offset, count=count, highest_first=highest_first)
         )
 
     def count(self, low: float = -math.inf, high: float = math.inf) -> int:
         """Returns how many members have scores from `low` to `high`, both included."""
-        return _now(self._set.count(low, high))
+        return _run_to_completion(self._set.count(low, high))
 
     def entries(
         self, prefix: str, first: int = 0, count: int = 20, *, highest_first: bool = True
     ) -> list[tuple[Member, Value | None]]:
         """Returns members, each with the value whose key is `prefix` followed by the member: a feed."""
-        return _now(self._set.entries(prefix, first, count, highest_first=highest_first))
+        return _run_to_completion(self._set.entries(prefix, first, count, highest_first=highest_first))
 
     def get_or_load(
         self,
@@ -196,19 +198,21 @@ class SyncSortedSet(Generic[Member, Value]):
     ) -> list[tuple[Member, float]]:
         """Like `range`. But if there is no such set, calls `loader` with the key, for all its members."""
         load: Any = loader
-        return _now(self._set.get_or_load(load, first, count, highest_first=highest_first, **options))
+        return _run_to_completion(
+            self._set.get_or_load(load, first, count, highest_first=highest_first, **options)
+        )
 
     def scores(self, *members: Member) -> dict[Member, float]:
         """Returns the scores of those of the members that are in the set."""
-        return _now(self._set.scores(*members))
+        return _run_to_completion(self._set.scores(*members))
 
     def rank(self, member: Member, *, highest_first: bool = False) -> int | None:
         """Returns how many members are before this one; None if it is not in the set."""
-        return _now(self._set.rank(member, highest_first=highest_first))
+        return _run_to_completion(self._set.rank(member, highest_first=highest_first))
 
     def size(self) -> int:
         """Returns the number of members."""
-        return _now(self._set.size())
+        return _run_to_completion(self._set.size())
 
 
 class SyncHash(Generic[Value]):
@@ -216,9 +220,9 @@ class SyncHash(Generic[Value]):
 
     __slots__ = ("_hash", "key")
 
-    def __init__(self, there: Hash[Value]) -> None:
-        self._hash = there
-        self.key = there.key
+    def __init__(self, collection: Hash[Value]) -> None:
+        self._hash = collection
+        self.key = collection.key
 
     def set(
         self,
@@ -229,40 +233,40 @@ class SyncHash(Generic[Value]):
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
         """Writes fields; with `if_absent`, only those that the hash lacks."""
-        return _now(self._hash.set(fields, field_ttl=field_ttl, if_absent=if_absent, **options))
+        return _run_to_completion(self._hash.set(fields, field_ttl=field_ttl, if_absent=if_absent, **options))
 
     def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
-        return _now(self._hash.get(name))
+        return _run_to_completion(self._hash.get(name))
 
     def get_many(self, names: Iterable[str]) -> dict[str, Value]:
         """Returns the values of those of the fields that exist."""
-        return _now(self._hash.get_many(names))
+        return _run_to_completion(self._hash.get_many(names))
 
     def all(self) -> dict[str, Value]:
         """Returns all fields, in the order of their names."""
-        return _now(self._hash.all())
+        return _run_to_completion(self._hash.all())
 
     def get_or_load(
         self, loader: Callable[[str], Mapping[str, Value] | None], **options: Unpack[LoadOptions]
     ) -> dict[str, Value]:
         """Like `all`. But if there is no such hash, calls `loader` with the key, for all its fields."""
         load: Any = loader
-        return _now(self._hash.get_or_load(load, **options))
+        return _run_to_completion(self._hash.get_or_load(load, **options))
 
     def incr(
         self, name: str, delta: int = 1, *, initial: int = 0, **options: Unpack[WriteOptions]
     ) -> Incremented[int]:
         """Adds `delta` to a counter, which starts at `initial` if it is missing."""
-        return _now(self._hash.incr(name, delta, initial=initial, **options))
+        return _run_to_completion(self._hash.incr(name, delta, initial=initial, **options))
 
     def remove(self, *names: str, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Removes fields."""
-        return _now(self._hash.remove(*names, **options))
+        return _run_to_completion(self._hash.remove(*names, **options))
 
     def size(self) -> int:
         """Returns the number of fields."""
-        return _now(self._hash.size())
+        return _run_to_completion(self._hash.size())
 
 
 class SyncValueList(Generic[Value]):
@@ -270,9 +274,9 @@ class SyncValueList(Generic[Value]):
 
     __slots__ = ("_list", "key")
 
-    def __init__(self, there: ValueList[Value]) -> None:
-        self._list = there
-        self.key = there.key
+    def __init__(self, collection: ValueList[Value]) -> None:
+        self._list = collection
+        self.key = collection.key
 
     def push(
         self,
@@ -282,17 +286,19 @@ class SyncValueList(Generic[Value]):
         **options: Unpack[WriteOptions],
     ) -> CollectionWrite:
         """Adds elements one by one at the end, or `at_front`."""
-        return _now(self._list.push(*elements, at_front=at_front, keep_newest=keep_newest, **options))
+        return _run_to_completion(
+            self._list.push(*elements, at_front=at_front, keep_newest=keep_newest, **options)
+        )
 
     def pop(
         self, count: int = 1, *, at_front: bool = False, **options: Unpack[WriteOptions]
     ) -> Popped[Value]:
         """Removes up to `count` elements from the end, or `at_front`, and returns them."""
-        return _now(self._list.pop(count, at_front=at_front, **options))
+        return _run_to_completion(self._list.pop(count, at_front=at_front, **options))
 
     def range(self, first: int = 0, count: int | None = None) -> list[Value]:
         """Returns the elements from the position `first` on (-1: the last): all, or up to `count`."""
-        return _now(self._list.range(first, count))
+        return _run_to_completion(self._list.range(first, count))
 
     def get_or_load(
         self,
@@ -303,11 +309,11 @@ class SyncValueList(Generic[Value]):
     ) -> list[Value]:
         """Like `range`. But if there is no such list, calls `loader` with the key, for all its elements."""
         load: Any = loader
-        return _now(self._list.get_or_load(load, first, count, **options))
+        return _run_to_completion(self._list.get_or_load(load, first, count, **options))
 
     def size(self) -> int:
         """Returns the number of elements."""
-        return _now(self._list.size())
+        return _run_to_completion(self._list.size())
 
 
 class SyncUnsortedSet(Generic[Member, Value]):
@@ -315,49 +321,49 @@ class SyncUnsortedSet(Generic[Member, Value]):
 
     __slots__ = ("_set", "key")
 
-    def __init__(self, there: UnsortedSet[Member, Value]) -> None:
-        self._set = there
-        self.key = there.key
+    def __init__(self, collection: UnsortedSet[Member, Value]) -> None:
+        self._set = collection
+        self.key = collection.key
 
     def add(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Adds members."""
-        return _now(self._set.add(*members, **options))
+        return _run_to_completion(self._set.add(*members, **options))
 
     def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Removes members."""
-        return _now(self._set.remove(*members, **options))
+        return _run_to_completion(self._set.remove(*members, **options))
 
     def contains(self, member: Member) -> bool:
         """Whether the member is in the set."""
-        return _now(self._set.contains(member))
+        return _run_to_completion(self._set.contains(member))
 
     def contains_many(self, members: Iterable[Member]) -> set[Member]:
         """Returns those of the members that are in the set."""
-        return _now(self._set.contains_many(members))
+        return _run_to_completion(self._set.contains_many(members))
 
     def members(self) -> set[Member]:
         """Returns all members, with a call for each 10,000."""
-        return _now(self._set.members())
+        return _run_to_completion(self._set.members())
 
     def get_or_load(
         self, loader: Callable[[str], abc.Collection[Member] | None], **options: Unpack[LoadOptions]
     ) -> set[Member]:
         """Like `members`. But if there is no such set, calls `loader` with the key, for all its members."""
         load: Any = loader
-        return _now(self._set.get_or_load(load, **options))
+        return _run_to_completion(self._set.get_or_load(load, **options))
 
     def random(self, count: int = 1) -> list[Member]:
         """Returns up to `count` different members, chosen at random."""
-        return _now(self._set.random(count))
+        return _run_to_completion(self._set.random(count))
 
     def union(self, *keys: str) -> set[Member]:
         """Returns the members that are in this set or in one of those with the given keys."""
-        return _now(self._set.union(*keys))
+        return _run_to_completion(self._set.union(*keys))
 
     def intersection(self, *keys: str) -> set[Member]:
         """Returns the members that are in this set and in all those with the given keys."""
-        return _now(self._set.intersection(*keys))
+        return _run_to_completion(self._set.intersection(*keys))
 
     def size(self) -> int:
         """Returns the number of members."""
-        return _now(self._set.size())
+        return _run_to_completion(self._set.size())

@@ -24,11 +24,11 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import EXCHANGE
 from cacheservice.wire_format import tag, with_column
 
-FIRST_READS: Final = 10
+WARMUP_READS: Final = 10
 """Number of reads without other callers after which the thread connects by itself."""
-PATIENCE: Final = 0.1
+TIMEOUT_FRACTION: Final = 0.1
 """Fraction of the client's timeout for which a thread waits for an answer. Then the client reads again."""
-REST_SECONDS: Final = 1.0
+FALLBACK_SECONDS: Final = 1.0
 """Time for which the client makes all reads after a failure, or anything else unusual."""
 IDLE_SECONDS: Final = 5.0
 """Time without reads after which the connections are closed. Nodes would soon ask for a sign of life."""
@@ -47,25 +47,25 @@ def _without_keys(seconds: float, *, nearest: bool) -> bytes:
     return request.SerializeToString()
 
 
-class LoneStream:
+class DirectStream:
     """An Exchange stream with one batch of reads at a time. For `timeout` and errors, see BlockingCall."""
 
     def __init__(self, connector: Connector, address: str, timeout: float) -> None:
         self.call = BlockingCall(connector, address, EXCHANGE, timeout)
         self._dictionaries = ReceivedDictionaries()
 
-    def answer(self) -> pb.ExchangeResponse:
+    def receive(self) -> pb.ExchangeResponse:
         """Waits for the answer, and returns it with the values as they were written."""
         response = _parse(self.call.receive())
         while not response.batch_id:
-            self._dictionaries.take(response.dictionary)
+            self._dictionaries.add(response.dictionary)
             response = _parse(self.call.receive())
         if response.get.compressed:
             self._dictionaries.decompress(response.get)
         return response
 
 
-class LoneReads:
+class DirectReader:
     """Reads from the owners of the keys, on a connection to each, which all threads share in turn.
 
     `client` must be used in `loop`, whose thread calls `close` at the end.
@@ -80,18 +80,18 @@ class LoneReads:
             nodes.certificates,
             more_headers=lambda: nodes.cluster_header() + nodes.exchange_header(),
         )
-        self._patience = PATIENCE * client.timeout
+        self._timeout = TIMEOUT_FRACTION * client.timeout
         self._hot = KnownHotKeys()
         self._lock = threading.Lock()
-        self._calls: dict[str, LoneStream] = {}
-        self._of_first = _without_keys(self._patience, nearest=False)
-        self._of_nearest = _without_keys(self._patience, nearest=True)
+        self._calls: dict[str, DirectStream] = {}
+        self._primary_request = _without_keys(self._timeout, nearest=False)
+        self._nearest_request = _without_keys(self._timeout, nearest=True)
         self._reads = 0
         """Number of reads since there was another caller, or anything out of the ordinary."""
-        self._rests_until = 0.0
+        self._fallback_until = 0.0
         self._last_at = 0.0
         self._is_watched = False
-        """Whether `_look` will be called."""
+        """Whether `_check_idle` will be called."""
         self._is_closed = False
         """Whether the client makes all reads from now on."""
 
@@ -103,10 +103,10 @@ class LoneReads:
         try:
             return self._read(keys)
         except (OSError, CallFailed):
-            self._rest()
+            self._fall_back()
             return None
         except BaseException:  # From a signal handler, while an answer is on its way.
-            self._rest()
+            self._fall_back()
             raise
         finally:
             if self._is_closed:
@@ -116,19 +116,19 @@ class LoneReads:
     def _read(self, keys: list[str]) -> list[bytes | None] | None:
         self._reads += 1
         placement: Placement | None = self._client.placement
-        if self._reads <= FIRST_READS or placement is None or len(keys) > MAX_KEYS or self._is_closed:
+        if self._reads <= WARMUP_READS or placement is None or len(keys) > MAX_KEYS or self._is_closed:
             return None
         now = time.monotonic()
-        if now < self._rests_until:
+        if now < self._fallback_until:
             return None
         self._last_at = now
         rows_by_address: dict[str, list[int]] = {}
         for row, key in enumerate(keys):
             rows_by_address.setdefault(self._reader(key, placement), []).append(row)
         # Only hot keys are read from others than their primary, to whom this makes no difference.
-        request = self._of_nearest if self._hot.entries else self._of_first
+        request = self._nearest_request if self._hot.entries else self._primary_request
         # A signal handler that forks the process closes the connections at any point from here on.
-        batches: list[tuple[LoneStream, str, list[int]]] = []
+        batches: list[tuple[DirectStream, str, list[int]]] = []
         for address, rows in rows_by_address.items():
             stream = self._stream(address)
             stream.call.send(with_column(request, _GET, b"", _KEYS, [keys[row].encode() for row in rows]))
@@ -136,24 +136,24 @@ class LoneReads:
         values: list[bytes | None] = [None] * len(keys)
         has_same_ring = True
         for stream, address, rows in batches:
-            response = stream.answer()
+            response = stream.receive()
             columns = response.get
             found = values_in(columns)
             # A refusal has no rows, and a row with an error has no value.
             if len(found) != len(rows) or (not all(found) and response.errors):
-                self._rest()
+                self._fall_back()
                 return None
             if hot_ms := columns.hot_ms:
-                for place in columns.hot[:]:
-                    self._hot.note(keys[rows[place]], hot_ms, 1)
-            for place, row in enumerate(rows):
-                values[row] = found[place]
+                for index in columns.hot[:]:
+                    self._hot.record(keys[rows[index]], hot_ms, 1)
+            for index, row in enumerate(rows):
+                values[row] = found[index]
             has_same_ring &= response.ring_epoch == placement.epoch
             if stream.call.is_going_away:
                 stream.call.close()
                 self._calls.pop(address, None)
         if not has_same_ring:
-            self._rest()
+            self._fall_back()
         return values
 
     def _reader(self, key: str, placement: Placement) -> str:
@@ -161,24 +161,24 @@ class LoneReads:
         if placement.is_one_node:
             return placement.addresses[0]
         if self._hot.entries and key in self._hot and (readers := placement.readers(key)):
-            return readers[int(self._hot.lot(key) * len(readers))]
+            return readers[int(self._hot.owner_choice(key) * len(readers))]
         return placement.owners(key)[0]
 
-    def _stream(self, address: str) -> LoneStream:
+    def _stream(self, address: str) -> DirectStream:
         stream = self._calls.get(address)
         if stream is None:
             if not self._is_watched:
                 self._is_watched = True
                 try:
-                    self._loop.call_soon_threadsafe(self._look)
+                    self._loop.call_soon_threadsafe(self._check_idle)
                 except RuntimeError:
                     raise ConnectionError("the client has been closed") from None
-            stream = self._calls[address] = LoneStream(self._connector, address, self._patience)
+            stream = self._calls[address] = DirectStream(self._connector, address, self._timeout)
         return stream
 
-    def _rest(self) -> None:
+    def _fall_back(self) -> None:
         """Leaves the next reads to the client, which can deal with whatever is the matter."""
-        self._rests_until = time.monotonic() + REST_SECONDS
+        self._fallback_until = time.monotonic() + FALLBACK_SECONDS
         self._close()
 
     def _close(self) -> None:
@@ -187,27 +187,27 @@ class LoneReads:
             stream.call.close()
         self._calls.clear()
 
-    def _look(self) -> None:
+    def _check_idle(self) -> None:
         """Closes the connections if they are no longer used, or if reads have to be recorded from now on."""
-        sdk.look()
+        sdk.detect()
         if not self._lock.acquire(blocking=False):
-            self._loop.call_later(IDLE_SECONDS, self._look)
+            self._loop.call_later(IDLE_SECONDS, self._check_idle)
             return
         try:
-            self._is_closed |= not self._client.reads_plainly
+            self._is_closed |= not self._client.allows_direct_reads
             if self._is_closed or time.monotonic() - self._last_at >= IDLE_SECONDS:
                 self._close()
             self._is_watched = bool(self._calls)
             if self._is_watched:
-                self._loop.call_later(IDLE_SECONDS, self._look)
+                self._loop.call_later(IDLE_SECONDS, self._check_idle)
         finally:
             self._lock.release()
 
     def close(self) -> None:
         """Closes the connections, for which it waits until no thread reads."""
         # A thread that is forking the process in a signal handler, amid a read, cannot end that first.
-        is_mine = self._lock.acquire(timeout=2 * self._patience)
+        is_locked = self._lock.acquire(timeout=2 * self._timeout)
         self._is_closed = True
         self._close()
-        if is_mine:
+        if is_locked:
             self._lock.release()

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Protocol
 
-from cacheservice.client.loading.load import CachingOptions, Load, within
+from cacheservice.client.loading.load import CachingOptions, Load, running_loads
 from cacheservice.client.loading.read_through import LoadPlan, ReadThrough
 
 
@@ -27,7 +27,7 @@ def get(
     run: Run,
     keys: list[str],
     loader: Callable[[list[str]], Mapping[str, Any]],
-    terms: CachingOptions,
+    options: CachingOptions,
     wait: float | None,
 ) -> dict[str, Any]:
     """Like `ReadThrough.get`, but runs `loader` in the calling thread.
@@ -35,40 +35,40 @@ def get(
     If a value is due for a refresh, one caller refreshes it before it returns; the others return the current
     value.
     """
-    begun: LoadPlan = run(lambda steps: steps.begin(keys))
-    _load(run, begun, [*begun.due, *begun.refreshes], loader, terms)
-    if begun.awaited:
+    plan: LoadPlan = run(lambda steps: steps.begin(keys))
+    _load(run, plan, [*plan.due, *plan.refreshes], loader, options)
+    if plan.awaited:
         until = math.inf if wait is None else time.monotonic() + wait
 
         def left() -> float | None:
             return None if wait is None else max(0.0, until - time.monotonic())
 
-        while begun.awaited:
-            again = run(lambda steps: steps.wait(begun, left()), is_wait=True)
-            _load(run, begun, again, loader, terms)
-    return begun.result()
+        while plan.awaited:
+            inherited = run(lambda steps: steps.wait(plan, left()), is_wait=True)
+            _load(run, plan, inherited, loader, options)
+    return plan.result()
 
 
 def _load(
     run: Run,
-    begun: LoadPlan,
+    plan: LoadPlan,
     loads: list[Load],
     loader: Callable[[list[str]], Mapping[str, Any]],
-    terms: CachingOptions,
+    options: CachingOptions,
 ) -> None:
     if not loads:
         return
     try:
-        with within(loads):
+        with running_loads(loads):
             values = loader([load.key for load in loads])
     except Exception as error:
         failure = error
-        fallback = run(lambda steps: steps.give_up(loads, failure))
+        fallback = run(lambda steps: steps.abort(loads, failure))
         if fallback is None and any(load.current is None for load in loads):
-            begun.errors.append(error)
-        begun.found |= fallback or {}
+            plan.errors.append(error)
+        plan.found |= fallback or {}
     except BaseException:
-        run(lambda steps: steps.give_up(loads, None))
+        run(lambda steps: steps.abort(loads, None))
         raise
     else:
-        begun.found |= run(lambda steps: steps.settle(loads, values, terms))
+        plan.found |= run(lambda steps: steps.settle(loads, values, options))

@@ -77,7 +77,7 @@ class SyncSubscription(Generic[Value]):
         if self._subscription is None or self._client is not client:
             subscription = client.subscribe(self.topic)
             if self._subscription is not None:
-                subscription.follow(self._subscription)
+                subscription.resume_from(self._subscription)
             self._client, self._subscription = client, subscription
         return self._subscription
 

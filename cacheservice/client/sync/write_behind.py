@@ -18,7 +18,7 @@ from typing import Any
 from cacheservice.client.loading.load import raisable
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
 from cacheservice.client.sync.forking import refuse_if_finalizing, warn_if_uwsgi_will_fork
-from cacheservice.client.values.arguments import Duration, WrongFunction, called_here
+from cacheservice.client.values.arguments import Duration, WrongFunction, call_sync
 from cacheservice.greenlets import is_patched
 
 
@@ -49,7 +49,7 @@ class _CallingThread(threading.Thread):
 
     def _call(self, done: Future[object], *arguments: object) -> None:
         try:
-            done.set_result(called_here(self._function, *arguments))
+            done.set_result(call_sync(self._function, *arguments))
         except BaseException as error:
             done.set_exception(raisable(error))
 

@@ -68,7 +68,7 @@ def _check_callable(function: object) -> None:
         )
 
 
-async def called(function: Callable[..., Any], *arguments: Any) -> Any:
+async def call_async(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls an async function of the application. Raises TypeError if it is not async."""
     _check_callable(function)
     result = function(*arguments)
@@ -80,7 +80,7 @@ async def called(function: Callable[..., Any], *arguments: Any) -> Any:
     return await result
 
 
-def called_here(function: Callable[..., Any], *arguments: Any) -> Any:
+def call_sync(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls a regular function of the application. Raises TypeError if it is async."""
     _check_callable(function)
     result = function(*arguments)
@@ -100,11 +100,11 @@ def _name(function: Callable[..., Any]) -> str:
 
 def checked_texts(name: str, texts: Iterable[str], kind: str) -> tuple[str, ...]:
     """Checks several texts. Raises TypeError for a single str, whose characters would count as texts."""
-    checked_not_one(name, texts)
+    check_iterable(name, texts)
     return tuple(checked_text(kind, text) for text in texts)
 
 
-def checked_not_one(name: str, given: object, of: str = "str") -> None:
+def check_iterable(name: str, given: object, of: str = "str") -> None:
     """Raises TypeError if `given` is a single str, or not iterable, where several are expected."""
     if isinstance(given, str | bytes):
         raise TypeError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from cacheservice.client.values.arguments import checked_not_one
+from cacheservice.client.values.arguments import check_iterable
 from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.limits import MAX_KEY_BYTES
 
@@ -27,7 +27,7 @@ def checked_key(key: object) -> str:
 def distinct(keys: Iterable[str]) -> list[str]:
     """Returns the keys without duplicates, in their order. Raises TypeError for a single str."""
     if type(keys) is not list:
-        checked_not_one("keys", keys)
+        check_iterable("keys", keys)
     return list(dict.fromkeys(keys))
 
 

@@ -99,7 +99,7 @@ class Values(Generic[Value]):
         except Exception as error:
             by = "decompression" if self._codec is None else type(self._codec).__name__
             raise UndecodableValue(
-                f"the value of {format_key(key)} cannot be decoded by {by}: {_described(error)}", key=key
+                f"the value of {format_key(key)} cannot be decoded by {by}: {_describe_error(error)}", key=key
             ) from error
         decoded: Value = value
         return decoded
@@ -125,14 +125,14 @@ class Values(Generic[Value]):
             return default
 
     def read_all(
-        self, names: Sequence[str], data: Sequence[bytes], lacking: Collection[int]
+        self, names: Sequence[str], data: Sequence[bytes], missing: Collection[int]
     ) -> list[Value | None]:
         """Decodes values in their order, with None for those that cannot be decoded, and at the positions in
-        `lacking`. The names are for messages."""
-        if self.is_plain and not lacking:
+        `missing`. The names are for messages."""
+        if self.is_plain and not missing:
             return cast("list[Value | None]", list(data))
         return [
-            None if row in lacking else self.read(name, value, None)
+            None if row in missing else self.read(name, value, None)
             for row, (name, value) in enumerate(zip(names, data, strict=True))
         ]
 
@@ -149,12 +149,12 @@ class Values(Generic[Value]):
         try:
             data = codec.encode(value)
         except Exception as error:
-            got = f"{type(value).__name__} for {format_key(key)}: {_described(error)}"
+            got = f"{type(value).__name__} for {format_key(key)}: {_describe_error(error)}"
             raise InvalidArgument.of("value", f"what {name} can encode", got) from error
         if not isinstance(data, bytes):
             raise TypeError(f"{name} must encode to bytes, not to {type(data).__name__}")
         return data
 
 
-def _described(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"[:_SHOWN_CHARACTERS]

@@ -159,7 +159,7 @@ class Exchange:
             dependencies.raw_headers.clear()
         lookup = self._begin(policy, arguments, dependencies, (self._arrived, RequestSnapshot.of(self.scope)))
         if isinstance(lookup, str):
-            self._status = _explained("fwd=bypass", lookup)
+            self._status = _with_detail("fwd=bypass", lookup)
             return await endpoint()
         self._status = "fwd=miss"
         self._lookup = lookup
@@ -235,7 +235,7 @@ class Exchange:
             self._status = "fwd=miss" if claim.load.current is None else "fwd=stale"
             return False
         if claim.value == _PASS:
-            self._status = _explained("fwd=miss", "an earlier response could not be cached")
+            self._status = _with_detail("fwd=miss", "an earlier response could not be cached")
         response = StoredResponse.from_bytes(claim.value)
         return self._use(lookup, response, "fwd=miss; collapsed" if claim.has_waited else "hit")
 
@@ -244,12 +244,14 @@ class Exchange:
         if response is None:
             return False
         if not lookup.state.matches(response.state):
-            self._status = _explained("fwd=miss", "the route reads a value in request.state that has changed")
+            self._status = _with_detail(
+                "fwd=miss", "the route reads a value in request.state that has changed"
+            )
             return False
         if response.takes_dependency_headers and names_of(response.headers) & names_of(
             lookup.dependency_headers
         ):
-            self._status = _explained("fwd=bypass", "the route and a dependency set the same header")
+            self._status = _with_detail("fwd=bypass", "the route and a dependency set the same header")
             return False
         left = lookup.options.ttl_ms / 1_000 - response.age()
         self._status = f"{status}; ttl={math.floor(left)}" if lookup.options.ttl_ms and left < 0 else status
@@ -353,13 +355,13 @@ class Exchange:
         load, lookup.load = lookup.load, None
         if load is None:
             return None
-        stale = StoredResponse.from_bytes(await lookup.policy.cache.give_up(load, error))
+        stale = StoredResponse.from_bytes(await lookup.policy.cache.abort(load, error))
         return _cached(lookup, stale) if stale is not None and self._use(lookup, stale, status) else None
 
     async def _discard(self, lookup: _Lookup, reason: str) -> None:
         """Lets the waiting requests call the route themselves."""
         load, lookup.load, lookup.response = lookup.load, None, None
-        self._status = _explained("fwd=miss", reason)
+        self._status = _with_detail("fwd=miss", reason)
         if load is not None:
             await lookup.policy.cache.fill(load, _PASS, _PASS_OPTIONS)
 
@@ -415,9 +417,9 @@ class Exchange:
                 self._status += "; stored"
             elif load.done.done() and load.done.result().is_outdated:
                 lookup.response = None
-                self._status = _explained(self._status, "the response was invalidated while it was made")
+                self._status = _with_detail(self._status, "the response was invalidated while it was made")
             else:
-                self._status = _explained(self._status, "the cache did not take the response")
+                self._status = _with_detail(self._status, "the cache did not take the response")
 
     def _with_freshness(
         self, lookup: _Lookup, response: StoredResponse, headers: Headers
@@ -469,7 +471,7 @@ def _cached(lookup: _Lookup, response: StoredResponse) -> StoredResponse:
     return replace(response, headers=[*response.headers, *lookup.dependency_headers])
 
 
-def _explained(status: str, detail: str) -> str:
+def _with_detail(status: str, detail: str) -> str:
     printable = re.sub(r'[^ -~]|["\\]', "?", detail)
     return f'{status}; detail="{printable}"'
 

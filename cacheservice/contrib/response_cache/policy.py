@@ -25,7 +25,7 @@ from starlette.types import Scope
 
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, address_of, headers_of
-from cacheservice.contrib.shared_client import SharedClient, fitting
+from cacheservice.contrib.shared_client import SharedClient, shorten
 from cacheservice.limits import MAX_TAG_BYTES
 
 CREDENTIALS: Final = frozenset((b"authorization", b"cookie"))
@@ -137,7 +137,7 @@ class Policy:
             headers.sort(key=lambda header: header[0])  # Stable: repeated headers keep their order.
             parts += request.target, headers, None if self.is_shared else request.certificates
         digest = sha256(ascii(parts).encode()).hexdigest()[:32]
-        return fitting(f"{self.namespace}:{quote(path, errors='replace')}#{digest}")
+        return shorten(f"{self.namespace}:{quote(path, errors='replace')}#{digest}")
 
     def options_for(self, scope: Scope, arguments: Mapping[str, Any], requested_path: str) -> CachingOptions:
         """Returns the options with the tags of one response, given the arguments of its endpoint.
@@ -150,7 +150,7 @@ class Policy:
         converted = {name: value for name, value in arguments.items() if isinstance(value, _SCALARS)}
         canonical = {name: _canonical(value) for name, value in {**converted, **written}.items()}
         spellings = ({**converted, **written}, {**written, **converted}, canonical)
-        tags = [fitting_tag(tag.format_map(values)) for tag in self.options.tags for values in spellings]
+        tags = [shorten_tag(tag.format_map(values)) for tag in self.options.tags for values in spellings]
 
         root = scope.get("app_root_path", scope.get("root_path", "")).rstrip("/")
         path = scope["path"]
@@ -180,13 +180,13 @@ def path_tag(namespace: str, path: str) -> str:
     while (decoded := unquote(path)) != path:
         path = decoded
     segments = (str(_canonical(segment)) for segment in path.partition("?")[0].split("/") if segment)
-    return fitting_tag(f"{namespace}:/{'/'.join(segments)}")
+    return shorten_tag(f"{namespace}:/{'/'.join(segments)}")
 
 
-def fitting_tag(tag: str) -> str:
+def shorten_tag(tag: str) -> str:
     """Returns the tag, shortened with a hash if it is too long, and without characters that nodes reject."""
     printable = tag if tag.isprintable() else ascii(tag)
-    return printable if len(printable.encode()) <= MAX_TAG_BYTES else fitting(printable, MAX_TAG_BYTES)
+    return printable if len(printable.encode()) <= MAX_TAG_BYTES else shorten(printable, MAX_TAG_BYTES)
 
 
 def _canonical(value: object) -> object:

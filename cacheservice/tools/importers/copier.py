@@ -275,7 +275,7 @@ class Copier:
         try:
             response = await call_with_retries(
                 lambda: self._target.nodes.call(
-                    lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), repeatable=True
+                    lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), idempotent=True
                 )
             )
         except ResourceExhausted as error:
@@ -339,7 +339,7 @@ async def call_with_retries(call: Callable[[], Awaitable[Response]]) -> Response
 async def _read(cluster: Client, request: pb.BatchGetRequest) -> dict[str, pb.GetResult]:
     response = await call_with_retries(
         lambda: cluster.nodes.call(
-            lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), repeatable=True
+            lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), idempotent=True
         )
     )
     return dict(zip(request.keys, response.results, strict=True))

@@ -538,7 +538,7 @@ class MirrorWriter(EntryWriter):
         batch = pb.BatchDeleteRequest(keys=keys)
         try:
             response = await self._nodes.call(
-                lambda node, timeout: node.cache.BatchDelete(batch, timeout=timeout), repeatable=True
+                lambda node, timeout: node.cache.BatchDelete(batch, timeout=timeout), idempotent=True
             )
         except TRANSIENT as error:
             return dict.fromkeys(keys, error)

@@ -90,7 +90,7 @@ class EntryWriter:
         request = pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions(spares_origin=True))
         try:
             response = await self._nodes.call(
-                lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), repeatable=True
+                lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), idempotent=True
             )
         except TRANSIENT as error:
             return {}, dict.fromkeys(keys, error)
@@ -140,7 +140,7 @@ class EntryWriter:
         batch = pb.BatchSetRequest(requests=requests)
         try:
             response = await self._nodes.call(
-                lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), repeatable=True
+                lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), idempotent=True
             )
         except TRANSIENT as error:
             return {request.key: error for request in requests}
@@ -190,7 +190,7 @@ async def release_leases(nodes: Nodes, tokens: Mapping[str, bytes]) -> None:
     async def release(key: str, token: bytes) -> None:
         request = pb.ReleaseLeaseRequest(key=key, lease_token=token)
         await nodes.call(
-            lambda node, timeout: node.cache.ReleaseLease(request, timeout=timeout), repeatable=True
+            lambda node, timeout: node.cache.ReleaseLease(request, timeout=timeout), idempotent=True
         )
 
     held = [(key, token) for key, token in tokens.items() if token]

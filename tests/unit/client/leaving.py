@@ -17,16 +17,18 @@ def nowhere(key: str, token: bytes) -> None:
     """Where a lease goes that no test looks for."""
 
 
-def pending(give_back: Callable[[str, bytes], None] = nowhere, *, nearest: bool = False) -> Batcher:
+def pending(release_lease: Callable[[str, bytes], None] = nowhere, *, nearest: bool = False) -> Batcher:
     loop = asyncio.get_running_loop()
-    return Batcher(loop.create_future, lambda: TIMES, LeasedReadBatch, give_back, nearest=nearest)
+    return Batcher(loop.create_future, lambda: TIMES, LeasedReadBatch, release_lease, nearest=nearest)
 
 
 def taken(
-    waiting: Batcher, in_flight: int = 0, in_flight_large: int = 0, *, is_changing: bool = False
+    waiting: Batcher, in_flight: int = 0, multi_key_in_flight: int = 0, *, has_writes_in_flight: bool = False
 ) -> list[Any]:
     batches: list[Batch] = []
-    while some := waiting.take(True, True, in_flight, in_flight_large, is_changing=is_changing):
+    while some := waiting.take(
+        True, True, in_flight, multi_key_in_flight, has_writes_in_flight=has_writes_in_flight
+    ):
         batches += some
     return batches
 

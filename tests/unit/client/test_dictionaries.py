@@ -14,7 +14,7 @@ import pytest
 
 from cacheservice import Client, NearCache, SyncClient
 from cacheservice.certificates import Tls
-from cacheservice.client.sync.direct_reads import FIRST_READS
+from cacheservice.client.sync.direct_reads import WARMUP_READS
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.operations import Delete
@@ -213,9 +213,9 @@ async def test_a_thread_that_reads_alone_has_dictionaries_of_its_own(
         with SyncClient(node.address, timeout=60, expand_values=expands) as cache:
             assert cache.get_many(entries) == entries
             assert cache._background is not None
-            lone = cache._background._lone
+            lone = cache._background._direct
             assert lone is not None
-            for _ in range(1_000 * FIRST_READS):
+            for _ in range(1_000 * WARMUP_READS):
                 if lone.read(["missing"]) is not None:
                     break
                 cache.get("missing")

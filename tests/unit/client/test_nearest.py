@@ -146,7 +146,7 @@ async def test_only_reads_with_one_preference_leave_together() -> None:
     for number, nearest in enumerate([False, False, True]):
         waiting.add(ReadBatch([str(number)], MultiKeyCaller(loop.create_future(), 1), TIMES, nearest))
     waiting.read("single")
-    left = taken(waiting, in_flight_large=100)
+    left = taken(waiting, multi_key_in_flight=100)
     assert sorted((batch.keys, batch.nearest) for batch in left) == [
         (["0", "1"], False),
         (["2"], True),

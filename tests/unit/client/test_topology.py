@@ -86,7 +86,7 @@ async def test_a_node_of_another_cluster_at_a_members_address_is_not_believed() 
     async def ask(address: str, cluster_id: str, member: str) -> None:
         tellers[address].cluster_id = cluster_id
         tellers[address].tell({member: MEMBER_STATE_ALIVE})
-        await watch._ask(address, epoch=1)
+        await watch._refresh(address, epoch=1)
 
     await ask("target", "ours", "a")
     await ask("member", "ours", "b")

@@ -24,7 +24,7 @@ from cacheservice.client.batching.batch import (
     VersionedReadBatch,
     WriteBatch,
 )
-from cacheservice.client.batching.batcher import LEAST_KEYS, Batcher
+from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
 from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
 from cacheservice.errors import InvalidArgument, NoOwnerReachable
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
@@ -122,7 +122,7 @@ async def test_operations_on_one_key_are_done_in_their_order(
                 [(_, response)] = model.do_one(operation).ListFields()
                 expected.append((waiting.execute(kind, key, operation, 0), response))
             case "take":
-                for batch in waiting.take(small=True, large=False, in_flight=in_flight):
+                for batch in waiting.take(single_key=True, multi_key=False, in_flight=in_flight):
                     node.do(batch)
             case "seal":
                 waiting.seal()
@@ -140,13 +140,13 @@ async def test_what_waits_leaves_together_in_two_halves(read: Callable[[Batcher,
     waiting = pending()
     for number in range(100):
         read(waiting, str(number))
-    assert [len(batch.keys) for batch in taken(waiting)] == [50, 25, LEAST_KEYS, 9]
+    assert [len(batch.keys) for batch in taken(waiting)] == [50, 25, MIN_BATCH_KEYS, 9]
     for number in range(50):
         read(waiting, str(number))
     assert [len(batch.keys) for batch in taken(waiting, in_flight=50)] == [50]
-    for number in range(LEAST_KEYS):
+    for number in range(MIN_BATCH_KEYS):
         read(waiting, str(number))
-    assert [len(batch.keys) for batch in taken(waiting)] == [LEAST_KEYS]
+    assert [len(batch.keys) for batch in taken(waiting)] == [MIN_BATCH_KEYS]
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ async def test_a_part_of_reads_asks_for_the_same(kind: type[ReadBatch]) -> None:
     futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
     part = kind(["a", "b", "c"], SingleKeyCallers(futures), TIMES, nearest=True).select([0, 2])
     assert isinstance(part, kind)
-    assert (part.keys, part.nearest, part.times) == (["a", "c"], True, TIMES)
+    assert (part.keys, part.nearest, part.deadlines) == (["a", "c"], True, TIMES)
     part.fail(InvalidArgument("no"))
     assert [future.done() for future in futures] == [True, False, True]
     assert [type(futures[row].exception()) for row in (0, 2)] == [InvalidArgument] * 2
@@ -171,7 +171,7 @@ async def test_kinds_are_batches_of_their_own_and_leave_together() -> None:
     waiting.write("b", b"", 0, 0)
     waiting.read_leased("d")
     waiting.read("c")
-    together = waiting.take(small=True, large=True, in_flight=0)
+    together = waiting.take(single_key=True, multi_key=True, in_flight=0)
     assert [(type(batch), batch.keys) for batch in together] == [
         (ReadBatch, ["c"]),
         (LeasedReadBatch, ["d"]),
@@ -185,24 +185,24 @@ async def test_kinds_are_batches_of_their_own_and_leave_together() -> None:
     waiting.seal()
     waiting.read("b")
     waiting.write("b", b"", 0, 0)
-    sizes = [len(waiting.take(small=True, large=True, in_flight=0)) for _ in range(3)]
+    sizes = [len(waiting.take(single_key=True, multi_key=True, in_flight=0)) for _ in range(3)]
     assert sizes == [1, 2, 0]
 
 
 async def test_with_several_nodes_all_leaves_together_but_changes_gather_while_some_are_in_flight() -> None:
     waiting = pending()
-    waiting.is_alone = False
+    waiting.is_single_node = False
     for number in range(100):
         waiting.read(str(number))
     waiting.write("w", b"", 0, 0)
     waiting.remove("r")
-    assert [len(batch.keys) for batch in taken(waiting, is_changing=True)] == [100]
+    assert [len(batch.keys) for batch in taken(waiting, has_writes_in_flight=True)] == [100]
     waiting.write("x", b"", 0, 0)
     waiting.read("a")
     assert [batch.keys for batch in taken(waiting)] == [["a"], ["w", "x"], ["r"]]
     waiting.write("y", b"", 0, 0)
     waiting.read("y")
-    assert [type(batch) for batch in taken(waiting, is_changing=True)] == [WriteBatch, ReadBatch]
+    assert [type(batch) for batch in taken(waiting, has_writes_in_flight=True)] == [WriteBatch, ReadBatch]
 
 
 async def test_bounds_of_one_batch() -> None:
@@ -226,10 +226,10 @@ async def test_large_batches_and_small_ones_take_turns() -> None:
     waiting.read("b")
     assert [batch.keys for batch in taken(waiting)] == [["a"], ["0", "1"], ["b"], ["2"], ["3"]]
     waiting.add(large[0])
-    assert waiting.take(small=True, large=False, in_flight=0) == []
+    assert waiting.take(single_key=True, multi_key=False, in_flight=0) == []
     waiting.read("c")
-    assert waiting.take(small=False, large=True, in_flight=0) == [large[0]]
-    assert waiting.take(small=False, large=True, in_flight=0) == []
+    assert waiting.take(single_key=False, multi_key=True, in_flight=0) == [large[0]]
+    assert waiting.take(single_key=False, multi_key=True, in_flight=0) == []
 
 
 async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None:
@@ -240,9 +240,13 @@ async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None
         for _ in range(count):
             waiting.add(ReadBatch([str(number) for number in range(100)], caller, TIMES))
 
-    def leaving(in_flight_large: int, *, is_fed: bool = True) -> list[int]:
+    def leaving(multi_key_in_flight: int, *, has_backlog: bool = True) -> list[int]:
         batches = waiting.take(
-            small=True, large=True, in_flight=0, in_flight_large=in_flight_large, is_fed=is_fed
+            single_key=True,
+            multi_key=True,
+            in_flight=0,
+            multi_key_in_flight=multi_key_in_flight,
+            has_backlog=has_backlog,
         )
         return [len(batch.keys) for batch in batches]
 
@@ -250,7 +254,7 @@ async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None
     assert leaving(500) == []
     waiting.read("a")
     assert leaving(500) == [1]
-    assert leaving(500, is_fed=False) == [300]
+    assert leaving(500, has_backlog=False) == [300]
     add(4)
     assert leaving(400) == [400]
     add(1)
@@ -261,7 +265,7 @@ async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None
     assert leaving(500) == [1]
     add(1)
     for _ in range(100):
-        waiting.value_read(2_048)
+        waiting.record_value_size(2_048)
     # More than these would not fit into one answer.
     assert leaving(500) == [100]
 
@@ -269,10 +273,10 @@ async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None
 async def test_what_waited_too_long_is_given_back() -> None:
     waiting = pending()
     waiting.read("a")
-    assert waiting.take_late(now=0.4) == []
+    assert waiting.take_overdue(now=0.4) == []
     # Looking has closed no batch that others may still join.
     waiting.read("b")
-    late = waiting.take_late(now=0.5)
+    late = waiting.take_overdue(now=0.5)
     assert [batch.keys for batch in late] == [["a", "b"]]
     assert waiting.is_empty
     waiting.read("c")
@@ -300,7 +304,7 @@ async def test_several_callers_keys_leave_together_and_come_back_apart() -> None
     for number, caller in enumerate(callers):
         waiting.add(ReadBatch([f"{number}a", f"{number}b"], caller, TIMES))
     waiting.add(WriteBatch(["w"], [b""], [0], [0], MultiKeyCaller(loop.create_future(), 1), TIMES))
-    [joined] = waiting.take(small=True, large=True, in_flight=0, in_flight_large=100)
+    [joined] = waiting.take(single_key=True, multi_key=True, in_flight=0, multi_key_in_flight=100)
     assert joined.keys == ["0a", "0b", "1a", "1b", "2a", "2b"]
     values = [key.encode() for key in joined.keys]
     response = pb.ExchangeResponse(get=pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * 6, values=values))
@@ -311,10 +315,10 @@ async def test_several_callers_keys_leave_together_and_come_back_apart() -> None
     assert callers[0].future.result() == {"0a": b"0a", "0b": b"0b"}
     assert isinstance(callers[2].future.exception(), InvalidArgument)
     rest = joined.select(elsewhere)
-    assert not rest.waiting.is_over
+    assert not rest.receiver.is_done
     columns = pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_MISS], values=[b""])
     assert rest.settle(pb.ExchangeResponse(get=columns)) == ([], [])
     assert callers[1].future.result() == {"1b": b"1b"}
-    assert rest.waiting.is_over
-    [last] = waiting.take(small=True, large=True, in_flight=0, in_flight_large=100)
+    assert rest.receiver.is_done
+    [last] = waiting.take(single_key=True, multi_key=True, in_flight=0, multi_key_in_flight=100)
     assert isinstance(last, WriteBatch)

@@ -45,7 +45,7 @@ async def never(*_: object) -> Any:
 
 @pytest.fixture(autouse=True)
 def _are_quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases, "AGAIN_SECONDS", (0.01, 0.01, 0.01))
+    monkeypatch.setattr(leases, "RETRY_DELAYS_SECONDS", (0.01, 0.01, 0.01))
 
 
 async def test_a_loaded_value_is_stored_once_the_node_has_time() -> None:
@@ -64,7 +64,7 @@ async def test_unwanted_leases_are_released_once_the_node_has_time() -> None:
     keeper = leases.LeaseKeeper(ValueBackend(never, never, never, node.execute))
     tokens = {f"{number}".encode() for number in range(100)}
     for token in tokens:
-        keeper.give_back("a", token)
+        keeper.release_lease("a", token)
     await until(lambda: len(node.requests) == len(tokens))
     assert {request.lease_token for request in node.requests} == tokens
     await keeper.close()
@@ -80,11 +80,11 @@ async def test_an_error_that_nobody_waits_for_any_more_is_no_defect(caplog: pyte
         raise Overloaded("busy")
 
     async def read(_: str) -> LeasedRead:
-        return LeasedRead(None, is_answer=False)
+        return LeasedRead(None, is_servable=False)
 
     loads = single_flight.SingleFlight(ValueBackend(read, refuse, refuse, refuse), ClientTelemetry(""))
     await loads.acquire_one("a")
-    assert await loads._from_elsewhere("a", 0.01) is None
+    assert await loads._wait_for_remote("a", 0.01) is None
     refused.set()
     await until(lambda: not loads._waits)
     gc.collect()

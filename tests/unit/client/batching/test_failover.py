@@ -436,7 +436,7 @@ async def test_silent_connections_cost_one_unary_call_together(
         relay.swallows = True
     with pytest.raises(OutcomeUnknown):
         await nodes.call(
-            lambda node, _: node.cache.Get(pb.GetRequest(key="k"), timeout=0.01), repeatable=False
+            lambda node, _: node.cache.Get(pb.GetRequest(key="k"), timeout=0.01), idempotent=False
         )
     assert not any(connection.accepts_calls for connection in connections)
 
@@ -463,7 +463,7 @@ async def test_another_cluster_at_a_members_address_gets_no_call(
     other = await connect([address_of(theirs)])
     await other.set("k", b"of the blog")
     cache = await connect([address_of(ours)], routing="proxy")
-    cache.nodes.learn([address_of(theirs), address_of(ours)], "shop")
+    cache.nodes.set_members([address_of(theirs), address_of(ours)], "shop")
     assert await cache.get("k") is None
     await cache.set("k", b"of the shop")
     for _ in range(2):

@@ -10,11 +10,11 @@ from cacheservice.client.batching import hedging as hedging_module
 from cacheservice.client.batching.batch import HotReadBatch, ReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
 from cacheservice.client.batching.hedging import (
-    EVERY,
-    FIRST_SECONDS,
-    LEAST_SECONDS,
-    MAX_SAVED,
-    SHARE,
+    INITIAL_DELAY_SECONDS,
+    MAX_HEDGE_RATIO,
+    MAX_TOKENS,
+    MIN_DELAY_SECONDS,
+    RECOMPUTE_INTERVAL,
     WINDOW,
     Hedging,
     Race,
@@ -32,33 +32,33 @@ from tests.unit.client.nodes import (
     refusing,
 )
 
-WARM_UP = round(2 / SHARE)
+WARM_UP = round(2 / MAX_HEDGE_RATIO)
 """Reads after which at least one may be hedged."""
 
 
 def test_the_delay_is_what_most_answers_of_the_fastest_node_take() -> None:
     hedging = Hedging()
-    assert hedging.delay() == FIRST_SECONDS
+    assert hedging.delay() == INITIAL_DELAY_SECONDS
     for number in range(100):
-        hedging.note("slow", 0.03 + number / 1e6)
+        hedging.record("slow", 0.03 + number / 1e6)
     assert hedging.delay() == pytest.approx(0.03 + 91 / 1e6)
     for number in range(WINDOW):
-        hedging.note("fast", 0.01 if number % 10 else 0.02)
+        hedging.record("fast", 0.01 if number % 10 else 0.02)
     assert hedging.delay() == 0.02
     for _ in range(WINDOW):
-        hedging.note("fast", 0.0001)
-    assert hedging.delay() == LEAST_SECONDS
+        hedging.record("fast", 0.0001)
+    assert hedging.delay() == MIN_DELAY_SECONDS
     hedging.retain(["slow"])
     assert hedging.delay() == pytest.approx(0.03 + 91 / 1e6)
     hedging.retain([])
-    assert hedging.delay() == FIRST_SECONDS
+    assert hedging.delay() == INITIAL_DELAY_SECONDS
 
 
 def test_few_answers_are_not_enough() -> None:
     hedging = Hedging()
-    for _ in range(EVERY - 1):
-        hedging.note("a", 0.01)
-    assert hedging.delay() == FIRST_SECONDS
+    for _ in range(RECOMPUTE_INTERVAL - 1):
+        hedging.record("a", 0.01)
+    assert hedging.delay() == INITIAL_DELAY_SECONDS
 
 
 def test_few_of_all_batches_are_hedged() -> None:
@@ -70,10 +70,10 @@ def test_few_of_all_batches_are_hedged() -> None:
         if hedging.may_hedge:
             hedging.take()
             taken += 1
-    assert 1_000 * SHARE - 1 <= taken <= 1_000 * SHARE
+    assert 1_000 * MAX_HEDGE_RATIO - 1 <= taken <= 1_000 * MAX_HEDGE_RATIO
     for _ in range(1_000):
         hedging.delay()
-    for _ in range(int(MAX_SAVED)):
+    for _ in range(int(MAX_TOKENS)):
         assert hedging.may_hedge
         hedging.take()
     assert not hedging.may_hedge
@@ -87,27 +87,27 @@ def answer(*values: bytes) -> pb.ExchangeResponse:
 async def test_the_first_answer_counts_and_an_error_only_when_both_have_one() -> None:
     futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
     first = ReadBatch(["a", "b", "c"], SingleKeyCallers(futures), TIMES)
-    first.waiting = race = Race.of(first.waiting, 3, [0, 1])
+    first.receiver = race = Race.of(first.receiver, 3, [0, 1])
     second = HotReadBatch(["a", "b"], race.select([0, 1]), TIMES)
     second.select([0]).fail(Unavailable("no"))
     second.select([1]).settle(answer(b"2"))
     assert [future.done() for future in futures] == [False, True, False]
     first.select([0, 1]).settle(answer(b"1", b"old"))
-    assert not first.waiting.is_over
-    assert second.waiting.is_over
+    assert not first.receiver.is_done
+    assert second.receiver.is_done
     first.select([2]).fail(Unavailable("no"))
     assert [future.result() for future in futures[:2]] == [b"1", b"2"]
     assert isinstance(futures[2].exception(), Unavailable)
-    assert first.waiting.is_over
+    assert first.receiver.is_done
 
 
 async def test_a_caller_of_many_keys_gets_each_once() -> None:
     future = asyncio.get_running_loop().create_future()
     first = ReadBatch(["a", "b"], MultiKeyCaller(future, 2), TIMES)
-    assert first.is_large
-    first.waiting = race = Race.of(first.waiting, 2, [0, 1])
+    assert first.is_multi_key
+    first.receiver = race = Race.of(first.receiver, 2, [0, 1])
     second = HotReadBatch(["b", "a"], race.select([1, 0]), TIMES)
-    assert second.is_large
+    assert second.is_multi_key
     second.select([0]).settle(answer(b"2"))
     assert not future.done()
     first.settle(answer(b"1", b"late"))
@@ -118,7 +118,7 @@ async def test_a_caller_of_many_keys_gets_each_once() -> None:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """No answer is late because this machine is busy for a moment."""
-    monkeypatch.setattr(hedging_module, "LEAST_SECONDS", 0.5)
+    monkeypatch.setattr(hedging_module, "MIN_DELAY_SECONDS", 0.5)
 
 
 @pytest.mark.usefixtures("patient")

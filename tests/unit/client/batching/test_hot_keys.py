@@ -47,9 +47,9 @@ def test_a_key_is_hot_from_the_last_answer_that_said_so_for_so_long() -> None:
     time = Time()
     hot = KnownHotKeys(time)
     assert not hot.has_all(["a"])
-    hot.note("a", 1_000)
+    hot.record("a", 1_000)
     time.now += 0.9
-    hot.note("b", 1_000)
+    hot.record("b", 1_000)
     assert "a" in hot
     assert hot.has_all(["a", "b"])
     time.now += 0.1
@@ -57,7 +57,7 @@ def test_a_key_is_hot_from_the_last_answer_that_said_so_for_so_long() -> None:
     assert "a" not in hot
     assert not hot.has_all(["a", "b"])
     time.now += 0.8
-    hot.note("b", 1_000)
+    hot.record("b", 1_000)
     time.now += 0.9
     assert list(hot) == ["b"]
 
@@ -65,37 +65,37 @@ def test_a_key_is_hot_from_the_last_answer_that_said_so_for_so_long() -> None:
 def test_a_key_has_one_lot_for_as_long_as_it_is_hot() -> None:
     time = Time()
     hot = KnownHotKeys(time, iter((0.1, 0.2, 0.3)).__next__)
-    hot.note("a", 1_000)
-    hot.note("b", 1_000)
+    hot.record("a", 1_000)
+    hot.record("b", 1_000)
     time.now += 0.9
-    hot.note("a", 1_000)
-    assert [hot.lot(key) for key in "ab"] == [0.1, 0.2]
+    hot.record("a", 1_000)
+    assert [hot.owner_choice(key) for key in "ab"] == [0.1, 0.2]
     time.now += 0.1
     assert "b" not in hot
-    hot.note("b", 1_000)
-    assert [hot.lot(key) for key in "ab"] == [0.1, 0.3]
+    hot.record("b", 1_000)
+    assert [hot.owner_choice(key) for key in "ab"] == [0.1, 0.3]
 
 
 def test_callers_in_company_read_from_the_primary() -> None:
     hot = KnownHotKeys(Time(), lambda: 0.9)
-    hot.note("a", 1_000)
-    assert hot.lot("a") == 0.9
+    hot.record("a", 1_000)
+    assert hot.owner_choice("a") == 0.9
     for _ in range(20):
-        hot.note("a", 1_000, callers=4)
-    assert hot.lot("a") == 0
+        hot.record("a", 1_000, callers=4)
+    assert hot.owner_choice("a") == 0
     for _ in range(20):
-        hot.note("a", 1_000, callers=2)
-    assert hot.lot("a") == 0.9
-    assert hot.lot("unknown") == 0
+        hot.record("a", 1_000, callers=2)
+    assert hot.owner_choice("a") == 0.9
+    assert hot.owner_choice("unknown") == 0
 
 
 def test_the_table_is_bounded() -> None:
     hot = KnownHotKeys(Time())
-    hot.note("first", 1_000)
+    hot.record("first", 1_000)
     for number in range(MAX_HOT - 1):
-        hot.note(f"k{number}", 1_000)
-    hot.note("first", 1_000)
-    hot.note("last", 1_000)
+        hot.record(f"k{number}", 1_000)
+    hot.record("first", 1_000)
+    hot.record("last", 1_000)
     assert len(list(hot)) == MAX_HOT
     assert "k0" not in hot
     assert hot.has_all(["first", "k1", "last"])
@@ -118,8 +118,8 @@ async def test_who_asks_for_a_hot_key_at_the_same_time_shares_a_row() -> None:
     assert batch.settle(found({"a": b"1"}, "a", "b")) == ([], [])
     assert [future.result() for future in futures] == [b"1", None, b"1", b"1", None]
     assert not plain.done()
-    assert [batch.waiting.callers(row) for row in range(2)] == [3, 2]
-    assert alone.waiting.callers(0) == 1
+    assert [batch.receiver.callers(row) for row in range(2)] == [3, 2]
+    assert alone.receiver.callers(0) == 1
 
 
 async def test_who_gives_up_leaves_the_others_their_row() -> None:
@@ -127,7 +127,7 @@ async def test_who_gives_up_leaves_the_others_their_row() -> None:
     first, second, other = waiting.read_hot("a"), waiting.read_hot("a"), waiting.read_hot("b")
     first.cancel()
     [batch] = taken(waiting)
-    assert not batch.waiting.is_over
+    assert not batch.receiver.is_done
     response = found({"a": b"1"}, "a", "b")
     response.errors.add(index=1).status.code = 3
     batch.settle(response)
@@ -136,7 +136,7 @@ async def test_who_gives_up_leaves_the_others_their_row() -> None:
     alone = waiting.read_hot("a")
     alone.cancel()
     [batch] = taken(waiting)
-    assert batch.waiting.is_over
+    assert batch.receiver.is_done
 
 
 async def test_an_error_is_everybodys() -> None:
@@ -164,11 +164,15 @@ async def test_what_changes_a_key_is_known_until_it_leaves() -> None:
     waiting.write("written", b"", 0, 0)
     waiting.remove("removed")
     for _ in range(2):
-        assert [waiting.changes(key) for key in ("read", "written", "removed")] == [False, True, True]
+        assert [waiting.has_pending_write(key) for key in ("read", "written", "removed")] == [
+            False,
+            True,
+            True,
+        ]
         waiting.seal()
     batches = taken(waiting)
     assert [type(batch) for batch in batches] == [ReadBatch, WriteBatch, DeleteBatch]
-    assert not waiting.changes("written")
+    assert not waiting.has_pending_write("written")
     assert [list(batch.changed) for batch in batches] == [[], ["written"], ["removed"]]
 
 
@@ -249,7 +253,7 @@ async def test_a_key_that_is_asked_for_often_is_read_from_any_of_its_owners(
     for lot, owner in ((0.0, "n0"), (0.49, "n0"), (0.5, "n1"), (0.99, "n1")):
         cache = await connect(hot_lot=lot)
         await heated(cache)
-        cache.hot.note(KEY, LONG_MS)
+        cache.hot.record(KEY, LONG_MS)
         assert await spread(cache, servers, lambda cache=cache: cache.get(KEY)) == {owner}  # type: ignore[misc]
         assert await spread(cache, servers, lambda cache=cache: cache.get_many([KEY])) == {owner}  # type: ignore[misc]
         assert list(cache.hot) == [KEY]
@@ -267,7 +271,7 @@ async def test_callers_who_share_their_reads_of_a_key_read_it_from_the_primary(
     async with asyncio.timeout(60):
         while KEY not in cache.hot:
             await read_by_many()
-    cache.hot.note(KEY, LONG_MS)
+    cache.hot.record(KEY, LONG_MS)
     assert await spread(cache, servers, read_by_many) == {"n0"}
 
 
@@ -275,7 +279,7 @@ async def test_what_was_written_is_read_by_all_from_then_on(connect: Connect) ->
     writer = await connect()
     readers = [await connect(hot_lot=lot) for lot in (0.0, 0.9)]
     for reader in readers:
-        reader.hot.note(KEY, LONG_MS)
+        reader.hot.record(KEY, LONG_MS)
     for number in range(100):
         value = str(number).encode()
         written = await writer.set(KEY, value)
@@ -289,7 +293,7 @@ async def test_what_was_written_is_read_by_all_from_then_on(connect: Connect) ->
 
 async def test_ones_own_writes_that_are_not_waited_for_are_read(connect: Connect) -> None:
     cache = await connect(hot_lot=0.9)
-    cache.hot.note(KEY, LONG_MS)
+    cache.hot.record(KEY, LONG_MS)
     for number in range(100):
         value = str(number).encode()
         writing = asyncio.create_task(cache.set(KEY, value))
@@ -306,7 +310,7 @@ async def test_a_replica_that_lacks_the_entry_asks_the_primary(
 ) -> None:
     cache = await connect(hot_lot=0.9)
     missing = owned_by("n0", "n1", but=KEY)
-    cache.hot.note(missing, LONG_MS)
+    cache.hot.record(missing, LONG_MS)
     assert await spread(cache, servers, lambda: cache.get(missing)) == {"n0"}
     assert [await cache.get(missing) for _ in range(20)] == [None] * 20
 
@@ -317,7 +321,7 @@ async def test_the_other_owner_answers_when_one_stops(
 ) -> None:
     cache = await connect(hot_lot=lot)
     await cache.set(KEY, b"v")
-    cache.hot.note(KEY, LONG_MS)
+    cache.hot.record(KEY, LONG_MS)
     for number in range(50):
         if number == 10:
             stopping = asyncio.create_task(servers[name].stop())

@@ -58,7 +58,7 @@ async def test_even_an_increment_is_sent_again(stack: AsyncExitStack, method: st
         else:
             request = IncrementRequest(key="n", delta=1)
             await cache.nodes.call(
-                lambda node, timeout: node.cache.Increment(request, timeout=timeout), repeatable=False
+                lambda node, timeout: node.cache.Increment(request, timeout=timeout), idempotent=False
             )
         assert refusing.calls == 3
         assert await cache.get("n") == b"1"

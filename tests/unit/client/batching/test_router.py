@@ -13,7 +13,7 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.client.batching import node_stream as stream
-from cacheservice.client.batching.batcher import LEAST_KEYS, MAX_WAITING
+from cacheservice.client.batching.batcher import MAX_WAITING, MIN_BATCH_KEYS
 from cacheservice.errors import AnswerTooLarge, DeadlineExceeded, Overloaded, ResourceExhausted, Unavailable
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.server.app import NodeServer
@@ -235,10 +235,10 @@ async def test_more_reads_leave_for_one_of_several_nodes_when_they_are_worth_a_m
         assert [len(request.get.keys) for request in node.requests] == sent
 
     await after_asking(1, [1])
-    await after_asking(LEAST_KEYS - 1, [1])
-    await after_asking(1, [1, LEAST_KEYS])
-    await after_asking(LEAST_KEYS, [1, LEAST_KEYS, LEAST_KEYS])
-    await after_asking(2 * LEAST_KEYS, [1, LEAST_KEYS, LEAST_KEYS])
+    await after_asking(MIN_BATCH_KEYS - 1, [1])
+    await after_asking(1, [1, MIN_BATCH_KEYS])
+    await after_asking(MIN_BATCH_KEYS, [1, MIN_BATCH_KEYS, MIN_BATCH_KEYS])
+    await after_asking(2 * MIN_BATCH_KEYS, [1, MIN_BATCH_KEYS, MIN_BATCH_KEYS])
     for call in calls:
         call.cancel()
 

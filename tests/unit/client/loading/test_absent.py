@@ -9,7 +9,7 @@ from cacheservice.v1 import cache_pb2 as pb
 async def set_absent(cache: Client, key: str) -> pb.SetResponse:
     request = pb.SetRequest(key=key, absent=True, ttl_seconds=60)
     return await cache.nodes.call(
-        lambda node, timeout: node.cache.Set(request, timeout=timeout), repeatable=True
+        lambda node, timeout: node.cache.Set(request, timeout=timeout), idempotent=True
     )
 
 

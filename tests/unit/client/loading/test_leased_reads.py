@@ -39,10 +39,10 @@ async def test_one_of_those_who_share_a_row_gets_the_lease() -> None:
     gone.cancel()
     [batch] = taken(waiting)
     assert batch.keys == ["a", "b"]
-    assert not batch.waiting.is_over
+    assert not batch.waiting.is_done
     assert batch.settle(answer(b"token", b"")) == ([], [])
     assert [future.result().token for future in others] == [b"token", b""]
-    assert [future.result().is_awaited for future in (*others, other)] == [False, True, True]
+    assert [future.result().is_pending for future in (*others, other)] == [False, True, True]
     assert returns.leases == []
 
 
@@ -52,7 +52,7 @@ async def test_all_but_the_one_with_the_lease_read_what_is_there() -> None:
     [batch] = taken(waiting)
     batch.settle(answer(b"token", outcome=pb.GET_OUTCOME_STALE))
     assert [future.result() for future in futures] == [
-        LeasedRead(b"old", is_answer=True, token=token) for token in (b"token", b"", b"")
+        LeasedRead(b"old", is_servable=True, token=token) for token in (b"token", b"", b"")
     ]
 
 
@@ -64,7 +64,7 @@ async def test_a_lease_goes_back_when_all_have_gone() -> None:
     for future in futures[:2]:
         future.cancel()
     part = batch.select([0])
-    assert part.waiting.is_over
+    assert part.waiting.is_done
     part.settle(answer(b"token"))
     assert returns.leases == [("a", b"token")]
     assert not futures[2].done()
@@ -92,7 +92,7 @@ async def test_leases_of_many_keys_go_back_when_the_caller_has_gone() -> None:
     batches[1].settle(answer(b""))
     assert returns.leases == [("a", b"1")]
     # What has not left by now never does.
-    assert batches[2].waiting.is_over
+    assert batches[2].receiver.is_done
     batches[2].settle(answer(b"3"))
     assert returns.leases == [("a", b"1"), ("c", b"3")]
 

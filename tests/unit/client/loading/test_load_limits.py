@@ -85,10 +85,10 @@ async def test_callers_of_the_same_keys_do_not_wait_for_each_other(address: str,
 async def test_nodes_that_are_busy_with_all_who_wait_are_not_bypassed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(single_flight, "TURN_SECONDS", 0.5)
+    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 0.5)
     now = 100.0
     monkeypatch.setattr(single_flight, "time", SimpleNamespace(monotonic=lambda: now))
-    answers = [LeasedRead(None, is_answer=False, failure=pb.LoadFailure(error="too many", may_wait=True))]
+    answers = [LeasedRead(None, is_servable=False, failure=pb.LoadFailure(error="too many", may_wait=True))]
 
     async def read(_: object) -> Any:
         if answers:
@@ -112,8 +112,8 @@ async def test_nodes_that_are_busy_with_all_who_wait_are_not_bypassed(
 
 @pytest.fixture(autouse=True)
 def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(single_flight, "WAIT_AT_A_TIME_SECONDS", 0.2)
-    monkeypatch.setattr(single_flight, "TURN_SECONDS", 60)
+    monkeypatch.setattr(single_flight, "LONG_POLL_SECONDS", 0.2)
+    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 60)
     monkeypatch.setattr(single_flight, "NESTED_WAIT_SECONDS", 60)
 
 
@@ -121,7 +121,7 @@ def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_whoever_gets_no_turn_does_not_load(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, wait: float | None
 ) -> None:
-    monkeypatch.setattr(single_flight, "TURN_SECONDS", 0.5)
+    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache, other = await connect(address), await connect(address)
     assert await cache.get_or_load("one:first", origin.load) == b"v"
@@ -138,7 +138,7 @@ async def test_whoever_gets_no_turn_does_not_load(
 async def test_a_loader_that_gets_no_turn_does_not_load_either(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(single_flight, "TURN_SECONDS", 0.5)
+    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 0.5)
     monkeypatch.setattr(single_flight, "NESTED_WAIT_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache = await connect(address)

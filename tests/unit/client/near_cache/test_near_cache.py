@@ -72,7 +72,7 @@ def copies_of(cache: Client) -> Any:
 def heard_by(cache: Client) -> int:
     """How many nodes the client hears."""
     assert cache._near is not None
-    return sum(until > 0 for until, _ in cache._near.watch._sources._heard.values())
+    return sum(until > 0 for until, _ in cache._near.watch._sources._confirmed.values())
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -197,9 +197,9 @@ async def test_an_answer_that_a_change_overtook_is_not_kept(
     monkeypatch.setattr(cache, "_opened", HeldUp(cache._router()))
     reading = asyncio.create_task(cache.get("near:1"))
     await answered.wait()
-    before = copies_of(cache)._changes, copies_of(cache)._era
+    before = copies_of(cache)._changes, copies_of(cache)._generation
     await CHANGES[change](other)
-    await until(lambda: (copies_of(cache)._changes, copies_of(cache)._era) != before)
+    await until(lambda: (copies_of(cache)._changes, copies_of(cache)._generation) != before)
     let_go.set()
     assert await reading == b"1"
     assert copies_of(cache).get("near:1") is None
@@ -294,16 +294,16 @@ async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again
             await dropped(cache, key)
 
     await changes_are_heard()
-    era, epoch = copies_of(cache)._era, copies_of(cache).ring_epoch
+    era, epoch = copies_of(cache)._generation, copies_of(cache).ring_epoch
     await cluster.start("n3")
     await until(lambda: copies_of(cache).ring_epoch != epoch)
-    assert copies_of(cache)._era > era
+    assert copies_of(cache)._generation > era
     await hears(cache)
     await changes_are_heard()
-    era, epoch = copies_of(cache)._era, copies_of(cache).ring_epoch
+    era, epoch = copies_of(cache)._generation, copies_of(cache).ring_epoch
     await cluster.servers.pop("n2").stop()
     await until(lambda: copies_of(cache).ring_epoch != epoch)
-    assert copies_of(cache)._era > era
+    assert copies_of(cache)._generation > era
     await hears(cache)
     await changes_are_heard()
 
@@ -356,7 +356,7 @@ async def test_reads_of_one_kind_leave_together() -> None:
     waiting = pending()
     for number, kind in enumerate([ReadBatch, ReadBatch, VersionedReadBatch, VersionedReadBatch]):
         waiting.add(kind([str(number)], MultiKeyCaller(loop.create_future(), 1), TIMES))
-    left = taken(waiting, in_flight_large=100)
+    left = taken(waiting, multi_key_in_flight=100)
     assert [(type(batch), batch.keys) for batch in left] == [
         (ReadBatch, ["0", "1"]),
         (VersionedReadBatch, ["2", "3"]),

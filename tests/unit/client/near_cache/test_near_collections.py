@@ -127,12 +127,12 @@ async def test_an_answer_outlives_neither_the_hash_nor_a_field(
     fields, copies = cache.hash(KEY), copies_of(cache)
     await fields.set({"a": b"1"}, ttl=ttl, field_ttl=field_ttl)
     await kept(cluster, fields.size)
-    [request] = copies._copies[KEY].answers
+    [request] = copies._copies[KEY].responses
     copies.live_until = inf
     copies._now = lambda: time.monotonic() + 300
-    assert copies.answer(KEY, request) is not None
+    assert copies.get_response(KEY, request) is not None
     copies._now = lambda: time.monotonic() + 600
-    assert copies.answer(KEY, request) is None
+    assert copies.get_response(KEY, request) is None
 
 
 async def test_what_is_always_asked_for(cluster: Cluster) -> None:

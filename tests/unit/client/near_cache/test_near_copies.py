@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from cacheservice.client import NearCache
 from cacheservice.client.batching.batch import Versioned
 from cacheservice.client.near_cache import store as module
-from cacheservice.client.near_cache.store import COPY_BYTES, Copies, Ticket
+from cacheservice.client.near_cache.store import COPY_BYTES, NearCacheStore, Ticket
 from cacheservice.client.near_cache.watch import LIVE_SECONDS, Sources
 from tests.effort import examples
 
@@ -31,10 +31,10 @@ class Time:
         return self.now
 
 
-def live(max_bytes: int = 1 << 20) -> tuple[Copies, Time]:
+def live(max_bytes: int = 1 << 20) -> tuple[NearCacheStore, Time]:
     """Copies that are served until told otherwise."""
     time = Time()
-    copies = Copies(max_bytes, time)
+    copies = NearCacheStore(max_bytes, time)
     copies.live_until, copies.ring_epoch = FOR_EVER, 1
     return copies, time
 
@@ -43,7 +43,7 @@ def found(version: int = 1, value: bytes = b"v", **fields: Any) -> Versioned:
     return Versioned(value, version, 0, 1, True)._replace(**fields)
 
 
-def keep(copies: Copies, key: str, *reads: Versioned) -> None:
+def keep(copies: NearCacheStore, key: str, *reads: Versioned) -> None:
     for read in reads or (found(),):
         copies.offer(key, read, copies.begin())
 
@@ -51,44 +51,49 @@ def keep(copies: Copies, key: str, *reads: Versioned) -> None:
 def test_answers_of_different_versions_are_never_kept_together() -> None:
     copies, _ = live()
     for request, version in ((b"a", 1), (b"b", 2), (b"c", 1), (b"d", 2)):
-        copies.offer_answer("k", request, found(version), copies.begin())
-    assert [copies.answer("k", request) for request in (b"a", b"b", b"c", b"d")] == [None, b"v", None, b"v"]
+        copies.offer_response("k", request, found(version), copies.begin())
+    assert [copies.get_response("k", request) for request in (b"a", b"b", b"c", b"d")] == [
+        None,
+        b"v",
+        None,
+        b"v",
+    ]
     copies.live_until = 0
-    assert copies.answer("k", b"b") is None
+    assert copies.get_response("k", b"b") is None
 
 
 def test_an_answer_that_a_change_overtook_is_not_kept() -> None:
     copies, _ = live()
     ticket = copies.begin()
     copies.changed("k", 2)
-    copies.offer_answer("k", b"a", found(1), ticket)
-    assert copies.answer("k", b"a") is None
+    copies.offer_response("k", b"a", found(1), ticket)
+    assert copies.get_response("k", b"a") is None
 
 
 def test_a_later_answer_does_not_prolong_earlier_ones() -> None:
     copies, time = live()
-    copies.offer_answer("k", b"a", found(ttl_ms=1_000), copies.begin())
-    copies.offer_answer("k", b"b", found(), copies.begin())
+    copies.offer_response("k", b"a", found(ttl_ms=1_000), copies.begin())
+    copies.offer_response("k", b"b", found(), copies.begin())
     time.now += 1
-    assert copies.answer("k", b"a") is None
+    assert copies.get_response("k", b"a") is None
 
 
-@pytest.mark.parametrize(("max_bytes", "most"), [(5_000, 3), (1 << 30, module.MAX_ANSWERS)])
+@pytest.mark.parametrize(("max_bytes", "most"), [(5_000, 3), (1 << 30, module.MAX_RESPONSES)])
 def test_the_oldest_answers_make_room(max_bytes: int, most: int) -> None:
     copies, _ = live(max_bytes)
     requests = [b"%d" % number for number in range(most + 5)]
     for request in requests:
-        copies.offer_answer("k", request, found(value=bytes(1_000)), copies.begin())
-    assert [request for request in requests if copies.answer("k", request)] == requests[-most:]
+        copies.offer_response("k", request, found(value=bytes(1_000)), copies.begin())
+    assert [request for request in requests if copies.get_response("k", request)] == requests[-most:]
 
 
 def test_answers_and_values_share_the_bound() -> None:
     copies, _ = live(5_000)
     keep(copies, "value", found(value=bytes(2_000)))
     for request, size in ((b"a", 1_000), (b"b", 1_000), (b"too large", 5_000)):
-        copies.offer_answer("k", request, found(value=bytes(size)), copies.begin())
-    assert (copies.get("value"), copies.answer("k", b"too large")) == (None, None)
-    assert copies.answer("k", b"a") == bytes(1_000)
+        copies.offer_response("k", request, found(value=bytes(size)), copies.begin())
+    assert (copies.get("value"), copies.get_response("k", b"too large")) == (None, None)
+    assert copies.get_response("k", b"a") == bytes(1_000)
 
 
 def test_a_copy_lives_as_long_as_its_entry_from_when_it_was_asked_for() -> None:
@@ -105,7 +110,7 @@ def test_a_copy_lives_as_long_as_its_entry_from_when_it_was_asked_for() -> None:
 
 def test_what_is_no_fresh_value_of_this_ring_is_not_kept() -> None:
     copies, _ = live()
-    keep(copies, "k", found(may_be_kept=False), found(ring_epoch=2))
+    keep(copies, "k", found(is_cacheable=False), found(ring_epoch=2))
     assert len(copies) == 0
 
 
@@ -160,7 +165,7 @@ def test_a_read_that_too_many_changes_passed_by_is_not_kept(monkeypatch: pytest.
     copies.changed("one more", 1)
     copies.offer("k", found(5), tickets[1])
     assert copies.get("k") is None
-    assert len(copies._remembered) == 10
+    assert len(copies._recent_changes) == 10
 
 
 def test_own_writes_drop_what_was_read_before_they_were_answered() -> None:
@@ -181,7 +186,7 @@ def test_own_invalidations_drop_everything() -> None:
     copies, _ = live()
     keep(copies, "k")
     ticket = copies.begin()
-    with copies.sweeping():
+    with copies.invalidating():
         assert len(copies) == 0
         keep(copies, "k")
     copies.offer("other", found(), ticket)
@@ -225,26 +230,26 @@ def test_copies_live_while_all_nodes_are_heard_and_agree() -> None:
     copies, _ = live()
     sources = Sources(copies)
     sources.expect(NODES, 7)
-    sources.heard("n1", 1_010.0, 7)
+    sources.confirm("n1", 1_010.0, 7)
     assert copies.live_until == 0.0
-    sources.heard("n2", 1_005.0, 7)
+    sources.confirm("n2", 1_005.0, 7)
     assert copies.live_until == 1_005.0
     keep(copies, "k", found(ring_epoch=7))
-    sources.heard("n2", 1_011.0, 7)
+    sources.confirm("n2", 1_011.0, 7)
     assert copies.live_until == 1_010.0
     sources.expect(NODES, 7)
     assert copies.get("k") == b"v"
-    sources.heard("n1", 1_012.0, 8)
+    sources.confirm("n1", 1_012.0, 8)
     assert (copies.live_until, len(copies)) == (0.0, 0)
     sources.expect(NODES, 8)
     assert copies.live_until == 0.0
-    sources.heard("n2", 1_013.0, 8)
+    sources.confirm("n2", 1_013.0, 8)
     assert copies.live_until == 1_012.0
     keep(copies, "k", found(ring_epoch=8))
     sources.lost("n2")
     assert (copies.live_until, len(copies)) == (0.0, 0)
     sources.expect(["n1"], 9)
-    sources.heard("n1", 1_014.0, 9)
+    sources.confirm("n1", 1_014.0, 9)
     assert copies.live_until == 1_014.0
     sources.lost("n3")
     assert copies.live_until == 0.0
@@ -270,7 +275,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.time = Time()
-        self.copies = Copies(1 << 20, self.time)
+        self.copies = NearCacheStore(1 << 20, self.time)
         self.sources = Sources(self.copies)
         self.nodes = {name: Node() for name in NODES}
         self.epoch = 1
@@ -308,7 +313,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
             moment, epoch, change = node.said.popleft()
             if change is not None:
                 self.copies.changed(*change)
-            self.sources.heard(name, moment + LIVE_SECONDS, epoch)
+            self.sources.confirm(name, moment + LIVE_SECONDS, epoch)
 
     @rule()
     def wait_and_hear_all(self) -> None:

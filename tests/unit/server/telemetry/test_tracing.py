@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from cacheservice.cli.log import TextFormatter
 from cacheservice.client import Client
 from cacheservice.limits import MAX_TRACES
-from cacheservice.otel import apart, traceparent_of_call
+from cacheservice.otel import traceparent_of_call, untraced_context
 from cacheservice.server.telemetry import tracing
 from cacheservice.v1.cache_pb2 import ExchangeRequest, GetColumns, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
@@ -184,7 +184,7 @@ async def test_only_what_a_call_does_itself_belongs_to_it(
 
         async def load(_: str) -> bytes:
             await other.touch("k", ttl=60)
-            contexts.append(apart().run(traceparent_of_call))
+            contexts.append(untraced_context().run(traceparent_of_call))
             contexts.append(traceparent_of_call())
             return b"v"
 
