@@ -52,7 +52,7 @@ class GreenletGate:
 
 
 class RealThread:
-    """The part of `threading.Thread` that is needed here. It does not keep the process alive."""
+    """A daemon thread of the operating system, even if gevent has patched `threading`."""
 
     def __init__(self, target: Callable[[], Any], name: str = "", daemon: bool = True) -> None:
         del name, daemon

@@ -1,7 +1,6 @@
 """Traces and metrics of this process's clients, for the OpenTelemetry SDK that the application sets up.
 
-Only the OpenTelemetry API is used here. Without an SDK, nothing is recorded and the clients' methods are not
-instrumented.
+Only the OpenTelemetry API is used here. Without an SDK, nothing is recorded.
 """
 
 from __future__ import annotations
@@ -76,7 +75,7 @@ def traceparent_of_call() -> str:
 
 
 class TracedFuture(asyncio.Future[Any]):
-    """A future that knows for which call it was created."""
+    """A future that carries the trace context of the client call that created it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop=loop)
@@ -133,21 +132,21 @@ class Telemetry:
         self.unanswered = meter.create_counter(
             "cacheservice.client.unanswered",
             unit="{operation}",
-            description="Operations that a node did not answer; another one is asked while there is time.",
+            description="Operations without a response from a node; they fail over until their deadline.",
         )
         self.reads = Tally()
         meter.create_observable_counter(
             "cacheservice.client.reads",
             [self.reads.observe],
             unit="{key}",
-            description="Keys read, by what was found.",
+            description="Keys read, by outcome.",
         )
         self.near_hits = Tally()
         meter.create_observable_counter(
             "cacheservice.client.near_cache.hits",
             [self.near_hits.observe],
             unit="{key}",
-            description="Keys answered from near caches.",
+            description="Keys served from near caches.",
         )
         self.active = Tally()
         meter.create_observable_up_down_counter(
@@ -190,7 +189,7 @@ class Sdk:
             start(client, telemetry)
 
     def count_unanswered(self, address: str, operations: int, error: CacheServiceError) -> None:
-        """Records that the node at `address` did not answer these operations."""
+        """Counts operations that got no response from the node at `address`."""
         if self.telemetry is not None:
             labels = {**dict(server(address)), "error.type": error_type(error)}
             self.telemetry.unanswered.add(operations, labels)

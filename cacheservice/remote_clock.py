@@ -7,7 +7,7 @@ MAX_DRIFT = 0.0002
 
 
 class RemoteClock:
-    """Tells when, by this process's clock, another process took a timestamp. All times are in milliseconds.
+    """Estimates the local time at which another process took a timestamp. All times are in milliseconds.
 
     The result is never later than the true time, unless all messages were delayed for long: after an hour of
     that, by up to 0.7 seconds.

@@ -89,7 +89,7 @@ MAX_TIMEOUT_SECONDS = 3_600.0
 MAX_ON_STREAM = 1024 * 1024
 """Maximum size of a value that is sent on a shared stream, in bytes.
 
-A message that exceeds the node's limit ends the stream for everybody on it, so larger values get a call of
+A message that exceeds the node's limit ends the stream for all its callers, so larger values get a call of
 their own.
 """
 
@@ -127,23 +127,23 @@ class Client(Generic[Value]):
 
     Keys are str of 1 to 1,024 bytes in UTF-8. Values are bytes, or whatever `codec` encodes. All methods
     raise the errors of cacheservice.errors, and TypeError for arguments of a wrong type. If a node does not
-    answer, reads and unconditional writes are retried on other nodes.
+    respond, reads and unconditional writes are retried on other nodes.
 
     - `targets`: HOST:PORT of one or several nodes. The client learns the others from them.
     - `routing`: "direct" sends each key to its owner, so all nodes must be reachable from here; "proxy" uses
       only `targets`, which forward.
     - `timeout`: limit for each call in seconds, including all retries.
-    - `zone`, `read_preference`: with "nearest", an owner in the client's own `zone` answers reads instead of
-      the key's primary. It may lack the most recent writes. If the zone has no owner, or that owner lacks
-      the entry, the primary is asked.
+    - `zone`, `read_preference`: with "nearest", an owner in the client's own `zone` serves reads instead of
+      the key's primary. It may lack the most recent writes. If the zone has no owner, or that owner lacks the
+      entry, the primary is asked.
     - `compress_above`: values whose encoded size in bytes exceeds this are compressed if that makes them
       smaller. Clients that read them need this option too, with any number.
-    - `expand_values`: gets the values that nodes hold compressed as they are, and expands them here, if
+    - `expand_values`: receives values compressed as the nodes store them, and decompresses them here, if
       zstandard is installed. With False, the nodes spend that time (see docs/compression.md).
-    - `near_cache`: caches in this process what `get` and `get_many` read. `lookup` always asks a node.
-    - `hedged_reads`: asks a second owner too if a read takes longer than 95 % of the fastest node's answers,
-      and uses the first answer. It may lack the last write if replication is asynchronous or that owner was
-      unreachable at the time.
+    - `near_cache`: caches the results of `get` and `get_many` in this process. `lookup` always asks a node.
+    - `hedged_reads`: asks a second owner too if a read takes longer than 95 % of the fastest node's
+      responses, and uses the first response. It may lack the last write if replication is asynchronous or
+      that owner was unreachable at the time.
     - `telemetry`: records OpenTelemetry spans and metrics if the application has set up an SDK (see
       docs/client.md).
     - `tls`: encrypts all connections. Nodes must present a certificate signed by its CA.
@@ -187,7 +187,7 @@ class Client(Generic[Value]):
         self._reset()
 
     def _reset(self) -> None:
-        """Creates everything that belongs to an event loop."""
+        """Creates the state that is bound to one event loop: connections, the near cache and loads."""
         targets, zone, near_cache, tls, expand_values = self._options
         certificates = None if tls is None else Certificates(tls)
         traceparent = traceparent_of_call if self._has_telemetry else str
@@ -201,7 +201,7 @@ class Client(Generic[Value]):
         self._opened: Router | None = None
         self._is_closed = False
         self._was_partial = False
-        """Whether the last `get_many` lacked some node's keys. Only the first such call logs a warning."""
+        """Whether the last `get_many` returned a partial result. Only the first in a row logs a warning."""
         self._telemetry = telemetry = ClientTelemetry(nodes.targets[0])
         values = ValueBackend(self._read_leased, self._read_many_leased, self._call_primary, self._execute)
         self.loads = SingleFlight(values, telemetry)
@@ -239,9 +239,9 @@ class Client(Generic[Value]):
         await self.close()
 
     async def close(self) -> None:
-        """Closes its write-behind queues, then all connections.
+        """Closes the client's write-behind queues, then all its connections.
 
-        Calls in progress fail, and so do later ones in this event loop.
+        Calls in flight fail, and so do later ones in this event loop.
         """
         if self._loop is not None and self._loop.is_closed():
             return  # The connections were closed with their loop.
@@ -266,12 +266,12 @@ class Client(Generic[Value]):
 
     @property
     def placement(self) -> Placement | None:
-        """The ring and its members, unless they are still unknown. Any thread may ask."""
+        """The ring and its members; None while they are unknown, and with proxy routing. Thread-safe."""
         return self._watch.placement if self._is_direct else None
 
     @property
     def allows_direct_reads(self) -> bool:
-        """Whether reads ask the primary of a key, and are neither recorded nor kept."""
+        """Whether a DirectReader may bypass this client: it has no telemetry, near cache or replica reads."""
         return not (self._telemetry.is_enabled or self._nearest or self._hedges or self._near is not None)
 
     @property
@@ -363,7 +363,7 @@ class Client(Generic[Value]):
         """Writes the value. It expires after `ttl` seconds. With 0, the namespace's default applies.
 
         For `stale` more seconds it is still served as stale. At most one of the conditions `if_absent`,
-        `if_present` and `if_version` may be given; the result tells whether the value was stored.
+        `if_present` and `if_version` may be given; the result shows whether the value was stored.
 
         With `min_replicas`, raises Unavailable unless that many nodes, including the owner, hold the value in
         time. The value may still have been written to some nodes.
@@ -432,7 +432,7 @@ class Client(Generic[Value]):
             return bool(response.outcome == pb.DELETE_OUTCOME_DELETED)
 
     async def touch(self, key: str, ttl: Duration) -> bool:
-        """Lets the entry expire `ttl` seconds from now. Returns whether there was one.
+        """Sets the entry to expire `ttl` seconds from now. Returns whether the entry exists.
 
         With None, the namespace's default applies; without one, the entry no longer expires. 0 raises
         InvalidArgument: use `delete` to end an entry now.
@@ -501,10 +501,11 @@ class Client(Generic[Value]):
         read_preference: ReadPreference | None = None,
         return_errors: bool = False,
     ) -> Any:
-        """Returns the values of the keys that have one; with `return_errors`, also the errors of others.
+        """Returns the values of the keys that have one.
 
-        Otherwise, if some nodes do not answer, their keys are missing from the result, and a warning is
-        logged. Raises Unavailable or DeadlineExceeded only if no key has a value.
+        If some nodes do not respond, their keys are missing from the result, and a warning is logged. Raises
+        Unavailable or DeadlineExceeded only if no key has a value. With `return_errors`, each key that failed
+        maps to its CacheServiceError instead, and only arguments of a wrong type raise.
         """
         with self._telemetry.span("get_many") as span:
             errors: ErrorsByKey = {}
@@ -549,7 +550,8 @@ class Client(Generic[Value]):
     ) -> Any:
         """Writes the values. Tries all of them, while there is time, before it raises the first error.
 
-        With `return_errors`, raises none and returns each key's SetResult or error.
+        With `return_errors`, raises none and returns each key's SetResult or error. A value of a wrong type
+        is then an InvalidArgument of its key.
         """
         with self._telemetry.span("set_many") as span:
             check_mapping("values", values, "keys to values")
@@ -626,8 +628,10 @@ class Client(Generic[Value]):
         deadlines: Deadlines,
         errors: ErrorsByKey,
     ) -> dict[str, Any]:
-        """Processes one part of the keys after the other, while there is time. Returns the results, and adds
-        the errors of the others to `errors`."""
+        """Calls `work` for each chunk of keys until the deadline.
+
+        Returns the results, and adds failures to `errors`.
+        """
         results: dict[str, Any] = {}
         late: CacheServiceError = DeadlineExceeded("the timeout passed before these keys were sent")
         for part in chunks:
@@ -721,14 +725,14 @@ class Client(Generic[Value]):
         cache_if: Callable[[Any], bool] | None = None,
         on_progress: Callable[[Warmed], object] | None = None,
     ) -> Warmed:
-        """Loads the keys that are not cached, in their order, before anybody asks for them.
+        """Preloads the keys that are not cached, in the given order.
 
             done = await cache.warm(["user:1", "user:2"], load_user, rate=100, ttl=60)
 
         Calls `loader` at most `rate` times a second, and for at most `concurrency` keys at a time. The other
-        options are those of `get_or_load`, with which it shares the loads. Errors of the loader do not end
-        it: the result has them. Raises the cache's own error if no node answers at first. `on_progress` gets
-        the result so far, whenever that has changed; it is all there is if this is cancelled.
+        options are those of `get_or_load`, with which it shares the loads. Loader errors are collected in the
+        result. Raises the cache's error if no node responds to the first lookup. `on_progress` is called with
+        each intermediate result, which is the only report if the call is cancelled.
         """
         options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
         if checked_int64("concurrency", concurrency) < 1:
@@ -839,11 +843,10 @@ class Client(Generic[Value]):
         max_batch: int = 100,
         wait: Duration = WAIT_SECONDS,
     ) -> WriteBehind:
-        """Write-behind: caches values immediately, and lets `writer` store them in the origin in batches
-        later.
+        """Returns a queue that caches values immediately, and passes them to `writer` later in batches.
 
-            async with cache.write_behind(save_all) as behind:
-                await behind.set("counter:1", b"17")
+        async with cache.write_behind(save_all) as behind:
+            await behind.set("counter:1", b"17")
         """
         cache = CacheAccess(lambda key, value: self.set(key, value, ttl), self._changed, self.delete_many)
         return self._unsaved.add(WriteBehind(cache, writer, max_pending, max_batch, wait))
@@ -878,7 +881,7 @@ class Client(Generic[Value]):
                 print(entry.key, entry.size)
 
         Entries contain their value only with `values`. They are fetched page by page, each page within
-        `timeout`. An entry that exists during the whole scan is listed once. If nodes do not answer, some of
+        `timeout`. An entry that exists during the whole scan is listed once. If nodes do not respond, some of
         their entries may be missing; the scan's `unreachable` names those nodes.
         """
         return Scan(self.scan_page, prefix, values, self._values)
@@ -893,24 +896,30 @@ class Client(Generic[Value]):
     # Collections
 
     def _collection_loading(self) -> ReadThrough:
-        """`collection_read_through` for the running event loop."""
+        """Binds the client to the running event loop, and returns its ReadThrough for collections."""
         self._loading()  # Binds the client to it.
         return self.collection_read_through
 
     def sorted_set(self, key: str, member: type[Member] = str) -> SortedSet[Member, Value]:  # type: ignore[assignment]
-        """The sorted set under this key: members in the order of their scores."""
+        """Returns a handle for the sorted set at `key`, without calling a node.
+
+        `member` is the members' type, such as int or UUID. Its constructor must accept their str().
+        """
         return SortedSet(self, key, member)
 
     def hash(self, key: str) -> Hash[Value]:
-        """The hash under this key: fields with names and values."""
+        """Returns a handle for the hash (a map of named fields) at `key`, without calling a node."""
         return Hash(self, key)
 
     def list(self, key: str) -> ValueList[Value]:
-        """The list under this key."""
+        """Returns a handle for the list at `key`, without calling a node."""
         return ValueList(self, key)
 
     def unsorted_set(self, key: str, member: type[Member] = str) -> UnsortedSet[Member, Value]:  # type: ignore[assignment]
-        """The set under this key; `set` writes a plain value."""
+        """Returns a handle for the set at `key`, without calling a node.
+
+        `member` is the members' type, such as int or UUID. Its constructor must accept their str().
+        """
         return UnsortedSet(self, key, member)
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
@@ -950,12 +959,12 @@ class Client(Generic[Value]):
         size: int,
         extra_seconds: float,
     ) -> Any:
-        """Writes what was loaded. The near cache may have answers from before the collection was evicted."""
+        """Writes a loaded collection, and drops near cache entries from before its eviction."""
         with self._writing((key,)):
             return await self._execute(kind, key, operation, size, extra_seconds)
 
     async def _find_collection(self, key: str, request: Any) -> Any:
-        """Like `_operate`, for a read before a load. Returns None while no node answers."""
+        """Reads a collection before a possible load. Returns None if the cache is unreachable."""
         self._loading()  # Binds the client to the running event loop.
         read = partial(self._operate, key, is_write=False)
         return await self.collection_loads.try_read(read, request, (key,))
@@ -968,7 +977,7 @@ class Client(Generic[Value]):
         options: CachingOptions,
         wait: float | None,
     ) -> bytes | None:
-        """Lets one of all callers load the collection; see CollectionCalls."""
+        """Loads a missing collection once across all processes. CollectionCalls describes the result."""
 
         async def load() -> bytes | None:
             return encode(await call_async(loader, key))
@@ -987,7 +996,7 @@ class Client(Generic[Value]):
         return task
 
     async def publish(self, topic: str, value: Value) -> int:
-        """Sends a message to all that have subscribed to the topic. Returns how many these are.
+        """Sends a message to the topic's subscribers, and returns their number.
 
         Messages are not kept, and have at most 1 MiB. Raises OutcomeUnknown if the message may or may not
         have been sent; it is never sent twice.
@@ -1011,9 +1020,8 @@ class Client(Generic[Value]):
                         case TopicMessage(value): ...
                         case TopicGap(): ...
 
-        Each message comes once or not at all. Where some are missing there is a TopicGap, which has no value:
-        load again what you derive from the messages, or skip it. A message that the codec cannot decode is a
-        gap, too.
+        Delivery is at most once. A TopicGap marks lost messages: reload any state that you derive from them.
+        A message that the codec cannot decode is a gap, too.
 
         With `timeout`, each wait for an item raises DeadlineExceeded after that many seconds. The
         subscription goes on, and the next wait returns the next item.
@@ -1028,7 +1036,7 @@ class Client(Generic[Value]):
     # Connections and routing
 
     def _router(self) -> Router:
-        """Created at the first use, because that happens within the event loop.
+        """Returns the router for the running event loop, creating it on first use.
 
         Not a property: `inspect` and `unittest.mock` read all properties of a client, even without a loop.
         """
@@ -1055,7 +1063,7 @@ class Client(Generic[Value]):
         return self._opened
 
     def _loading(self) -> ReadThrough:
-        """`read_through` for the running event loop."""
+        """Binds the client to the running event loop, and returns its ReadThrough for plain values."""
         if (loop := asyncio.get_running_loop()) is not self._loop:
             self._bind_loop(loop)
         return self.read_through
@@ -1063,8 +1071,8 @@ class Client(Generic[Value]):
     def _bind_loop(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Binds the client to the running event loop. Returns whether it was bound to another one before.
 
-        If that one was closed, as between two tests, the client begins anew. Otherwise raises RuntimeError:
-        its connections would never answer here.
+        If the previous loop is closed, as between two tests, the client resets itself. Otherwise raises
+        RuntimeError, because its connections work only in that loop.
         """
         if self._loop in (None, loop):
             self._loop = loop
@@ -1108,8 +1116,7 @@ class Client(Generic[Value]):
     ) -> Any:
         """Executes an operation on the key, whose value has `size` bytes. Returns the response to it.
 
-        It leaves with others in a batch; or in a unary call, if it is too large, or has a timeout of its own
-        (see `_call` for `extra_seconds`).
+        It is batched, unless it is too large or `extra_seconds` changes its timeout: then it is a unary call.
         """
         router = self._router()
         stream = router.nearest_stream(key) if nearest else router.stream(key)
@@ -1168,7 +1175,7 @@ class Client(Generic[Value]):
         return None if placement is None else placement.owners(key)[0]
 
     async def _set(self, request: pb.SetRequest, size: int, extra_seconds: float = 0) -> SetResult:
-        """Writes a value of `size` bytes; for `extra_seconds`, see `_call`."""
+        """Sends a write whose value has `size` bytes. `extra_seconds` is added to the client's timeout."""
         key = request.key
         kind = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
         with self._writing((key,)):

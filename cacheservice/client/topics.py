@@ -1,4 +1,4 @@
-"""Publishes messages to topics, and subscribes to them."""
+"""Subscriptions to pub/sub topics, with automatic reconnection and detection of lost messages."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire import from_call
 
 MAX_SEEN: Final = 100
-"""Number of epochs whose last message is remembered."""
+"""Maximum number of topic epochs whose last sequence number a subscription remembers."""
 _RETRYABLE = (Unavailable, DeadlineExceeded, ResourceExhausted, Unimplemented)
 _UNDECODABLE: Final = object()
 
 
 @dataclass(frozen=True, slots=True)
 class TopicMessage(Generic[Value]):
-    """A message that somebody has published."""
+    """A message received from a topic."""
 
     value: Value
 
 
 @dataclass(frozen=True, slots=True)
 class TopicGap:
-    """Messages were lost: this client was too slow or cut off, or the node that numbers them has changed."""
+    """Marks lost messages: the subscriber was too slow or disconnected, or the topic's primary changed."""
 
     lost: int
-    """How many; 0 if that is not known. Then it is also possible that there were none."""
+    """Number of lost messages; 0 if it is unknown, in which case none may have been lost."""
 
 
 class SubscribingClient(Protocol):
@@ -63,14 +63,14 @@ class SubscribingClient(Protocol):
 
 
 class Subscription(Generic[Value]):
-    """Iterates over what happens in a topic while its context is active. Reconnects by itself."""
+    """An async context manager and iterator over a topic's messages and gaps. Reconnects automatically."""
 
     def __init__(
         self, cache: SubscribingClient, topic: str, values: Values[Value], timeout: float | None = None
     ) -> None:
         self.topic = topic
         self.seen: dict[int, int] = {}
-        """The number of the last message by epoch, the latest epoch last."""
+        """The last sequence number received in each epoch of the topic, the latest epoch last."""
         self.pending: deque[TopicMessage[Value] | TopicGap] = deque()
         """Items that were read from the stream but not yet returned to the application."""
         self._cache = cache
@@ -82,7 +82,7 @@ class Subscription(Generic[Value]):
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
-        """Returns once the subscription has begun: what is published from now on arrives, or is a gap."""
+        """Subscribes. Every message published after this returns is delivered, or reported as a gap."""
         await self.begin()
         return self
 
@@ -103,8 +103,8 @@ class Subscription(Generic[Value]):
     async def receive(self, timeout: Duration = None) -> TopicMessage[Value] | TopicGap | None:
         """Returns the next message or gap, or None once the subscription is closed.
 
-        Raises DeadlineExceeded after `timeout` seconds, by default those given to `subscribe`; with 0, unless
-        an item has already arrived. A wait that times out or is cancelled consumes nothing.
+        Raises DeadlineExceeded after `timeout` seconds, by default the timeout given to `subscribe`; with 0,
+        unless an item has already arrived. A wait that times out or is cancelled consumes nothing.
         """
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         if not await self.wait(seconds):
@@ -130,7 +130,7 @@ class Subscription(Generic[Value]):
             self._reconnect.cancel()
 
     def resume_from(self, previous: Subscription[Value]) -> None:
-        """Takes the place of another one, maybe of another client. Must be called before `begin`."""
+        """Continues at the position of an earlier subscription. Must be called before `begin`."""
         self.seen, self.pending = previous.seen, previous.pending
 
     async def _read(self) -> None:
@@ -150,13 +150,13 @@ class Subscription(Generic[Value]):
             ended.result()
 
     async def begin(self) -> None:
-        """Subscribes at any node. Raises the last one's error if none answers within the client's timeout."""
+        """Subscribes at any node. Raises the last error if no node responds within the client's timeout."""
         await self._subscribe_at_any(self._cache.node_addresses())
 
     async def _subscribe_at_any(self, addresses: list[str]) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._cache.timeout
-        # Not at the topic's owner: that sends each node a message once, and the nodes share the subscribers.
+        # A random node spreads the subscribers: the topic's primary sends each message once per node.
         random.shuffle(addresses)
         again = addresses[:]
         while addresses:

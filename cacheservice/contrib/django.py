@@ -83,7 +83,7 @@ class CacheServiceCache(BaseCache):
         self._serializer: Serializer = serializer() if callable(serializer) else serializer
         prefix = self.key_prefix.replace("%", "%25").replace(":", "%3A")
         self._prefix = f"{options.pop('namespace', 'django')}:{prefix}:"
-        """What all keys of this cache begin with, and those of no other."""
+        """The prefix of all keys of this cache, which no other cache shares."""
         has_default_keys = self.key_func is default_key_func and type(self).make_key is BaseCache.make_key
         self._django_prefix = f"{self.key_prefix}:" if has_default_keys else ""
         self._key_prefix = self._prefix if has_default_keys else f"{self._prefix}:"
@@ -133,14 +133,14 @@ class CacheServiceCache(BaseCache):
     def set_many(
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Returns [], or if writing failed for some of the keys, all of them."""
+        """Writes the values. Returns [] on success, and all keys if any write has failed."""
         values = {self._cache_key(key, version): self._serialize(value) for key, value in data.items()}
         return [] if self._shared.call(_set_many(values, self._ttl(timeout)), False) else list(data)
 
     async def aset_many(
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Returns [], or if writing failed for some of the keys, all of them."""
+        """Writes the values. Returns [] on success, and all keys if any write has failed."""
         values = {self._cache_key(key, version): self._serialize(value) for key, value in data.items()}
         return [] if await self._shared.acall(_set_many(values, self._ttl(timeout)), False) else list(data)
 
@@ -169,11 +169,11 @@ class CacheServiceCache(BaseCache):
         await self._shared.acall(lambda cache: cache.delete_many(names), 0)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Adds `delta` in one step. Raises ValueError if there is no such key, or no cache."""
+        """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
         return _require_found(key, self._shared.call(_incr(self._cache_key(key, version), delta), None))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """See `incr`."""
+        """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
         return _require_found(
             key, await self._shared.acall(_incr(self._cache_key(key, version), delta), None)
         )
@@ -181,14 +181,15 @@ class CacheServiceCache(BaseCache):
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Moves the value to another version, with its remaining time to live. Returns that version.
 
-        Raises ValueError if there is no such key, or no cache. Of concurrent calls for a key, one succeeds.
+        Raises ValueError if the key is missing or the cache is unreachable. Of concurrent calls for a key,
+        one succeeds.
         """
         target = (self.version if version is None else version) + delta
         work = _move(self._cache_key(key, version), self._cache_key(key, target))
         return _require_found(key, target if self._shared.call(work, False) else None)
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """See `incr_version`."""
+        """Moves the value to another version, like `incr_version`. Returns that version."""
         target = (self.version if version is None else version) + delta
         work = _move(self._cache_key(key, version), self._cache_key(key, target))
         return _require_found(key, target if await self._shared.acall(work, False) else None)
@@ -198,7 +199,7 @@ class CacheServiceCache(BaseCache):
         self._shared.call(_clear(self._prefix), None)
 
     async def aclear(self) -> None:
-        """See `clear`."""
+        """Removes all entries with this cache's KEY_PREFIX, in all versions."""
         await self._shared.acall(_clear(self._prefix), None)
 
     def get_or_set(
@@ -233,7 +234,7 @@ class CacheServiceCache(BaseCache):
         timeout: float | None = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> Any | None:
-        """See `get_or_set`. `default` may be an async function."""
+        """Returns the value. On a miss, one caller in all processes calls `default`, which may be async."""
         stored, ttl = self._cache_key(key, version), self._ttl(timeout)
         made: list[Any] = []
 
@@ -253,7 +254,7 @@ class CacheServiceCache(BaseCache):
         return self._read(await self._shared.acall(get, None), made[-1])
 
     def validate_key(self, key: Any) -> None:
-        """Warns as Django does. Its own check takes as long as reading the key in a batch."""
+        """Warns about keys that memcached would reject. Skips Django's slow check for plainly valid keys."""
         if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
             super().validate_key(key)
 
@@ -300,7 +301,7 @@ def _is_integer(data: bytes) -> bool:
 
 
 def _set(key: str, data: bytes, ttl: float) -> Work[None]:
-    """As `_set_many` for one key, by the client's much shorter path for single writes."""
+    """Returns a call that writes one key, or deletes it if `ttl` is 0 or the value is rejected."""
 
     async def work(cache: Client) -> None:
         if not ttl:
@@ -336,7 +337,7 @@ def _add(key: str, data: bytes, ttl: float) -> Work[bool]:
 
 
 def _add_or_replace(key: str, unreadable: bytes | None, data: bytes, ttl: float) -> Work[bool]:
-    """Like `_add`, but replaces the entry if it still has the value `unreadable`."""
+    """Returns a call that adds the key, or replaces its entry if that still has the value `unreadable`."""
     if unreadable is None or not ttl:
         return _add(key, data, ttl)
 
@@ -348,7 +349,7 @@ def _add_or_replace(key: str, unreadable: bytes | None, data: bytes, ttl: float)
 
 
 def _move(source: str, target: str) -> Work[bool]:
-    """Gives False if there is no such entry.
+    """Returns a call that renames an entry, and returns False if the entry is missing.
 
     The conditional delete comes first, so a value that others have deleted or replaced is never copied.
     """
@@ -375,7 +376,7 @@ def _touch(key: str, ttl: float) -> Work[bool]:
 
 
 def _incr(key: str, delta: int) -> Work[int | None]:
-    """Gives None if there is no such entry."""
+    """Returns a call that increments an existing counter, and returns None if it is missing."""
 
     async def work(cache: Client) -> int | None:
         try:

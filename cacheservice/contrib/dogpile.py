@@ -31,9 +31,9 @@ _CLIENT_OPTIONS = inspect.signature(SyncClient).parameters.keys() - {"targets", 
 
 
 def unpickled(data: bytes) -> Any:
-    """Tells the region to make the value again if this process cannot read it.
+    """Unpickles a value. Raises CantDeserializeException on failure, so that the region recreates it.
 
-    So it is after a class was renamed, or if a newer version of Python wrote the value.
+    That happens after a class was renamed, or if a newer version of Python wrote the value.
     """
     try:
         return pickle.loads(data)
@@ -104,11 +104,10 @@ class CacheServiceBackend(BytesBackend):
 
 
 class LeaseMutex(CacheMutex):
-    """A lock for all processes, made of the lease that a caller has while it loads a value.
+    """A distributed lock, built on the lease that a node grants for loading a key.
 
-    So it is renewed for as long as its holder lives, others get it within seconds of the holder's death, and
-    they wait for it at the node instead of asking again and again. While no node answers, it is a lock for
-    this process.
+    It is renewed while its holder lives, and expires within seconds of the holder's death. Waiters use long
+    polling. While the cache is unreachable, it locks only within this process.
     """
 
     def __init__(self, shared: SharedClient, key: str) -> None:
@@ -122,7 +121,7 @@ class LeaseMutex(CacheMutex):
         """
 
     def acquire(self, wait: bool = True) -> bool:
-        """Returns whether the caller may go on. It also may if nodes refuse to say who has the lock."""
+        """Returns whether the caller may proceed: it holds the lock, or the cache has returned an error."""
         client = self._shared.client
         began = time.monotonic()
         try:
@@ -131,7 +130,7 @@ class LeaseMutex(CacheMutex):
             while load is None and plan.awaited:
                 if not wait:
                     return False
-                # Who had it has released it, or died. Of those that wait, one has it next.
+                # When the holder releases the lock or dies, one waiter inherits it.
                 inherited = client.call(lambda cache: cache.read_through.wait(plan, None), is_repeatable=True)
                 load = next(iter(inherited), None)
             if load is None:

@@ -65,7 +65,7 @@ class ResponseCache:
         async def product(product_id: int) -> Product: ...
 
     `targets` and the options are those of `SyncClient`. `namespace` is the beginning of all keys. While the
-    cache is down, routes answer as if they were not cached.
+    cache is down, routes respond as if they were not cached.
 
     `ignore_headers` are request headers on which no response depends, although they differ between callers
     and may be read, for instance for a log. "X-Forwarded-For" includes the client's address. Raises
@@ -107,9 +107,9 @@ class ResponseCache:
     ) -> Callable[[Callable[Arguments, Any]], Callable[Arguments, Awaitable[Any]]]:
         """Decorator that caches a route's responses for `ttl` seconds. It goes below the route's decorator.
 
-        One request in all processes makes a missing response, the others wait for it. For `stale` seconds
-        more they get the old one meanwhile, and for `stale_if_error` seconds if the route fails with an
-        exception or a status from 500 on. Middleware and dependencies run for every request.
+        One request across all processes computes a missing response, while the others wait for it. For
+        `stale` seconds more they get the old one meanwhile, and for `stale_if_error` seconds if the route
+        fails with an exception or a status from 500 on. Middleware and dependencies run for every request.
 
         Requests get the same response only if they agree in URL and headers. Headers such as User-Agent,
         which browsers and proxies add, count only if the application reads them. Requests with Authorization
@@ -218,7 +218,7 @@ class ResponseCache:
 
 @cache
 def _intercept_endpoints() -> None:
-    """Lets the cache answer in place of the endpoint, for requests that have met `ResponseCache.dependency`.
+    """Lets the cache respond in place of the endpoint, for requests that have met `ResponseCache.dependency`.
 
     A dependency could skip the endpoint only by an exception, which would skip later dependencies too and
     roll back earlier ones. So this wraps the function that FastAPI keeps for profilers to wrap. Should

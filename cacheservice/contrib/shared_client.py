@@ -34,28 +34,29 @@ _HASH_ROOM: Final = 65 + 4
 """Bytes kept free for a hash. Hashed keys are longer than all others, so the two never collide."""
 
 REFUSED: Final = (InvalidArgument, ResourceExhausted)
-"""Errors of a value that nodes do not take, as it is too large. What they have is outdated all the same."""
+"""Errors with which nodes reject a value, for instance as too large. The old value must then be deleted."""
 
 _clients: dict[str, SharedClient] = {}
 
 
 class Claim(NamedTuple):
-    """What a caller finds who wants a value: the value, or else the duty to make it."""
+    """The result of a read with a lease: the cached value, or the obligation to load it."""
 
     value: bytes | None = None
     load: Load | None = None
-    """Held while the value is made, which all others wait for; ended by `fill` or `abort`, or by dropping
-    it. If it is None and there is no value either, the caller makes one for itself."""
+    """The lease, which other callers wait on until `fill` or `abort` is called, or it is dropped.
+
+    If both this and `value` are None, the caller computes a value without caching it.
+    """
     has_waited: bool = False
     """Whether the value was missing, and another caller has made it."""
 
 
 class SharedClient:
-    """A SyncClient for everybody in this process. When the cache fails, calls return what the caller names.
+    """A process-wide SyncClient whose calls return a fallback value when the cache fails.
 
-    So an application whose cache is down goes on without it. The first failure is logged as a warning. After
-    three calls in a row without an answer, the others do not wait for one: a call per second finds out
-    whether the cache is back. With `raise_errors` all errors reach the application.
+    The first failure is logged as a warning. After three consecutive calls without a response, a circuit
+    breaker lets only one call per second through. With `raise_errors`, all errors reach the application.
     """
 
     def __init__(self, targets: Sequence[str], options: Mapping[str, Any]) -> None:
@@ -101,7 +102,7 @@ class SharedClient:
         return result
 
     async def acall(self, work: Work[T], fallback: T) -> T:
-        """Like `call`, for coroutines in any event loop."""
+        """Runs `work` with the asyncio client, from any event loop. Returns `fallback` if the cache fails."""
         if not self._may_call():
             return fallback
         began = time.monotonic()
@@ -116,7 +117,8 @@ class SharedClient:
     def load(self, key: str, loader: Callable[[str], bytes], ttl: float) -> bytes | None:
         """Returns the value, which one caller in all processes loads (`SyncClient.get_or_load`).
 
-        Returns None if the cache fails, or if the process that loads it does: the caller is then on its own.
+        Returns None if the cache fails, or if the process that loads it does: the caller must then compute
+        the value itself.
         """
         began = time.monotonic()
         try:
@@ -126,7 +128,10 @@ class SharedClient:
             return None
 
     async def aload(self, key: str, loader: Callable[[str], Awaitable[bytes]], ttl: float) -> bytes | None:
-        """Like `load`, for coroutines in any event loop."""
+        """Returns the cached value, or loads it once across all processes.
+
+        Returns None if the cache fails.
+        """
         value, load, _ = await self.claim(key)
         if load is None:
             return value
@@ -143,10 +148,10 @@ class SharedClient:
         return data
 
     async def claim(self, key: str) -> Claim:
-        """Returns the value, for which this waits if others are making it, or the duty to make it.
+        """Returns the key's value or its lease. Waits while another caller holds the lease.
 
-        Raises the exception of whoever was making it in this process, and RecursiveLoad if that is the
-        caller.
+        Raises that caller's exception if its load fails in this process, and RecursiveLoad if called from the
+        key's own loader.
         """
         began = time.monotonic()
         try:
@@ -164,11 +169,11 @@ class SharedClient:
             return Claim()
 
     async def fill(self, load: Load, data: bytes, options: CachingOptions) -> None:
-        """Caches the value, and hands it to all who wait for it."""
+        """Caches a loaded value, and passes it to the waiting callers."""
         await self.client.acall(lambda cache: cache.read_through.settle([load], {load.key: data}, options))
 
     async def abort(self, load: Load, error: Exception) -> bytes | None:
-        """Tells all who wait that the value could not be made. Returns an old one if they get that."""
+        """Reports a failed load to the waiting callers. Returns a stale value if one may be served."""
         found = await self.client.acall(lambda cache: cache.read_through.abort([load], error))
         return None if found is None else found.get(load.key)
 
@@ -201,7 +206,7 @@ async def set_or_delete(cache: Client, values: Mapping[str, bytes], ttl: Duratio
 
 
 def claimed_load(plan: LoadPlan) -> Load | None:
-    """Returns the load that is left to who asked for a single key, if there is one."""
+    """Returns the load that the caller of a single-key read has to run, if there is one."""
     return next(iter((*plan.due, *plan.refreshes)), None)
 
 

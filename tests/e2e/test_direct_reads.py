@@ -95,7 +95,7 @@ def test_what_reads_need_more_is_left_to_the_client(
         assert cache._background._direct is None or not direct_reader(cache)._calls
 
 
-def test_threads_get_their_own_answers(cache: SyncClient) -> None:
+def test_threads_get_their_own_responses(cache: SyncClient) -> None:
     def read(number: int) -> None:
         for turn in range(200):
             key = KEYS[(number + turn) % len(KEYS)]
@@ -124,7 +124,7 @@ class Alarm(Exception):
     pass
 
 
-def test_an_exception_out_of_a_signal_handler_leaves_no_answer_behind(cache: SyncClient) -> None:
+def test_an_exception_out_of_a_signal_handler_leaves_no_response_behind(cache: SyncClient) -> None:
     """The next read would take the answer to this one for its own."""
 
     def ring(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""Batches of operations of one kind, as columns."""
+"""The kinds of batches that a client sends on an Exchange stream, and the decoding of their results."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 
 _RETRYABLE = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
-"""Errors that leave the result open: another node may have an answer."""
+"""Errors after which an operation may be retried on another node."""
 NO_VALUE = (pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_ABSENT)
 """Outcomes of reads that return no value."""
 _new_tuple: Final[Any] = tuple.__new__
-"""Makes a named tuple in half the time of its class, whose constructor is interpreted."""
+"""Creates a named tuple in half the time of its own constructor, which is interpreted."""
 
 Deadlines = tuple[float, float]
-"""When the callers time out, and when to try another node if the first one has not answered by then."""
+"""A batch's deadline, and the time at which it fails over to another node, by the event loop's clock."""
 
 
 class Slot(IntEnum):
-    """Classes of batches that have separate limits for how many a node gets at a time."""
+    """Classes of batches, each with its own limit on the number in flight to one node."""
 
     READS = auto()
     CHANGES = auto()
@@ -65,29 +65,29 @@ class Batch(ABC):
     )
 
     idempotent: ClassVar[bool] = True
-    """Whether another node may execute it if the first one may have done so already."""
+    """Whether the batch may be retried even if a node may have executed it already."""
 
     def __init__(self, keys: list[str], receiver: ResultReceiver, deadlines: Deadlines) -> None:
         self.keys = keys
         self.receiver = receiver
         self.deadline, self.failover_at = deadlines
         self.tried: frozenset[str] = frozenset()
-        """Addresses of nodes that did not answer."""
+        """Addresses of the nodes that have failed this batch in the current round."""
         self.rounds = 0
-        """How often all nodes were tried without an answer."""
+        """Number of times that all nodes were tried without success."""
         self.error: CacheServiceError | None = None
-        """Error of the last node that did not answer."""
+        """The error of the last failed attempt."""
         self.is_multi_key = receiver.is_multi_key
         """Whether the batch belongs to multi-key operations.
 
-        Those wait in a queue of their own, apart from batches that combine the single-key operations of many
-        callers.
+        Such batches wait in a queue of their own, apart from batches that combine the single-key operations
+        of many callers.
         """
         self.sent_at = 0.0
         self.node = ""
-        """Address of the node that it was sent to."""
+        """Address of the node that the batch was last sent to."""
         self.holds_slot = False
-        """Whether the batch is in flight and counts towards the limits. Slow ones do not."""
+        """Whether the batch counts towards the in-flight limits. Slow batches stop counting."""
 
     @property
     def deadlines(self) -> Deadlines:
@@ -100,13 +100,13 @@ class Batch(ABC):
 
     @property
     def slot(self) -> Slot:
-        """The class that it counts as while it is in flight."""
+        """The in-flight limit that applies to this batch."""
         if self.is_multi_key:
             return Slot.MULTI_KEY
         return Slot.CHANGES if self.changed else Slot.READS
 
     def mark_sent(self, now: float, node: str) -> None:
-        """Must be called when it is sent."""
+        """Records that the batch is sent to the address `node`. A non-idempotent one no longer fails over."""
         self.sent_at = now
         self.node = node
         self.holds_slot = True
@@ -147,7 +147,10 @@ class Batch(ABC):
         return batch
 
     def settle(self, response: pb.ExchangeResponse) -> tuple[list[int], list[int]]:
-        """Delivers the results; returns the rows to send to another node, and those to send here again."""
+        """Delivers the results.
+
+        Returns the rows to retry on another node, and the rows to retry on this one.
+        """
         if not response.errors:
             self.receiver.done(self.keys, self.results(response))
             return [], []
@@ -177,7 +180,7 @@ class Batch(ABC):
 
 
 class ReadBatch(Batch):
-    """Reads. Results: the value, or None if there is none."""
+    """A batch of reads. The result of each row is the value, or None on a miss."""
 
     __slots__ = ("nearest",)
 
@@ -188,7 +191,7 @@ class ReadBatch(Batch):
         self.nearest = nearest
 
     def can_join(self, other: Batch) -> bool:
-        """Whether the batches can be joined: they ask for the same, and neither was sent before."""
+        """Whether both batches have the same type and read preference, and neither was sent before."""
         is_compatible = (
             isinstance(other, ReadBatch) and type(other) is type(self) and other.nearest is self.nearest
         )
@@ -229,17 +232,17 @@ def values_in(columns: pb.GetResultColumns) -> list[bytes | None]:
 
 
 class HotReadBatch(ReadBatch):
-    """Reads that any owner of a key may answer, for hot keys and hedged requests.
+    """Reads that any owner of a key may serve, for hot keys and hedged requests.
 
-    They are a kind of their own, because a replica may have to ask the primary, and other reads should
-    not wait for that.
+    They are batched separately, because a replica may have to ask the primary, and other reads should not
+    wait for that.
     """
 
     __slots__ = ()
 
 
 class WriteBatch(Batch):
-    """Writes. Results: a SetResult."""
+    """A batch of unconditional writes. The result of each row is a SetResult."""
 
     __slots__ = ("stale_ms", "ttl_ms", "values")
 
@@ -285,7 +288,7 @@ class WriteBatch(Batch):
 
 
 class DeleteBatch(Batch):
-    """Deletions. Results: whether there was an entry."""
+    """A batch of deletions. The result of each row is whether the entry existed."""
 
     __slots__ = ()
 
@@ -304,7 +307,7 @@ class DeleteBatch(Batch):
 
 
 def is_retryable(error: CacheServiceError) -> bool:
-    """Whether the error leaves the result open, so that another node may answer."""
+    """Whether another node may succeed where one has returned this error."""
     return type(error) in _RETRYABLE
 
 
@@ -316,20 +319,20 @@ def _shortened(column: list[int]) -> list[int]:
 
 
 class Versioned(NamedTuple):
-    """A value with what a near cache needs to know about it."""
+    """A value with the metadata that a near cache needs."""
 
     value: bytes
     version: int
     ttl_ms: int
     """Remaining time to live; 0 if the entry never expires."""
     ring_epoch: int
-    """Epoch of the ring of the node that answered."""
+    """Epoch of the ring of the node that responded."""
     is_cacheable: bool
-    """Whether a near cache may keep it: it is fresh, and comes from the key's primary."""
+    """Whether a near cache may store the value: it is fresh, and comes from the key's primary."""
 
 
 class VersionedReadBatch(ReadBatch):
-    """Reads for near caches. Results: a Versioned, or None if there is no value."""
+    """A batch of reads for a near cache. The result of each row is a Versioned, or None on a miss."""
 
     __slots__ = ()
 
@@ -358,20 +361,20 @@ class VersionedReadBatch(ReadBatch):
 
 
 ReleaseLease = Callable[[str, bytes], None]
-"""Gives back the lease with this key and token, because no caller here wants it any more."""
+"""Releases an unused lease in the background, given its key and token."""
 
 
 class LeasedRead(NamedTuple):
-    """Result of a read by a caller that would load a missing value."""
+    """The result of a read that asked for a lease, which is the right to load a missing value."""
 
     value: bytes | None
-    """The value; None also if it is known not to exist."""
+    """The value; None on a miss, and if the origin is known to have none."""
     is_servable: bool
-    """Whether `value` may be served, as it is."""
+    """Whether `value` may be returned to the application. False on a miss."""
     token: bytes = b""
     """Token of the lease to load the value; empty if the caller did not get it."""
     failure: pb.LoadFailure | None = None
-    """Why nobody is to load the value now: it has failed recently, or it is not its turn yet."""
+    """Why no lease was granted: a recent load has failed, or the node is throttling loads."""
     copy: Versioned | None = None
     """The copy for the near cache, if one was requested."""
     lease_ms: int = 0
@@ -379,7 +382,7 @@ class LeasedRead(NamedTuple):
 
     @property
     def is_pending(self) -> bool:
-        """Whether another caller is loading the value, or it will be its turn."""
+        """Whether to wait, because another caller is loading the value or loads are throttled."""
         return not (self.is_servable or self.token) and (self.failure is None or self.failure.may_wait)
 
     @classmethod
@@ -415,7 +418,7 @@ class LeasedSharedRows(SharedRows):
 
 
 class LeasedMultiKeyCaller(MultiKeyCaller):
-    """One caller that reads many keys, and gives the leases back if it is cancelled."""
+    """The caller of a multi-key read with leases. The leases are released if it is cancelled."""
 
     __slots__ = ("_release_lease",)
 
@@ -429,7 +432,7 @@ class LeasedMultiKeyCaller(MultiKeyCaller):
             self.release_leases()
 
     def release_leases(self) -> None:
-        """Gives back the leases received so far."""
+        """Releases the leases received so far."""
         for key, found in self._results.items():
             if found.token:
                 self._release_lease(key, found.token)
@@ -437,7 +440,7 @@ class LeasedMultiKeyCaller(MultiKeyCaller):
 
 
 class LeasedReadBatch(ReadBatch):
-    """Reads by callers that would load missing values. Results: a LeasedRead."""
+    """A batch of reads that ask for leases on missing values. The result of each row is a LeasedRead."""
 
     __slots__ = ()
 
@@ -482,11 +485,11 @@ _RPCS: Final = {
     "increment": "Increment",
     "release": "ReleaseLease",
 }
-"""Unary rpcs by the field of KeyOperation. Those of collections are named like the fields."""
+"""Names of the unary rpcs, by field of KeyOperation. Collection rpcs are named after their fields."""
 
 
 class OperationBatch(Batch):
-    """Operations that change entries, and may be repeated. Results: the responses of the unary calls."""
+    """A batch of idempotent writes of any kind. The result of each row is its unary rpc's response."""
 
     __slots__ = ("operations",)
 
@@ -516,7 +519,7 @@ class OperationBatch(Batch):
 
 
 class LookupBatch(OperationBatch):
-    """Operations that change nothing."""
+    """A batch of read-only operations of any kind."""
 
     __slots__ = ()
 
@@ -526,7 +529,7 @@ class LookupBatch(OperationBatch):
 
 
 class NonIdempotentBatch(OperationBatch):
-    """Operations that must not be repeated if a node may have executed them."""
+    """A batch that must not be retried if a node may have executed it, such as one of increments."""
 
     __slots__ = ()
 
@@ -547,7 +550,7 @@ def _response(result: pb.KeyResult) -> Any:
 
 
 def unary(operation: pb.KeyOperation) -> Callable[[NodeStubs, float], Awaitable[Any]]:
-    """Returns the unary call that does the same."""
+    """Returns a function that sends the operation as a unary call, given a node and a timeout."""
     kind = str(operation.WhichOneof("operation"))
     if kind == "collection":
         kind = str(operation.collection.WhichOneof("operation"))

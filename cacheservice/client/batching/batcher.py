@@ -1,12 +1,11 @@
-"""Collects the operations for one node, and combines those that are requested at about the same time.
+"""Combines concurrent operations for one node into batches.
 
-Reads leave first, then writes, then deletions, then all other changes. If an operation would overtake an
-earlier one on the same key, the open batches are closed first, and it starts a new one. So single-key
-operations on a key leave in the order in which they were requested. Multi-key operations wait in a queue of
-their own, in no particular order with those.
+The flush order is reads, writes, deletions, then all other changes. If an operation would overtake an earlier
+one on its key, the open batches are sealed first. So single-key operations on one key are sent in the order
+of their calls. Multi-key operations have a separate queue, unordered relative to single-key ones.
 
-The nodes have a batcher of their own, in server/peers/requests.py, because they forward requests that are
-complete, while a client collects single operations into columns.
+Nodes have a different batcher, in server/peers/requests.py: they forward complete requests, while a client
+collects single operations into columns.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ Item = TypeVar("Item")
 
 
 class OpenBatch(ABC):
-    """Operations of one kind that can still be joined by others. The first one sets `deadlines` for all."""
+    """A batch that still accepts operations. Its first operation sets the deadlines for all."""
 
     __slots__ = ("deadlines",)
 
@@ -62,7 +61,7 @@ class OpenBatch(ABC):
 
 
 class OpenRows(OpenBatch):
-    """One row per operation."""
+    """An open batch of reads or deletions, with one row per operation."""
 
     __slots__ = ("_batch", "futures", "keys")
 
@@ -82,7 +81,7 @@ class OpenRows(OpenBatch):
 
 
 class OpenSharedReads(OpenBatch):
-    """One row per key, shared by all callers that read it."""
+    """An open batch of reads in which all callers of one key share a row."""
 
     __slots__ = ("_kind", "_nearest", "_waiting", "rows")
 
@@ -110,7 +109,7 @@ class OpenSharedReads(OpenBatch):
 
 
 class OpenWrites(OpenBatch):
-    """One row per write."""
+    """An open batch of unconditional writes."""
 
     __slots__ = ("futures", "keys", "stale_ms", "ttl_ms", "values")
 
@@ -135,7 +134,7 @@ class OpenWrites(OpenBatch):
 
 
 class OpenOperations(OpenBatch):
-    """One row per operation."""
+    """An open batch of KeyOperation messages."""
 
     __slots__ = ("_kind", "futures", "keys", "operations", "position")
 
@@ -143,7 +142,7 @@ class OpenOperations(OpenBatch):
         super().__init__()
         self._kind = kind
         self.position = position
-        """That among the open batches, in the order in which they leave."""
+        """Position in the flush order."""
         self.keys: list[str] = []
         self.operations: list[pb.KeyOperation] = []
         self.futures: list[Future[Any]] = []
@@ -163,15 +162,15 @@ def _split(column: list[Item], count: int) -> tuple[list[Item], list[Item]]:
 
 
 TARGET_RESPONSE_BYTES = 240 * 1024
-"""Target for the size of the answer to a multi-key read, in bytes, estimated from earlier values.
+"""Target for the size of the response to a multi-key read, in bytes, estimated from earlier values.
 
-A larger answer needs new buffers each time, and the operating system takes longer to provide them than
+A larger response needs new buffers each time, and the operating system takes longer to provide them than
 copying the values takes.
 """
 MAX_WAITING: Final = 256
 """Maximum number of combined batches that wait while the node accepts none."""
 MIN_BATCH_KEYS: Final = 16
-"""Minimum number of keys for a batch of their own: a batch costs as much as some fifty keys."""
+"""Minimum number of keys that justifies a separate batch, whose overhead equals some fifty keys."""
 _READ_KINDS: Final = 4
 _WRITES: Final = 4
 _DELETES: Final = 5
@@ -180,11 +179,11 @@ _FLUSH_POSITIONS: Final[dict[type[OperationBatch], int]] = {
     OperationBatch: 6,
     NonIdempotentBatch: 7,
 }
-"""Places of these batches among the open ones, which are in the order in which they leave."""
+"""Positions of these batch types in the flush order."""
 
 
 class Batcher:
-    """The operations for one node: those that others can still join, and batches that are ready to leave.
+    """Queues the operations for one node, in open batches and in sealed batches that are ready to send.
 
     `nearest` applies to single-key reads; multi-key reads have a preference of their own.
     """
@@ -219,9 +218,9 @@ class Batcher:
             operations[OperationBatch],
             operations[NonIdempotentBatch],
         )
-        """Open batches in the order in which they leave. The first four only read."""
+        """The open batches in flush order. The first four are read-only."""
         self._changed: dict[str, int] = {}
-        """For each key that they change, the place of the last one that does."""
+        """For each key that an open batch changes, the flush position of the last such batch."""
         self._value_bytes = 0
         self._single_key: deque[Batch] = deque()
         self._multi_key: deque[Batch] = deque()
@@ -229,7 +228,7 @@ class Batcher:
         self.is_single_node = True
         """Whether the cluster has no other node.
 
-        Then half of the waiting operations leave at a time, so that the client prepares one half while the
+        Then half of the waiting operations are sent at a time, so that the client prepares one half while the
         node works on the other. With several nodes the others have work in the meantime, and fewer, larger
         batches cost less.
         """
@@ -241,7 +240,7 @@ class Batcher:
 
     @property
     def reads(self) -> int:
-        """Number of single-key reads that would leave next."""
+        """Number of single-key reads that would be sent next."""
         if self._single_key:
             first = self._single_key[0]
             return len(first.keys) if first.slot == Slot.READS else 0
@@ -261,11 +260,11 @@ class Batcher:
         return future
 
     def read_hot(self, key: str) -> Future[bytes | None]:
-        """Like `read`, for a key that any of its owners may answer. Concurrent callers share one row."""
+        """Queues a read that any owner of the key may serve. Concurrent callers share one row."""
         return self._share(self._hot, key)
 
     def read_leased(self, key: str) -> Future[LeasedRead]:
-        """Like `read`, for a caller that would load a missing value. Concurrent callers share one row."""
+        """Queues a read that asks for a lease on a miss. Concurrent callers share one row."""
         return self._share(self._leased, key)
 
     def _share(self, reads: OpenSharedReads, key: str) -> Future[Any]:
@@ -343,7 +342,7 @@ class Batcher:
         return future
 
     def add(self, batch: Batch) -> None:
-        """Adds a complete batch: that of a multi-key operation, or one that another node did not answer."""
+        """Queues a sealed batch: part of a multi-key operation, or a retry."""
         if batch.is_multi_key:
             self._multi_key.append(batch)
         else:
@@ -354,7 +353,7 @@ class Batcher:
         self._new_future = new_future
 
     def _new_deadlines(self) -> Deadlines:
-        """Returns the times for a new batch. Raises Overloaded if too many batches are waiting."""
+        """Returns the deadlines for a new batch. Raises Overloaded if too many batches are waiting."""
         if len(self._single_key) >= MAX_WAITING:
             raise Overloaded(f"{MAX_WAITING} batches are already waiting for this node", retry_after_ms="100")
         return self._deadlines()
@@ -377,7 +376,7 @@ class Batcher:
         has_writes_in_flight: bool = False,
         has_backlog: bool = False,
     ) -> list[Batch]:
-        """Returns the batches that leave next, in one message. They are of different kinds.
+        """Returns the batches to send next, in one message. They are of different kinds.
 
         `single_key` allows a combined batch, `multi_key` that of a multi-key operation; if both are allowed
         and waiting, they take turns.
@@ -386,12 +385,12 @@ class Batcher:
         class. About half of all operations should be in flight, so that the node and the client are both
         busy.
 
-        `has_writes_in_flight` tells whether changes are in flight. With several nodes, further ones are then
+        `has_writes_in_flight` is whether changes are in flight. With several nodes, further ones are then
         collected, because replicating some tens of them takes as long as replicating one.
 
-        `has_backlog` tells whether the node has multi-key reads queued behind those that it is working on.
-        Then further ones are collected as long as more than half are in flight, and the answer has room for
-        more keys. Sending them earlier would only take more messages.
+        `has_backlog` is whether the node has multi-key reads queued behind its current ones. Then further
+        ones are collected as long as more than half are in flight, and the response has room for more keys.
+        Sending them earlier would only take more messages.
         """
         if single_key and not self._single_key:
             if self.is_single_node:
@@ -420,13 +419,11 @@ class Batcher:
         return batches
 
     def record_value_size(self, size: int) -> None:
-        """Records the size of a value, from time to time, so that reads can be cut to
-        TARGET_RESPONSE_BYTES.
-        """
+        """Updates the moving average of value sizes, by which reads are cut to TARGET_RESPONSE_BYTES."""
         self._mean_value_bytes += (size - self._mean_value_bytes) / 8
 
     def _take_multi_key(self, in_flight: int, *, has_backlog: bool) -> Batch | None:
-        """Returns the first multi-key batch; joins reads with those behind it, up to half of all operations.
+        """Removes the first multi-key batch. Reads are joined with later ones, up to half of all operations.
 
         Returns None while reads are being collected; see `take`.
         """

@@ -1,4 +1,4 @@
-"""The callers that wait for the rows of a batch."""
+"""Delivers the results of a batch to the futures that its callers await."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cacheservice.errors import CacheServiceError
 
 
 class ResultReceiver(Protocol):
-    """The callers that wait for the rows of a batch."""
+    """Receives the results of a batch's rows, and passes them to the waiting callers."""
 
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
         """Delivers the results of all rows."""
@@ -122,8 +122,8 @@ class SharedRows:
 class MultiKeyCaller:
     """One caller of a multi-key operation, whose rows may be in several batches.
 
-    When all rows are done, its future gets the results that are not None, by key; or the first error, if any,
-    with these results.
+    When all rows are done, its future gets the results by key, without None. If a row has failed, it gets the
+    first error instead, with the partial results in `found`.
     """
 
     __slots__ = ("_failed", "_missing", "_results", "future")

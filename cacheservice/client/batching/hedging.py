@@ -1,4 +1,4 @@
-"""Hedged requests: a second node is asked if the first one is slow to answer.
+"""Hedged requests: a second node is asked if the first one is slow to respond.
 
 After Dean and Barroso, "The Tail at Scale" (CACM 2013).
 """
@@ -14,17 +14,17 @@ from cacheservice.client.batching.callers import ResultReceiver
 from cacheservice.errors import CacheServiceError
 
 WINDOW = 128
-"""Number of answers per node from which the delay is computed."""
+"""Number of latency samples per node from which the hedging delay is computed."""
 RECOMPUTE_INTERVAL = 16
-"""Number of answers after which the delay is computed again."""
+"""Number of responses after which a node's hedging delay is recomputed."""
 QUANTILE = 0.95
 MIN_DELAY_SECONDS = 0.001
 INITIAL_DELAY_SECONDS = 0.05
-"""Delay until there are enough answers to compute it."""
+"""The hedging delay until enough latencies have been measured."""
 MAX_HEDGE_RATIO = 0.05
 """Maximum share of all batches that are hedged. If everything is slow, more would make it slower."""
 MAX_TOKENS = 10.0
-"""Maximum number of hedges that are saved up for later, while there are none."""
+"""Capacity of the token bucket that limits hedging. Each hedge takes one token."""
 
 
 class Hedging:
@@ -45,7 +45,7 @@ class Hedging:
         return min(self._delays.values(), default=INITIAL_DELAY_SECONDS)
 
     def record(self, address: str, seconds: float) -> None:
-        """Records how long the node took to answer."""
+        """Records how long the node took to respond."""
         latencies = self._latencies.get(address)
         if latencies is None:
             latencies = self._latencies[address] = deque(maxlen=WINDOW)
@@ -56,7 +56,7 @@ class Hedging:
             self._delays[address] = max(MIN_DELAY_SECONDS, ordered[int(len(ordered) * QUANTILE)])
 
     def retain(self, addresses: Collection[str]) -> None:
-        """Forgets all nodes but these."""
+        """Drops the latency samples of all nodes that are not in `addresses`."""
         for gone in self._latencies.keys() - set(addresses):
             del self._latencies[gone], self._sample_counts[gone]
             self._delays.pop(gone, None)

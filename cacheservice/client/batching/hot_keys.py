@@ -1,4 +1,4 @@
-"""The hot keys that this client knows from the nodes' answers."""
+"""Tracks the keys that nodes have reported as hot, so that their reads can be spread over replicas."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _Hot:
 
 
 class KnownHotKeys:
-    """The hot keys, each until its time is up. Only answers to reads add keys.
+    """The keys that responses have recently marked as hot, each with an expiry time.
 
     When a key becomes hot, it gets a random number, which selects the owner that this client reads it from.
     """

@@ -1,4 +1,4 @@
-"""Waits for reads that may return a lease, and gives the lease back if the caller is cancelled."""
+"""Awaits reads that may grant leases, and releases the leases if the caller is cancelled."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Sends batches to one node, over an Exchange stream that is reopened whenever it ends.
 
-A batch leaves a turn or two of the event loop after the previous one, with all operations that are waiting by
-then, among them the next ones of callers that have just been answered. So batches grow with the load, and no
-operation waits for a timer.
+A batch is sent one or two event loop iterations after the previous one, with all operations queued by then,
+including those of callers that have just received a result. So batches grow with the load, and no operation
+waits for a timer.
 """
 
 from __future__ import annotations
@@ -43,24 +43,24 @@ READ_WINDOW = 3
 """Maximum number of combined batches of reads in flight if there are several nodes.
 
 The second and third are sent only if they are large enough to be worth a message. A batch of writes or
-deletions may be in flight too: reads need not wait until the replicas have those.
+deletions may be in flight too: reads need not wait for its replication.
 """
 MULTI_KEY_WINDOW = 4
 """Maximum number of batches of multi-key operations in flight."""
 HEDGED = (ReadBatch, HotReadBatch)
 """Kinds of batches that may be hedged."""
 MAX_ABANDONED = 1_000
-"""Maximum number of abandoned batches that are remembered, to give back leases that arrive late.
+"""Maximum number of abandoned batches that are remembered, to release leases that arrive late.
 
 Beyond it, such leases are left to expire.
 """
 
 
 class Dispatcher(Protocol):
-    """The owner of the streams, which decides what happens to their batches."""
+    """The callbacks through which a NodeStream reports responses and failures to its Router."""
 
     def deadlines(self) -> Deadlines:
-        """Returns the times for an operation that is requested now."""
+        """Returns the deadlines for an operation that is requested now."""
         ...
 
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
@@ -68,25 +68,26 @@ class Dispatcher(Protocol):
     def fail_over(
         self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False
     ) -> None:
-        """Called with `maybe_executed` if the node may have executed the batch."""
+        """Retries the batch on other nodes. `maybe_executed` is whether this node may have executed it."""
 
     def opened(self, stream: NodeStream) -> None:
         """Called when the stream has a new connection."""
 
     def probe_connections(self, stream: NodeStream) -> None:
-        """Called when a batch has got no answer in time."""
+        """Called when a batch has timed out, to check whether the connections are alive."""
 
     def hedge(self, stream: NodeStream, batch: Batch) -> None:
         """Called when the batch has been in flight for longer than most."""
 
     def release_lease(self, key: str, token: bytes) -> None:
-        """Gives back the lease of the key, because no caller here wants it any more."""
+        """Releases a lease that no caller in this process needs any more."""
 
 
 class NodeStream:
     """Sends batches to the node at `address`. Must be created in a running event loop.
 
-    `hedging` is for multi-key batches (True) and for others (False); empty if there is none.
+    `hedging` has the policy for multi-key batches under True, and for single-key batches under False. It is
+    empty if reads are not hedged.
     """
 
     def __init__(
@@ -101,7 +102,7 @@ class NodeStream:
     ) -> None:
         self.address = address
         self.is_usable = True
-        """Whether to prefer this node for its keys: false after a failure, until the node answers again."""
+        """Whether to prefer this node for its keys: false after a failure, until the node responds again."""
         self._hedging = hedging
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
@@ -111,14 +112,16 @@ class NodeStream:
         self._is_traced = False
         self._in_flight: dict[int, Batch] = {}
         self._abandoned: dict[int, LeasedReadBatch] = {}
-        """Batches that other nodes were asked for instead, and whose leases may still arrive."""
+        """Timed-out leased reads, by batch id. Leases in their late responses are released."""
         self._busy: Counter[Slot] = Counter()
         self._keys = {False: 0, True: 0}
         self._last_id = 0
         self._has_received = False
-        """Whether the node has answered since the stream was opened."""
+        """Whether the node has responded since the stream was opened."""
         self._has_just_received = False
-        """Whether a combined batch was answered since the last message; its callers may soon ask again."""
+        """Whether a combined batch got its response since the last message; its callers may soon ask
+        again.
+        """
         self._call: ClientCall | None = None
         self._dictionaries = ReceivedDictionaries()
         self._is_ending = False
@@ -126,14 +129,14 @@ class NodeStream:
         self._may_send = False
         """Whether new operations have to call `wake`, because otherwise nothing would send them."""
         self._waker: asyncio.Future[None] | None = None
-        """Ends the pause between two streams."""
+        """Resolved to cut the reconnect backoff short."""
         self._close_reason = "the client was closed"
         self._task = asyncio.create_task(keep_open(self, stubs))
         # Not in the task itself, because a task that is cancelled before its first step never runs.
         self._task.add_done_callback(self._closed)
 
     def trace(self) -> None:
-        """Tells the node from now on which traced calls the operations belong to."""
+        """Sends the trace context of later operations with their batches."""
         self._is_traced = True
         self._pending.set_future_factory(partial(TracedFuture, self._loop))
 
@@ -157,7 +160,7 @@ class NodeStream:
         return future
 
     def read_hot(self, key: str) -> asyncio.Future[bytes | None]:
-        """Like `read`, but any of the key's owners may answer."""
+        """Queues a read that any owner of the key may serve."""
         future = self._pending.read_hot(key)
         if self._may_send:
             self.wake()
@@ -170,13 +173,13 @@ class NodeStream:
         return future
 
     def has_pending_write(self, key: str) -> bool:
-        """Whether a single-key write or deletion of the key has not been answered yet."""
+        """Whether a single-key write or deletion of the key is queued or in flight."""
         return self._pending.has_pending_write(key) or any(
             key in batch.changed for batch in self._in_flight.values() if not batch.is_multi_key
         )
 
     def pending_write_keys(self) -> set[str]:
-        """Keys of all single-key writes and deletions that have not been answered yet."""
+        """Returns the keys of all single-key writes and deletions that are queued or in flight."""
         batches = (batch for batch in self._in_flight.values() if not batch.is_multi_key)
         return self._pending.pending_write_keys().union(*(batch.changed for batch in batches))
 
@@ -207,7 +210,7 @@ class NodeStream:
             self.wake()
 
     def check(self, now: float) -> None:
-        """Passes on batches that have waited too long, and lets others overtake those that are slow."""
+        """Fails over overdue batches, and frees the slots of slow ones so that later batches can be sent."""
         late = [number for number, batch in self._in_flight.items() if batch.failover_at <= now]
         if late:
             self._dispatcher.probe_connections(self)
@@ -228,12 +231,15 @@ class NodeStream:
             self.wake()
 
     def probe(self, seconds: float) -> None:
-        """Replaces the connection unless the node is heard within `seconds`."""
+        """Replaces the connection unless the node sends something within `seconds`."""
         if self._call is not None:
             self._call.probe(seconds)
 
     def close(self, reason: str | None = None) -> asyncio.Future[None]:
-        """Ends the stream, and passes on what is waiting. Returns a future that is cancelled after that."""
+        """Ends the stream and fails over its batches.
+
+        Returns a future that is cancelled when it has ended.
+        """
         self._close_reason = reason or self._close_reason
         self._task.cancel()
         return self._task
@@ -247,7 +253,7 @@ class NodeStream:
         self.wake()
 
     def hand_over(self, other: NodeStream) -> None:
-        """If this node has failed and is not connected yet, gives what waits for it to one that is."""
+        """Moves the queued batches to `other` if this node has failed and is still disconnected."""
         if not (self.is_usable or self.is_open):
             batches = self._pending.take_all()
             # All or none, so that they stay in order.
@@ -256,9 +262,9 @@ class NodeStream:
                 target.add(batch)
 
     def reopen(self, batch: Batch) -> None:
-        """Ends the stream, so that another one is opened. The batch is passed on like those in flight.
+        """Replaces the stream with a new one, and retries `batch` together with the batches in flight.
 
-        Operations in flight that must not be repeated are answered first.
+        Waits for the responses to non-idempotent batches first.
         """
         self._pending.add(batch)
         self._is_ending = True
@@ -269,7 +275,7 @@ class NodeStream:
             self._call.cancel()
 
     def ended(self) -> bool:
-        """Called when the stream has ended; returns whether the node had answered on it."""
+        """Called when the stream has ended; returns whether the node had responded on it."""
         self._call = None
         self._dictionaries = ReceivedDictionaries()
         self._may_send = False
@@ -277,9 +283,9 @@ class NodeStream:
         return had_responses
 
     def failed(self, error: CacheServiceError, *, maybe_executed: bool = True) -> None:
-        """Passes on all batches that are in flight or waiting.
+        """Fails over all batches that are queued or in flight.
 
-        `maybe_executed` tells whether the node may have executed those in flight.
+        `maybe_executed` is whether the node may have executed the batches in flight.
         """
         self.is_usable = False
         sent, waiting = list(self._in_flight.values()), self._pending.take_all()
@@ -311,7 +317,7 @@ class NodeStream:
         self._may_send = False
 
     def wake(self) -> None:
-        """Sends what is waiting, after everything that is ready to run by now, which may request more."""
+        """Schedules sending after all tasks that are ready now, so that their operations join the batch."""
         self._may_send = False
         if self._waker is not None and not self._waker.done():
             self._waker.set_result(None)
@@ -321,7 +327,7 @@ class NodeStream:
     def _send(self) -> None:
         """Sends the next message, and schedules the one after it.
 
-        Stops if nothing can leave, until `wake` is called because of an answer or a new operation.
+        Stops if nothing can be sent, until `wake` is called because of a response or a new operation.
         """
         call = self._call
         if call is None or self._is_ending or call.stream.is_blocked:
@@ -399,7 +405,7 @@ class NodeStream:
         if response.batch_id in self._in_flight:
             columns = response.get
             if columns.compressed:
-                # If this fails, the connection ends, and the batch is passed on with all others.
+                # If this fails, the connection ends, and the batch fails over with all others.
                 self._dictionaries.decompress(columns)
             batch = self._forget(response.batch_id)
             self._has_just_received |= not batch.is_multi_key

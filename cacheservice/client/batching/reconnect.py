@@ -43,9 +43,9 @@ async def keep_open(node: StreamUser, stubs: NodeStubs) -> None:
 
 
 async def _use(node: StreamUser, stream: ClientCall, backoff: Backoff) -> tuple[CacheServiceError, bool]:
-    """Lets the node use the stream until it ends.
+    """Attaches the stream to `node`, and waits for its end.
 
-    Returns why it ended, and whether the node may have executed what it has not answered.
+    Returns the reason, and whether the node may have executed the batches that are still in flight.
     """
     node.opened(stream)
     try:
@@ -65,7 +65,7 @@ async def _use(node: StreamUser, stream: ClientCall, backoff: Backoff) -> tuple[
 
 
 async def _pause(node: StreamUser, seconds: float) -> None:
-    """Waits for that time, or only for the shortest pause if an operation is requested."""
+    """Sleeps for the minimum backoff, then for up to `seconds` more while no operation is queued."""
     await asyncio.sleep(_FIRST_PAUSE_SECONDS)
     wakeup = node.begin_idle()
     if wakeup is not None:

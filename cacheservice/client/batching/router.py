@@ -1,4 +1,4 @@
-"""Sends reads, plain writes and deletions to the nodes that own their keys."""
+"""Routes batched operations to the nodes that own their keys, with failover and hedging."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ from cacheservice.wire import from_status
 Item = TypeVar("Item")
 
 MAX_CHUNK = 1_000
-"""Maximum number of keys of one caller in a batch, so that others' batches can leave in between."""
+"""Maximum number of keys of one caller in a batch, so that other callers' batches are sent in between."""
 MAX_CHUNK_BYTES = 2 * 1024 * 1024
 MIN_PROBE_SECONDS = 0.5
-"""Minimum time that a node has for a sign of life after a late answer, however short the timeout is."""
+"""Minimum timeout of the ping that checks a connection after a batch has timed out."""
 CHECK_SECONDS = 0.05
 """Interval at which batches are checked for having waited too long."""
 
 
 class Router:
-    """Keeps a stream to each node. If a node does not answer, the next one is asked, until the time is up.
+    """Keeps a stream to each node, and fails batches over to the next node until their deadline.
 
-    It belongs to the event loop in which it is made. `nearest` tells whether replicas may answer single-key
-    reads. `leased` is the kind of batch for callers that would load missing values.
+    It is bound to the event loop in which it is created. `nearest` is whether replicas may serve single-key
+    reads. `leased` is the batch type for reads that ask for leases.
     """
 
     def __init__(
@@ -85,13 +85,13 @@ class Router:
         """Stream for all keys, while their owners are unknown or if there is only one node."""
         self._streams: dict[str, NodeStream] = {}
         self._leaving: list[NodeStream] = []
-        """Streams that get no new operations, and are closed once the pending ones are answered."""
+        """Streams to departed nodes. They get no new operations, and are closed when idle."""
         self._closing: set[asyncio.Future[None]] = set()
         self._checking: asyncio.TimerHandle | None = None
         self._skipped_check = False
         self._is_closed = False
         self.is_traced = False
-        """Whether nodes are told which traced calls the operations belong to."""
+        """Whether batches carry the trace context of their operations."""
 
     def trace(self) -> None:
         """Sets `is_traced` for all later operations. Any thread may call this."""
@@ -109,7 +109,7 @@ class Router:
         return self._find(key)
 
     def _find(self, key: str) -> NodeStream:
-        """Finds what `stream` has not stored: streams for new owners, and substitutes for unusable ones."""
+        """Chooses a node for the key, and caches the choice for `stream` if it is the primary."""
         stream = self._choose(key, frozenset()) or self._stream(self._candidates(key)[0])
         if self._placement is None:
             self._default_stream = stream
@@ -118,7 +118,7 @@ class Router:
         return stream
 
     def nearest_stream(self, key: str) -> NodeStream:
-        """Returns the stream of the preferred node for a read that a replica may answer."""
+        """Returns the stream of the preferred node for a read that a replica may serve."""
         placement = self._placement
         stream = None if placement is None else self._streams.get(placement.nearest(key))
         return stream if stream is not None and stream.is_usable else self.stream(key)
@@ -127,7 +127,7 @@ class Router:
         """Returns the stream of one of the hot key's owners.
 
         It is the same for all callers of this client, so that they share a row. While a write or deletion of
-        the key by this client is unanswered, it is the primary's, so that the client reads its own
+        the key by this client is pending, it is the primary's, so that the client reads its own
         writes.
         """
         first = self.stream(key)
@@ -154,7 +154,7 @@ class Router:
         nearest: bool = False,
         kind: type[ReadBatch] = ReadBatch,
     ) -> asyncio.Future[dict[str, Any]]:
-        """Reads distinct keys; returns the results of those that have a value. `kind` sets their type."""
+        """Reads distinct keys, and returns the results of the hits. `kind` determines the result type."""
         caller = self._caller(keys)
         best = self.nearest_stream if nearest else self.stream
         if kind is ReadBatch and not nearest and self._hot.has_all(keys):
@@ -165,11 +165,11 @@ class Router:
         return caller.future
 
     def read_leased(self, key: str) -> Awaitable[LeasedRead]:
-        """Reads the key for a caller that would load a missing value."""
+        """Reads the key, and asks for its lease on a miss."""
         return await_leased_read(self.stream(key).read_leased(key), key, self.release_lease)
 
     def read_many_leased(self, keys: list[str]) -> Awaitable[dict[str, LeasedRead]]:
-        """Like `read_leased`, for distinct keys."""
+        """Reads distinct keys, and asks for the leases of the misses."""
         deadlines = self.deadlines()
         caller = LeasedMultiKeyCaller(self._new_future(), len(keys), self.release_lease)
         for stream, rows in self._by_stream(keys).items():
@@ -244,10 +244,10 @@ class Router:
             self._schedule_check()
 
     def _close_departed(self) -> None:
-        """Closes streams to nodes that have left, once everything is answered, and those to dead nodes.
+        """Closes the streams to dead nodes, and the idle streams to nodes that have left.
 
-        Not earlier: another node would repeat a write that the leaving node is still working on. When that
-        node completes it too, it would overwrite what was written in between.
+        Not earlier: another node would retry a write that the leaving node is still working on. When that
+        node completes it too, it would overwrite later writes.
         """
         dead = frozenset() if self._placement is None else self._placement.dead
         for stream in [stream for stream in self._leaving if stream.is_idle or stream.address in dead]:
@@ -289,7 +289,7 @@ class Router:
             self._hot.record(key, response.get.hot_ms, count)
 
     def _release_failed_leases(self, batch: Batch, response: pb.ExchangeResponse) -> None:
-        """Gives back the leases of rows that have an error, because no caller gets them."""
+        """Releases the leases of rows that have an error, because no caller gets them."""
         failed = {error.index for error in response.errors}
         for lease in response.get.leases:
             if lease.index in failed:
@@ -300,7 +300,7 @@ class Router:
     ) -> None:
         """Sends the batch to other nodes; fails it if none is left, or if its time is up.
 
-        Also fails it if this node may have executed it, and it must not be repeated.
+        Also fails a non-idempotent batch that this node may have executed.
 
         If all nodes were tried and this one is not connected, each is tried once more: an address may be that
         of a load balancer, and a node may be about to return. They are tried up to MAX_REFUSALS times if this
@@ -333,19 +333,19 @@ class Router:
             batch.select(sorted(left)).fail(self._nodes.with_connect_error(stream.address, error))
 
     def opened(self, stream: NodeStream) -> None:
-        """Gives the stream what waits for failed nodes because no better one was there."""
+        """Moves batches that are queued for unreachable nodes to the newly opened stream."""
         if stream not in self._leaving:
             for other in (*self._streams.values(), *self._leaving):
                 other.hand_over(stream)
 
     def probe_connections(self, stream: NodeStream) -> None:
-        """Checks the connection, and idle ones: they may have failed too, and each would cost a timeout."""
+        """Pings the stream's connection and all idle ones, since each dead one would cost another timeout."""
         seconds = min(PROBE_SECONDS, max(MIN_PROBE_SECONDS, self._timeout / 2))
         for each in (stream, *[other for other in self._streams.values() if other.is_idle]):
             each.probe(seconds)
 
     def hedge(self, stream: NodeStream, batch: Batch) -> None:
-        """Sends what is late to other owners too.
+        """Sends the reads of a slow batch to a second owner of each key.
 
         Keys that this client is changing are left out, because the other owners may not have the change yet.
         """
@@ -430,7 +430,10 @@ class Router:
         return stream
 
     def _deadlines(self, deadline: float, tried: frozenset[str]) -> Deadlines:
-        """Returns the times of a batch: half of what remains is for this node, if another one is left."""
+        """Returns a batch's deadlines.
+
+        It fails over after half the remaining time if another node is left.
+        """
         self._schedule_check()
         now = self._loop.time()
         others = len(self._nodes.addresses) - len(tried)
@@ -443,7 +446,7 @@ class Router:
             self._checking = self._loop.call_later(CHECK_SECONDS, self._check, due)
 
     def _check(self, due: float) -> None:
-        """Checks deadlines. If the event loop was blocked, it first processes answers that have arrived."""
+        """Checks deadlines. If the event loop was blocked, it first processes responses that have arrived."""
         sdk.detect()
         self._checking = None
         now = self._loop.time()

@@ -33,7 +33,7 @@ class NodeStubs:
         more_headers: Callable[[], bytes] = bytes,
         exchange_header: Callable[[], bytes] = bytes,
     ) -> None:
-        """For `traceparent`, see Channel; for `more_headers`, Connector; for `exchange_header`, Nodes."""
+        """The callables return a call's trace context, its extra headers, and those of Exchange streams."""
         self._exchange_header = exchange_header
         self._address = address
         self._connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)

@@ -1,4 +1,4 @@
-"""Expands and compresses values as a node holds them, with the dictionaries that it has sent before."""
+"""Decompresses values with the zstandard dictionaries that a node has sent on the same stream."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def dictionaries_header() -> bytes:
 
 
 class ReceivedDictionaries:
-    """The dictionaries of one Exchange stream. Like that, it is used by one thread at a time.
+    """The compression dictionaries received on one Exchange stream. Not thread-safe.
 
     The methods raise ConnectionError if the node breaks the protocol; the stream must then be closed.
     """
@@ -30,18 +30,20 @@ class ReceivedDictionaries:
         self._decompressors: dict[int, Decompressor] = {}
 
     def add(self, dictionary: pb.Dictionary) -> None:
-        """Keeps the dictionary, in the place of an earlier one with its number."""
+        """Stores the dictionary, replacing any earlier one with the same number."""
         try:
             self._decompressors[dictionary.number] = Decompressor(_checked_data(dictionary))
         except Exception as error:
             raise ConnectionError(f"the node has sent an unusable dictionary: {error!r}") from error
 
     def decompress(self, columns: pb.GetResultColumns) -> None:
-        """Replaces the compressed values by those that were written."""
+        """Decompresses the compressed values of a read response in place."""
         try:
             self._decompress(columns)
         except Exception as error:
-            raise ConnectionError(f"the node has sent values that cannot be expanded: {error!r}") from error
+            raise ConnectionError(
+                f"the node has sent values that cannot be decompressed: {error!r}"
+            ) from error
 
     def _decompress(self, columns: pb.GetResultColumns) -> None:
         if len(columns.compressed) > MAX_BATCH:

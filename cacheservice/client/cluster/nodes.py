@@ -26,21 +26,21 @@ from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 from cacheservice.wire import CLUSTER_HEADER, from_call
 
 MAX_REFUSALS = 3
-"""Number of times that an operation is repeated at all addresses because the last node refused it."""
+"""Maximum number of extra rounds over all addresses when nodes refuse an operation as not ready."""
 _PENALTY_SECONDS = 1.0
 
 NO_RESPONSE = (Unavailable, DeadlineExceeded)
 """The exact types of errors after which a call may have been executed."""
 _FINAL = (OutcomeUnknown, TooFewReplicas)
-"""Errors that the owner itself returns; other nodes would return the same."""
+"""Errors that come from the key's primary, so that a retry through another node cannot help."""
 
 Response = TypeVar("Response")
 
 
 class Nodes:
-    """Calls the nodes in turn until one answers. Starts with `targets`; `set_members` adds the other nodes.
+    """Makes unary calls with failover. Starts with `targets`; `set_members` adds the other nodes.
 
-    A node that does not answer is tried last for a second. Can be used from a single event loop.
+    A node that does not respond is tried last for a second. Can be used from a single event loop.
     """
 
     def __init__(
@@ -52,7 +52,10 @@ class Nodes:
         *,
         decompresses: bool = True,
     ) -> None:
-        """For `traceparent`, see Channel. With `decompresses`, Exchange streams ask for compressed values."""
+        """`traceparent` returns a call's trace context.
+
+        With `decompresses`, nodes may send compressed values.
+        """
         if not targets:
             raise ValueError("a client needs the address of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
@@ -60,20 +63,20 @@ class Nodes:
         self.certificates = certificates
         self._traceparent = traceparent
         self.exchange_header: Callable[[], bytes] = dictionaries_header if decompresses else bytes
-        """Returns the header that Exchange streams have beside those of all calls."""
+        """Returns the additional request header of Exchange streams."""
         self._stubs: dict[str, NodeStubs] = {}
         self.addresses: Sequence[str] = self.targets
         """Addresses of all known nodes."""
         self._penalized_until: dict[str, float] = {}
         self._member_addresses: set[str] = set()
-        """Those of the addresses at which a member is or was, unlike that of a load balancer."""
+        """The addresses that belong or belonged to a member, as opposed to a load balancer."""
         self._cluster_header = b""
         self._turn = 0
         self._closing: set[asyncio.Task[None]] = set()
         self._is_closed = False
 
     def cluster_header(self) -> bytes:
-        """Returns the header for calls to members, whose addresses may pass to nodes of another cluster."""
+        """Returns the header with the expected cluster id, so that nodes of other clusters refuse calls."""
         return self._cluster_header
 
     def _headers_for(self, address: str) -> bytes:
@@ -105,8 +108,8 @@ class Nodes:
     ) -> Response:
         """Calls `rpc`, with a node's stubs and a timeout in seconds, on one node after another.
 
-        Returns the first response. The node at the address `first` is tried first, if it answered recently.
-        Raises the errors of cacheservice.errors. A call that is not `idempotent` is made again only if it was
+        Returns the first response. The node at the address `first` is tried first, if it responded recently.
+        Raises the errors of cacheservice.errors. A call that is not `idempotent` is retried only if it was
         certainly not executed; otherwise OutcomeUnknown says that it may have been.
 
         When all addresses have failed, they are tried again, as for batches: one may be that of a load
@@ -145,7 +148,7 @@ class Nodes:
                 raise error
 
     def probe(self) -> None:
-        """Checks all connections after one was silent: others may be too, and each would cost a timeout."""
+        """Pings all connections after a timeout, since each dead one would cost another timeout."""
         for node in self._stubs.values():
             node.probe()
 
@@ -209,7 +212,7 @@ def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed
 
 
 def outcome_unknown(address: str, error: CacheServiceError) -> OutcomeUnknown:
-    """Returns the error of a call that the node at `address` may have executed, and must not be repeated."""
+    """Returns the error for a non-idempotent call that the node at `address` may have executed."""
     reason = error.message if address in error.message else f"{address}: {error.message}"
     unknown = OutcomeUnknown(f"{reason}; the call may have been executed")
     unknown.__cause__ = error

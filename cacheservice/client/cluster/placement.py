@@ -91,6 +91,6 @@ class Placement:
         return [address for address in self.owners(key) if address not in self._suspect_addresses]
 
     def nearest(self, key: str) -> str:
-        """Address of an unsuspected owner in the client's zone; otherwise of the first one to ask."""
+        """Returns the address of a healthy owner in the client's zone, or else of the preferred owner."""
         owners = self.owners(key)
         return next((address for address in owners if address in self._same_zone), owners[0])

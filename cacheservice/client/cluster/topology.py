@@ -23,13 +23,13 @@ _REFRESH_SECONDS = 1.0
 
 
 class TopologyWatch:
-    """Watches the topology on any node that answers, and calls `on_change` after each change.
+    """Watches the topology on any node that responds, and calls `on_change` after each change.
 
     It asks the nodes in random order, and pauses for random, growing times. So the many clients of a node
     that stops do not all turn to the next one at once.
 
-    `targets` are the addresses that the user has chosen. Only there it accepts another cluster than before:
-    elsewhere, that cluster has been given the address of a node that is gone.
+    `targets` are the addresses that the user has chosen. A change of cluster id is accepted only from these:
+    at any other address, a foreign cluster has reused the address of a departed node.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class TopologyWatch:
             self._watching = asyncio.create_task(self._watch())
 
     def on_ring_mismatch(self, address: str, epoch: int) -> None:
-        """Called when a node's answer shows that it has another ring; asks that node for its topology."""
+        """Fetches the topology from a node that has responded with a different ring epoch. Rate-limited."""
         now = asyncio.get_running_loop().time()
         if self._is_closed:
             return

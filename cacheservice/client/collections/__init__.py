@@ -1,1 +1,1 @@
-"""Sorted sets, hashes, lists and sets: typed objects for keys of a client."""
+"""Handles for the collection types: sorted sets, hashes, lists and sets."""

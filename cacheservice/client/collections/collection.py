@@ -1,4 +1,4 @@
-"""What the objects for all kinds of collections have in common."""
+"""The base class, options and results that all collection types share."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
 
 EXISTS: Final = b""
-"""Stands for a collection that others have written in the meantime."""
+"""The result of a load if another caller has written the collection, which must then be read."""
 
 _KINDS: Final[dict[type, str]] = {
     getattr(pb, f"{kind.name.title().replace('_', '')}Request"): kind.name
     for kind in pb.CollectionOperation.DESCRIPTOR.fields
 }
-"""Names of operations by those of their requests."""
+"""Operation names, by request class."""
 
 
 @dataclass(slots=True)
@@ -55,23 +55,23 @@ class Pop:
 
 
 class CollectionCalls(Protocol[Value]):
-    """A client, or what does the same for threads: there none of these coroutines ever waits."""
+    """The part of Client that collections use. SyncClient implements it with coroutines that block."""
 
     _values: Values[Value]
     _cached_prefixes: tuple[str, ...]
-    """What the keys start with of which the near cache keeps copies."""
+    """The key prefixes that the near cache covers."""
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
         """Sends a request of CollectionService. Returns the response."""
 
     async def _pop(self, pop: Pop) -> Any:
-        """Like `_operate`, for a pop."""
+        """Sends the request of a list pop, so that it can be undone. Returns the response."""
 
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
-        """Pushes the elements back; in the background, unless `wait` is true."""
+        """Pushes popped elements back onto their list; in the background, unless `wait` is true."""
 
     async def _find_collection(self, key: str, request: Any) -> Any:
-        """Like `_operate`, for a read before a load. Returns None while no node answers."""
+        """Reads a collection before a possible load. Returns None if the cache is unreachable."""
 
     async def _load_collection(
         self,
@@ -81,9 +81,10 @@ class CollectionCalls(Protocol[Value]):
         options: CachingOptions,
         wait: float | None,
     ) -> bytes | None:
-        """Lets one of all callers load the collection.
+        """Loads a missing collection once across all processes.
 
-        Returns it as `encode` does, None if it is empty; or EXISTS, if it has to be read.
+        Returns the result of `encode`, None for an empty collection, or EXISTS if another process has loaded
+        it.
         """
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
@@ -95,14 +96,14 @@ def name_of(request: Any) -> str:
 
 
 def operation_of(request: Any) -> cache_pb2.KeyOperation:
-    """Returns the operation that does the same as a request of CollectionService."""
+    """Wraps a request of CollectionService in a KeyOperation, so that it can be batched."""
     operation = cache_pb2.KeyOperation()
     getattr(operation.collection, name_of(request)).CopyFrom(request)
     return operation
 
 
 def request_in(operation: cache_pb2.KeyOperation) -> Any:
-    """Reverses `operation_of`."""
+    """Returns the request of CollectionService that a KeyOperation wraps."""
     return getattr(operation.collection, str(operation.collection.WhichOneof("operation")))
 
 
@@ -110,8 +111,7 @@ Member = TypeVar("Member", default=str)
 
 
 class Members(Generic[Member]):
-    """The members of a key, of one type, whose constructor must read what its str() gives: str, int, UUID and
-    others."""
+    """Converts a set's members to and from text. The constructor of `kind` must accept a member's str()."""
 
     __slots__ = ("_key", "kind")
 
@@ -152,16 +152,16 @@ _DONE = (pb.COLLECTION_OUTCOME_DONE, pb.COLLECTION_OUTCOME_ALREADY_DONE)
 
 @dataclass(frozen=True, slots=True)
 class CollectionWrite:
-    """The result of a write. It is true if the write took place."""
+    """The result of a write to a collection. It is true if the write was applied."""
 
     done: bool
     """False only if `if_version` or `if_present` was not met."""
     version: int
     """The collection's version now; 0 if it does not exist, because it is empty."""
     size: int
-    """Number of its members, fields or elements now."""
+    """Number of members, fields or elements after the write."""
     replicas: int
-    """Number of nodes that held it when the write was acknowledged, including its owner."""
+    """Number of nodes that held the collection when the write was acknowledged, including its primary."""
 
     def __bool__(self) -> bool:
         return self.done
@@ -171,31 +171,32 @@ class CollectionWrite:
 class MembersWrite(CollectionWrite):
     """The result of adding or removing members or fields.
 
-    The numbers are 0 if the answer to the write was lost and a second attempt found that it had taken place.
+    The numbers are 0 if the response to the write was lost and a second attempt found that it had taken
+    place.
     """
 
     added: int = 0
-    """Number of those that are new."""
+    """Number of members or fields that were added."""
     changed: int = 0
     """Number of members whose scores changed."""
     removed: int = 0
-    """Number of those that are gone."""
+    """Number of members or fields that were removed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Incremented(CollectionWrite, Generic[Number]):
-    """The result of an addition."""
+    """The result of incrementing a score or a hash field."""
 
     value: Number
-    """The sum; or what there is, if the addition did not take place."""
+    """The new value, or the unchanged one if the increment was not applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Popped(CollectionWrite, Generic[Value]):
-    """What was taken from a list. It is true if that is anything."""
+    """The result of popping from a list. It is true if any element was removed."""
 
     elements: list[Value]
-    """The elements, the one that stood outermost first."""
+    """The removed elements, in the order in which they were popped."""
 
     def __bool__(self) -> bool:
         return bool(self.elements)
@@ -208,7 +209,7 @@ def state_of(response: Any) -> tuple[bool, int, int, int]:
 
 
 def members_write(response: Any) -> MembersWrite:
-    """Returns the result in a response that counts what was added, changed or removed."""
+    """Converts a response with counts of added, changed or removed members to a MembersWrite."""
     counts = (getattr(response, name, 0) for name in ("added", "changed", "removed"))
     return MembersWrite(*state_of(response), *counts)
 
@@ -218,37 +219,38 @@ _LOADED = "a loader's result"
 
 
 class WriteOptions(TypedDict, total=False):
-    """What every write of a collection takes besides its content."""
+    """Keyword options of every write to a collection."""
 
     ttl: Duration
-    """Seconds until the collection expires, if this write creates it or it has no time to live; 0: the
-    namespace's default. Others keep theirs."""
+    """Time to live in seconds, if the collection is new or has none; 0 for the namespace's default."""
     renew: bool
-    """With True, the time to live begins anew with this write, also if the collection exists. It needs `ttl`,
+    """With True, the time to live restarts with this write, also if the collection exists. It needs `ttl`,
     unless the namespace has a default."""
     tags: Iterable[str]
-    """Tags of a collection that this write creates. Others keep theirs."""
+    """Tags for the collection if this write creates it. An existing collection keeps its tags."""
     if_version: int
     """Write only if the collection has this version; with 0, only if it does not exist."""
     if_present: bool
     """With True, write only if the collection exists."""
     request_id: bytes | str
-    """Names this write, 1 to 64 bytes, so that your own program may repeat it: the cluster remembers
-    them for a minute, the last 1,000 of each key, and ignores writes with one of these."""
+    """Idempotency key of 1 to 64 bytes, which lets the application retry this write.
+
+    The cluster ignores duplicates. It remembers the last 1,000 ids of each key, for a minute.
+    """
 
 
 class LoadOptions(TypedDict, total=False):
-    """How a collection that was loaded is cached, and how long others wait for it."""
+    """Keyword options of a collection's `get_or_load`."""
 
     ttl: Duration
-    """Seconds until it expires; 0: the namespace's default. That it is empty is cached as long."""
+    """Time to live in seconds, also of an empty result; 0 for the namespace's default."""
     tags: Iterable[str]
     wait: Duration
-    """Seconds to wait while others load it, before DeadlineExceeded is raised; None: as long as it takes."""
+    """Seconds to wait for another caller's load before raising DeadlineExceeded; None for no limit."""
 
 
 class Collection(Generic[Value]):
-    """A key of a client, whose value is a collection. It can be created at any time, and holds no data."""
+    """A handle for the collection at one key. It holds no data, and creating it calls no node."""
 
     __slots__ = ("_client", "key")
 
@@ -260,7 +262,7 @@ class Collection(Generic[Value]):
         return await self._client._operate(self.key, request, is_write=False)
 
     async def _write(self, request: Any, options: WriteOptions, *, is_idempotent: bool = True) -> Any:
-        """A write that would not be idempotent gets a name, so that it can be repeated on another node."""
+        """Sends a write. A non-idempotent one gets a request id, which makes retries safe."""
         apply_write_options(request.terms, is_idempotent, **options)
         return await self._client._operate(self.key, request, is_write=True)
 
@@ -271,8 +273,10 @@ class Collection(Generic[Value]):
         write: Callable[[Any, str], Any],
         options: LoadOptions,
     ) -> Any:
-        """Returns the response to the request; or, if there is no collection, a request that writes what was
-        loaded. `write` makes it from what the loader gives, and a name for that in errors."""
+        """Returns the response to the read `request`, or on a miss, the write request of the loaded contents.
+
+        `write` builds that request from the loader's result and a description of it for error messages.
+        """
         found = await self._client._find_collection(self.key, request)
         if found is not None and found.size:
             return found
@@ -288,7 +292,7 @@ class Collection(Generic[Value]):
 
 
 def checked_count(count: int, limit: int = MAX_BATCH) -> int:
-    """Returns how many members or elements are meant. Nodes would take 0 for as many as possible."""
+    """Raises InvalidArgument unless `count` is from 1 to `limit`. Nodes would take 0 for the maximum."""
     count = checked_int64("count", count)
     if not 1 <= count <= limit:
         raise InvalidArgument.of("count", f"1 to {limit}", str(count))
@@ -296,7 +300,7 @@ def checked_count(count: int, limit: int = MAX_BATCH) -> int:
 
 
 def check_complete(key: str, received: int, expected: int) -> None:
-    """Raises Unimplemented if an unlimited read was cut. Nodes of earlier versions ignore `unlimited`."""
+    """Raises Unimplemented if a node has truncated a read that asked for all elements."""
     if received < expected:
         raise Unimplemented(
             f"the node returned {received} of {expected} elements of {format_key(key)}:"
@@ -343,7 +347,7 @@ def apply_write_options(
 
 
 def _checked_request_id(request_id: object) -> bytes:
-    """Returns it as bytes. The nodes check the length."""
+    """Returns the request id as bytes. The nodes check its length."""
     if isinstance(request_id, str):
         return checked_text("request_id", request_id).encode()
     if not isinstance(request_id, bytes):

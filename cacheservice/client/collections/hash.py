@@ -26,11 +26,11 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.v1 import collections_pb2 as pb
 
 _ANY_NAME: Final = "size"
-"""To learn the size alone, a request must name a field, which need not exist."""
+"""A field name for requests that need only the hash's size. The field need not exist."""
 
 
 class Hash(Collection[Value]):
-    """Fields with names, and values as the client's codec has them.
+    """A map from field names to values, which the client's codec encodes.
 
         session = cache.hash("session:4f1e")
         await session.set({"user": b"17", "theme": b"dark"}, ttl=1800, renew=True)
@@ -49,9 +49,10 @@ class Hash(Collection[Value]):
         if_absent: bool = False,
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
-        """Writes fields; with `if_absent`, only those that the hash lacks.
+        """Writes fields; with `if_absent`, only fields that the hash lacks.
 
-        With `field_ttl`, these fields alone are removed after so many seconds. `ttl` is that of the hash.
+        With `field_ttl`, these fields alone are removed after that many seconds. `ttl` applies to the whole
+        hash.
         """
         seconds = checked_milliseconds("field_ttl", field_ttl) / 1_000
         request = self._set_request(fields)
@@ -66,7 +67,7 @@ class Hash(Collection[Value]):
         return (await self.get_many((name,))).get(name)
 
     async def get_many(self, names: Iterable[str]) -> dict[str, Value]:
-        """Returns the values of those of the fields that exist."""
+        """Returns the values of the given fields that exist."""
         wanted = checked_texts("names", names, "name")
         return self._fields(await self._get(wanted)) if wanted else {}
 
@@ -82,9 +83,9 @@ class Hash(Collection[Value]):
         loader: Callable[[str], Awaitable[Mapping[str, Value] | None]],
         **options: Unpack[LoadOptions],
     ) -> dict[str, Value]:
-        """Like `all`. But if there is no such hash, calls `loader` with the key, for all its fields.
+        """Reads the hash like `all`. On a miss, calls `loader(key)` for all its fields, and caches them.
 
-        One caller loads the hash, while all others, in any process, wait for it. There may be 10,000 fields.
+        One caller loads the hash, while all others, in any process, wait for it. The limit is 10,000 fields.
         """
         found = await self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._set_request, options)
         return self._all_fields(found)

@@ -1,4 +1,4 @@
-"""Lists: the newest of something, and simple queues."""
+"""Lists, for recent items and simple queues. A pop whose result reaches no caller is undone."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from cacheservice.v1 import collections_pb2 as pb
 
 
 class ValueList(Collection[Value]):
-    """Elements in their order, as the client's codec has them.
+    """An ordered list of values, which the client's codec encodes.
 
         recent = cache.list("recent:1")
         await recent.push(b"page-7", at_front=True, keep_newest=100)
@@ -49,7 +49,7 @@ class ValueList(Collection[Value]):
     ) -> CollectionWrite:
         """Adds elements one by one at the end, or `at_front`.
 
-        With `keep_newest`, only so many stay, and those at the other end go.
+        With `keep_newest`, the list is then trimmed to that length from the other end.
         """
         request = self._push_request(elements)
         request.at_front = bool(at_front)
@@ -65,7 +65,7 @@ class ValueList(Collection[Value]):
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
-        elements were removed, but the answer that had them was lost with its node.
+        elements were removed, but the response that had them was lost with its node.
         """
         request = pb.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
@@ -76,7 +76,7 @@ class ValueList(Collection[Value]):
             response = await self._client._pop(pop)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
                 raise OutcomeUnknown(
-                    f"elements of {format_key(self.key)} were removed, but the answer was lost"
+                    f"elements of {format_key(self.key)} were removed, but the response was lost"
                 )
             return Popped(*state_of(response), await self._decode_popped(pop, response.elements))
         except (CacheServiceError, GeneratorExit):
@@ -100,9 +100,10 @@ class ValueList(Collection[Value]):
         count: int | None = None,
         **options: Unpack[LoadOptions],
     ) -> list[Value]:
-        """Like `range`. But if there is no such list, calls `loader` with the key, for all its elements.
+        """Reads the list like `range`. On a miss, calls `loader(key)` for all its elements, and caches them.
 
-        One caller loads the list, while all others, in any process, wait for it. There may be 10,000.
+        One caller loads the list, while all others, in any process, wait for it. The limit is 10,000
+        elements.
         """
         request = self._positions(first, count)
         return self._elements(request, await self._read_or_load(request, loader, self._push_request, options))
@@ -125,7 +126,7 @@ class ValueList(Collection[Value]):
         )
 
     def _elements(self, request: pb.ListRangeRequest, found: Any) -> list[Value]:
-        """`found` is the response to the request, or the write of a whole list that was loaded."""
+        """Decodes the requested range from a read response, or from the write request of a loaded list."""
         elements = found.elements
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
@@ -162,7 +163,7 @@ _log = logging.getLogger(__name__)
 
 
 class Pops:
-    """The pops of one client on one event loop."""
+    """Sends the list pops of one client, and pushes elements back if they do not reach their caller."""
 
     def __init__(self, write: Callable[[Any], Coroutine[Any, Any, Any]]) -> None:
         """`write` sends a request of CollectionService and returns the response."""
@@ -174,7 +175,7 @@ class Pops:
         self._sent = 0
 
     async def run(self, pop: Pop) -> Any:
-        """Returns the response. If this is cancelled, the request goes on, so `undo` gets the elements."""
+        """Sends the pop and returns the response. The request survives cancellation, so that `undo` works."""
         if pop.is_undone:
             return None  # Its thread was interrupted before the request could be sent.
         self._sent += 1
@@ -185,7 +186,7 @@ class Pops:
         return pop.response.result()
 
     def undo(self, pop: Pop) -> None:
-        """Pushes the elements back, in the background."""
+        """Pushes the pop's elements back onto their list, in the background."""
         pop.is_undone = True
         if pop.response is None:
             return

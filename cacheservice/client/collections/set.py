@@ -1,4 +1,4 @@
-"""Sets: followers, members of groups, and what somebody has seen already."""
+"""Sets of unique members, such as followers or items that a user has seen."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from cacheservice.v1 import collections_pb2 as pb
 
 
 class UnsortedSet(Collection[Value], Generic[Member, Value]):
-    """Members without an order, each of which is there once.
+    """An unordered set of unique members.
 
         followers = cache.unsorted_set("followers:1", member=int)
         await followers.add(17, 18)
@@ -51,7 +51,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         return bool(await self.contains_many((member,)))
 
     async def contains_many(self, members: Iterable[Member]) -> set[Member]:
-        """Returns those of the members that are in the set."""
+        """Returns the given members that are in the set."""
         self._check_several("members", members)
         wanted = list(members)
         if not wanted:
@@ -61,7 +61,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         return {member for member, is_found in zip(wanted, found, strict=True) if is_found}
 
     async def members(self) -> set[Member]:
-        """Returns all members, with a call for each 10,000. It may lack some that are added meanwhile."""
+        """Returns all members, in pages of 10,000. Members that are added concurrently may be missing."""
         texts: list[str] = []
         while True:
             page = await self._page(after=texts[-1] if texts else "")
@@ -74,9 +74,9 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         loader: Callable[[str], Awaitable[abc.Collection[Member] | None]],
         **options: Unpack[LoadOptions],
     ) -> set[Member]:
-        """Like `members`. But if there is no such set, calls `loader` with the key, for all its members.
+        """Reads the set like `members`. On a miss, calls `loader(key)` for all its members, and caches them.
 
-        One caller loads the set, while all others, in any process, wait for it. There may be 10,000 members.
+        One caller loads the set, while all others, in any process, wait for it. The limit is 10,000 members.
         """
         found = await self._read_or_load(
             pb.SetMembersRequest(key=self.key), loader, self._add_request, options
@@ -90,15 +90,15 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         return self._members.read((await self._page(limit=checked_count(count), at_random=True)).members)
 
     async def union(self, *keys: str) -> set[Member]:
-        """Returns the members that are in this set or in one of those with the given keys.
+        """Returns the members that are in this set or in any of the sets at `keys`.
 
         All keys need the same hash tag, such as `{user:1}:liked` and `{user:1}:read`, so that one node has
-        them. There may be 100.
+        them. The limit is 100 keys.
         """
         return await self._combined(keys, pb.SET_COMBINATION_ANY)
 
     async def intersection(self, *keys: str) -> set[Member]:
-        """Returns the members that are in this set and in all those with the given keys; see `union`."""
+        """Returns the members that are in this set and in all the sets at `keys`; see `union`."""
         return await self._combined(keys, pb.SET_COMBINATION_ALL)
 
     async def size(self) -> int:
@@ -120,6 +120,6 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         found = await self._read(pb.SetCombineRequest(keys=wanted, combination=how))
         if found.size == len(found.members):
             return set(self._members.read(found.members))
-        # One answer has at most 10,000.
+        # A response has at most 10,000 members.
         sets = [await UnsortedSet(self._client, key, self._members.kind).members() for key in wanted]
         return set.union(*sets) if how == pb.SET_COMBINATION_ANY else set.intersection(*sets)

@@ -1,4 +1,4 @@
-"""Sorted sets: feeds, leaderboards, and whatever else is ordered by a number."""
+"""Sorted sets: members ordered by a numeric score, for feeds and leaderboards."""
 
 from __future__ import annotations
 
@@ -32,8 +32,11 @@ from cacheservice.client.values.keys import valid_keys
 from cacheservice.v1 import collections_pb2 as pb
 
 OnlyIf = Literal["absent", "present", "greater", "less"]
-"""Which scores `add` writes: of members that the set lacks; or that it has; or, besides those that it lacks,
-where the new score is greater, or less."""
+"""The condition under which `SortedSet.add` writes a score.
+
+"absent" only adds members, and "present" only updates them. "greater" and "less" add members, and update a
+score only if the new one is greater, or less.
+"""
 
 _MAX_RANKS: Final = 2**32 - 1
 _RULES: Final = {
@@ -46,7 +49,7 @@ _RULES: Final = {
 
 
 class SortedSet(Collection[Value], Generic[Member, Value]):
-    """Members in the order of their scores; those with the same score in that of their text.
+    """A set whose members are ordered by score, and by their text if scores are equal.
 
         feed = cache.sorted_set("feed:1")
         await feed.add({"post:7": time.time()}, keep_highest=800, ttl=3600)
@@ -75,10 +78,10 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         keep_lowest: int = 0,
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
-        """Adds members with their scores, and writes the scores of those that are there.
+        """Adds members with their scores, and updates the scores of existing members.
 
-        With `keep_highest`, only so many members with the highest scores stay afterwards; with `keep_lowest`
-        the lowest.
+        With `keep_highest`, the set is then trimmed to that many members with the highest scores; with
+        `keep_lowest`, with the lowest.
         """
         if only_if not in _RULES:
             raise ValueError(f"only_if must be one of {get_args(OnlyIf)}, not {only_if!r}")
@@ -97,7 +100,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         keep_lowest: int = 0,
         **options: Unpack[WriteOptions],
     ) -> Incremented[float]:
-        """Adds `delta` to the score of a member; that of a new one was 0."""
+        """Adds `delta` to the score of a member. A new member starts at 0."""
         request = pb.SortedSetIncrementRequest(
             key=self.key,
             member=self._members.text(member),
@@ -134,8 +137,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     async def range(
         self, first: int = 0, count: int | None = None, *, highest_first: bool = False
     ) -> list[tuple[Member, float]]:
-        """Returns the members with their scores from the rank `first` on: all, or up to `count` (1 to
-        10,000)."""
+        """Returns members with their scores from the rank `first` on: all, or `count` (1 to 10,000)."""
         request = self._ranks(first, count, highest_first)
         return self._pairs(request, await self._read(request))
 
@@ -166,7 +168,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     async def entries(
         self, prefix: str, first: int = 0, count: int = 20, *, highest_first: bool = True
     ) -> list[tuple[Member, Value | None]]:
-        """Returns members, each with the value whose key is `prefix` followed by the member: a feed.
+        """Returns a range of members, each with the cached value at the key `prefix + member`.
 
         The value is None if there is none. The node that is asked collects them, so this is a single call.
         But if the near cache keeps this key, the members come from there, and the values from `get_many`.
@@ -182,7 +184,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         missing = {*found.missing[:], *failed}
         values: list[Value | None] = self._client._values.read_all(texts, found.values[:], missing)
         if failed:
-            # Ask for these again. Usually they did not fit into the answer for all callers.
+            # Ask for these again. Usually they did not fit into the response for all callers.
             again = await self._client.get_many(failed.values())
             for row, key in failed.items():
                 values[row] = again.get(key)
@@ -197,11 +199,11 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         highest_first: bool = False,
         **options: Unpack[LoadOptions],
     ) -> list[tuple[Member, float]]:
-        """Like `range`. But if there is no such set, calls `loader` with the key, for all its members.
+        """Reads the set like `range`. On a miss, calls `loader(key)` for all its members, and caches them.
 
             newest = await feed.get_or_load(load_feed, count=20, highest_first=True, ttl=3600)
 
-        One caller loads the set, while all others, in any process, wait for it. There may be 10,000 members.
+        One caller loads the set, while all others, in any process, wait for it. The limit is 10,000 members.
         """
         request = self._ranks(first, count, highest_first)
         found = await self._read_or_load(request, loader, self._add_request, options)
@@ -213,7 +215,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         return [(member, score) for member, (score, _, _) in zip(members, chosen, strict=True)]
 
     async def scores(self, *members: Member) -> dict[Member, float]:
-        """Returns the scores of those of the members that are in the set."""
+        """Returns the scores of the given members that are in the set."""
         found = await self._scores(members)
         return {member: each.score for member, each in zip(members, found.scores, strict=True) if each.found}
 
@@ -270,7 +272,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
 
 def _between(low: float | None, high: float | None) -> pb.ScoreRange:
-    """None is no bound."""
+    """Returns the range of scores from `low` to `high`. None leaves that end unbounded."""
     return pb.ScoreRange(
         min=None if low is None else checked_bound("low", low, math.inf),
         max=None if high is None else checked_bound("high", high, -math.inf),

@@ -1,4 +1,4 @@
-"""Circuit breaker that keeps callers from waiting, one after the other, for nodes that do not answer."""
+"""Circuit breaker that keeps callers from waiting, one after the other, for nodes that do not respond."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable
 _log = logging.getLogger(__name__)
 
 FAILURES = 3
-"""Number of consecutive calls without any node's answer that open the circuit."""
+"""Number of consecutive calls without a response that open the circuit."""
 OPEN_SECONDS = 1.0
 """Interval at which one caller tries the nodes again while the circuit is open."""
 
 
 class CacheBreaker:
-    """Opens after FAILURES consecutive calls without an answer, then lets one call per second through.
+    """Opens after FAILURES consecutive calls without a response, then lets one call per second through.
 
-    A failed call counts only if no other call has been answered since it began. So if one node of several
+    A failed call counts only if no other call has succeeded since it began. So if one node of several
     hangs, the cache is still used for the keys of the others.
     """
 
@@ -38,7 +38,7 @@ class CacheBreaker:
         return True
 
     def succeeded(self) -> None:
-        """Records an answer, which closes the circuit."""
+        """Records a response, which closes the circuit."""
         self._succeeded_at = time.monotonic()
         if self._failures:
             self._failures = 0

@@ -1,4 +1,7 @@
-"""Wrappers of functions whose results are cached."""
+"""The `cached` decorator, and the cache keys that it derives from a call's arguments.
+
+Different arguments always give different keys.
+"""
 
 from __future__ import annotations
 
@@ -188,9 +191,9 @@ def _through_cache(
 
 
 def _own_error(failure: LoadFailed) -> BaseException:
-    """Returns what the function itself raised, if that was in this process.
+    """Returns the cached function's own exception if it was raised in this process, or else `failure`.
 
-    So callers that handle its errors do so as well while it may not be called again.
+    So the application's `except` clauses also match while a recent failure blocks new loads.
     """
     return failure.__cause__ or failure
 
@@ -297,8 +300,10 @@ class CallKeys:
                 raise ValueError(f"{source} names {name!r}, which is no parameter of {self._name}")
 
     def _check_complete(self, template: str, ignored: Sequence[str]) -> None:
-        """An attribute or item, as in {user.id}, stands for its parameter. *args and **kwargs hold several
-        arguments, so they must appear as a whole."""
+        """Raises ValueError if the key template omits a parameter that is not ignored.
+
+        An attribute or item, as in {user.id}, counts for its parameter. *args and **kwargs must appear whole.
+        """
         whole = _field_names(template)
         partly = set(map(_parameter_of, whole))
         missing = [
@@ -428,7 +433,7 @@ def _text(value: Any, declared: type | None, name: str) -> str:
 
 
 def _literal(value: Any, name: str) -> str:
-    """Like `_text`, but always includes the type."""
+    """Formats an argument unambiguously, including its type. Raises TypeError if that is impossible."""
     kind = type(value).__name__
     if value is None or type(value) is str:
         return repr(value)

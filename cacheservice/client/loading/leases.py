@@ -1,4 +1,4 @@
-"""Sends nodes what becomes of a client's leases: loaded values, renewals, and releases."""
+"""Stores loaded values under their leases, and renews and releases leases, with background retries."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RETRY_DELAYS_SECONDS = (0.1, 0.5, 2.0)
 Otherwise others would wait for the value until the lease expires.
 """
 RETRY_EXTRA_SECONDS = 5.0
-"""How much longer than usual such an attempt may take, because nobody waits for the answer.
+"""Extra timeout for background retries, which no caller waits for.
 
 A busy node refuses calls that it could not begin in time.
 """
@@ -36,7 +36,7 @@ MAX_UNWANTED = 100_000
 
 
 class LeaseKeeper:
-    """The leases of one client.
+    """Fills, renews and releases the leases of one client.
 
     No method raises the nodes' errors, because the caller of a loader has its value in any case.
     """
@@ -117,7 +117,7 @@ class LeaseKeeper:
             self._releasers -= 1
 
     async def _retry(self, send: Callable[[float], Awaitable[object]]) -> CacheServiceError | None:
-        """Makes new attempts, in the background; returns the last error if all fail.
+        """Retries `send` after each of RETRY_DELAYS_SECONDS. Returns the last error if all attempts fail.
 
         `send` takes by how many seconds its timeout is longer than usual.
         """
@@ -168,7 +168,7 @@ class LeaseKeeper:
 
 
 def describe_error(error: BaseException) -> str:
-    """Returns how an error is told to other processes."""
+    """Formats a loader's exception for callers in other processes, in at most MAX_ERROR_BYTES."""
     try:
         text = f"{type(error).__name__}: {error}"
     except Exception:

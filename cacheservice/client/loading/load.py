@@ -1,4 +1,4 @@
-"""The state of a single load: who has to do it, how its value is cached, and which loads it is nested in."""
+"""The state of one load from the origin: its lease, its caching options, and the loads that enclose it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.errors import LoadFailed
 
 MAX_RETRY_DELAY_MS = 250
-"""Longest retry delay that callers wait out. After a first failure nobody may load for this long."""
+"""Longest backoff after a failed load that callers wait out. It equals the backoff after one failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class CachingOptions:
     absent_ttl_ms: int = 0
     tags: tuple[str, ...] = ()
     cache_if: Callable[[Any], bool] | None = None
-    """Tells whether a value may be cached; None means all."""
+    """Predicate that decides whether a loaded value is cached; None caches all values."""
 
 
 class LoadResult(NamedTuple):
@@ -38,8 +38,7 @@ class LoadResult(NamedTuple):
     value: bytes | None
     """None if there is no such value."""
     is_outdated: bool
-    """Whether the key was written, deleted or invalidated during the load, so that later reads need a new
-    one."""
+    """Whether the key changed during the load, so that waiting callers must read it again."""
 
 
 OnLost = Callable[[str, bytes, "asyncio.Future[LoadResult]"], None]
@@ -47,7 +46,7 @@ OnLost = Callable[[str, bytes, "asyncio.Future[LoadResult]"], None]
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Load:
-    """The duty to load a key's value, which ends with `finish` or `fail` of SingleFlight.
+    """One caller's obligation to load a key. It ends with `SingleFlight.finish` or `SingleFlight.fail`.
 
     Only the code that has to load refers to this object. If an exception ends that code's thread at a bad
     moment, the object is garbage collected, which gives the load up, so that nobody waits for it.
@@ -65,17 +64,19 @@ class Load:
     began: float = field(default_factory=time.perf_counter)
     renewed: float = field(default_factory=time.monotonic)
     awaits: list[str] = field(default_factory=list)
-    """Keys that its loader is waiting for."""
+    """Keys that this load's loader is waiting for, to detect deadlocks."""
     is_orphaned: bool = False
-    """Whether its caller was cancelled. The loader may then fail because the caller's resources are gone,
-    which says nothing about the origin."""
+    """Whether the load's caller was cancelled.
+
+    The loader may then fail because the caller's resources are gone, which says nothing about the origin.
+    """
     is_cached: bool = False
     """Whether a node had stored the value when the load ended."""
 
     def seconds(self, clock: Callable[[], float] = time.perf_counter) -> float:
-        """How long this has taken so far.
+        """Returns the duration of the load so far.
 
-        By the same clock as `began`, also if the application's tests have replaced it in the meantime.
+        The default argument binds the real clock, in case the application's tests patch it later.
         """
         return clock() - self.began
 
@@ -86,7 +87,7 @@ class Load:
 
 @dataclass(slots=True)
 class Acquired:
-    """The result of reading some keys: the values found, and what to do about the others."""
+    """The result of reading keys with leases: values found, loads to run, keys to wait for, and failures."""
 
     found: dict[str, bytes | None] = field(default_factory=dict)
     loads: list[Load] = field(default_factory=list)
@@ -101,7 +102,7 @@ _enclosing: ContextVar[tuple[ref[Load], ...]] = ContextVar("cacheservice_loads_a
 def raisable(error: BaseException) -> BaseException:
     """Returns the error, or instead of StopIteration a RuntimeError, as Python does in coroutines.
 
-    asyncio's futures refuse StopIteration, and whoever waits for them would wait for ever.
+    asyncio's futures refuse StopIteration, so their waiters would hang.
     """
     if not isinstance(error, StopIteration):
         return error
@@ -146,11 +147,11 @@ def is_cancelled() -> bool:
 
 
 def consume_exception(task: asyncio.Task[Any]) -> None:
-    """Marks the task's error as retrieved: if its callers have gone, nobody else asks for it."""
+    """Marks the task's exception as retrieved, so that asyncio does not log it if no caller is left."""
     if not task.cancelled():
         task.exception()
 
 
 def timeout_or_none(seconds: float) -> float | None:
-    """Returns None, as asyncio has it, for a wait without an end."""
+    """Converts an infinite timeout to None, as asyncio expects."""
     return None if seconds == math.inf else seconds

@@ -46,7 +46,7 @@ _UNDECODABLE: Final = object()
 
 ManyLoader = Callable[[list[str]], Awaitable[Mapping[str, Any]]]
 _Waits = dict[asyncio.Task[bytes | Load | None], str]
-"""The keys that others are loading, by what waits for them."""
+"""The keys that other callers are loading, by the task that waits for each."""
 
 
 def load_options(
@@ -57,7 +57,7 @@ def load_options(
     tags: Iterable[str],
     cache_if: Callable[[Any], bool] | None = None,
 ) -> CachingOptions:
-    """Checks the options and returns them as Terms."""
+    """Validates the options of a read-through call, and converts its durations to milliseconds."""
     check_iterable("tags", tags)
     options = _checked_options(ttl, stale, stale_if_error, absent_ttl, tuple(tags))
     if cache_if is None:
@@ -82,7 +82,7 @@ def _checked_options(
 
 @dataclass(slots=True)
 class LoadPlan:
-    """The state of a read of several keys: the values found so far, and what to do about the others."""
+    """The state of one read-through call: values found so far, loads to run, and keys to wait for."""
 
     found: dict[str, Any]
     """Values by key, None for keys without one. Includes current values that are being refreshed."""
@@ -143,7 +143,10 @@ class ReadThrough:
     async def get_one(
         self, key: str, loader: Callable[[], Awaitable[Any]], options: CachingOptions, wait: float | None
     ) -> Any:
-        """Like `get`, for a single key."""
+        """Returns the key's cached value, or loads it on a miss.
+
+        Waits up to `wait` seconds for another loader.
+        """
         with self._telemetry.load_span("get_or_load"):
             acquired = await self._loads.acquire_one(key)
             if isinstance(acquired, LeasedRead):
@@ -247,10 +250,10 @@ class ReadThrough:
             _log.debug("could not remove the cached value of %s: %s", format_key(key), error)
 
     async def wait(self, plan: LoadPlan, seconds: float | None) -> list[Load]:
-        """Waits for the values that others are loading, until there are loads that are left to this caller.
+        """Waits for other callers' loads, until all have ended or this caller inherits some of them.
 
-        Returns these. They must be done at once: others may be waiting for them, and this caller for others
-        of theirs. `plan.awaited` has the keys to wait for after that.
+        Returns the inherited loads. Run them before waiting again, or two callers may deadlock.
+        `plan.awaited` keeps the keys that are still pending.
         """
         waits = self._waits(plan, seconds)
         inherited: list[Load] = []
@@ -265,7 +268,7 @@ class ReadThrough:
     async def _load_awaited(
         self, plan: LoadPlan, loader: ManyLoader, options: CachingOptions, seconds: float | None
     ) -> None:
-        """Like `wait`, but does the loads, and goes on waiting meanwhile."""
+        """Waits for other callers' loads, and concurrently runs any load that this caller inherits."""
         waits = self._waits(plan, seconds)
         loading: list[asyncio.Task[None]] = []
         try:
@@ -281,7 +284,7 @@ class ReadThrough:
         return {asyncio.create_task(self._loads.wait(key, seconds)): key for key in plan.awaited}
 
     async def _next(self, plan: LoadPlan, waits: _Waits) -> list[Load]:
-        """Takes out the waits that end next. Returns the loads that are left to this caller."""
+        """Removes the next finished tasks from `waits`. Returns the loads that this caller inherits."""
         done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         inherited: list[Load] = []
         for wait in [wait for wait in waits if wait in done]:
@@ -325,12 +328,12 @@ class ReadThrough:
     def _decode_loaded(self, key: str, data: bytes | None) -> Any:
         value = None if data is None else self._values.read(key, data, _UNDECODABLE)
         if value is _UNDECODABLE:
-            bound = "what the codec can decode again"
-            raise InvalidArgument.of("value", bound, f"what it cannot, for {format_key(key)}")
+            bound = "a value that the codec can decode again"
+            raise InvalidArgument.of("value", bound, f"an undecodable one for {format_key(key)}")
         return value
 
     async def abort(self, loads: Sequence[Load], error: BaseException | None) -> dict[str, Any] | None:
-        """Ends the loads because of an error, or because nobody wants them any more (None).
+        """Ends the loads because of an error, or because no caller wants them any more (None).
 
         Returns stale values to use instead, if there is one for each load.
         """
@@ -383,11 +386,11 @@ class ReadThrough:
                 await self.abort([load], None)
 
     async def close(self) -> None:
-        """Lets writes finish, and cancels the loads in progress."""
+        """Lets writes finish, and cancels the loads in flight."""
         for queue in self._unsaved.queues():
             try:
                 await queue.close()
-            except (DeadlineExceeded, WrongFunction, RuntimeError) as error:  # The last: of another loop.
+            except (DeadlineExceeded, WrongFunction, RuntimeError) as error:  # RuntimeError: wrong loop.
                 _log.error("closing a client with values that are not saved: %s", error)
         if self._ending_writes:
             await asyncio.wait(self._ending_writes)

@@ -50,16 +50,18 @@ from cacheservice.v1 import cache_pb2 as pb
 _log = logging.getLogger(__name__)
 
 LONG_POLL_SECONDS = 5.0
-"""Maximum duration of one call that waits for another process's load; then the call is repeated."""
+"""Maximum duration of one call that waits for another process's load; then the call is retried."""
 FIRST_PAUSE_SECONDS = 0.02
 LONGEST_PAUSE_SECONDS = 0.5
 THROTTLED_BACKOFF_FACTOR = 4
-"""How much longer the pauses are for those who wait for their turn to load: there may be very many."""
+"""Factor by which polling slows down while loads are throttled, when very many callers may wait."""
 RENEWALS_PER_LEASE = 3
 LONGEST_RENEWAL_PAUSE_SECONDS = 1.0
 THROTTLE_TIMEOUT_SECONDS = 10.0
-"""How long a caller without a limit of its own, or a loader, waits for its turn while too many other values
-are loaded. It must not be longer than NESTED_WAIT_SECONDS: nobody loads without having a turn."""
+"""How long a nested load, or a caller without `wait`, waits while nodes throttle loads.
+
+It must not exceed NESTED_WAIT_SECONDS, or nested loads would bypass the throttle.
+"""
 LEASE_GRACE_SECONDS = 1.0
 """How long a lease is kept for callers that have stopped waiting for it."""
 NESTED_WAIT_SECONDS = 10.0
@@ -81,7 +83,7 @@ class _Wait:
     is_claimed: bool = False
     """Whether one of the callers has taken the lease that the task received."""
     latest: LeasedRead | None = None
-    """What the nodes have said last."""
+    """The result of the most recent poll."""
 
 
 class SingleFlight:
@@ -96,15 +98,15 @@ class SingleFlight:
         self.in_flight: WeakValueDictionary[str, Load] = WeakValueDictionary()
         self._waits: dict[str, _Wait] = {}
         self._throttled_until = 0.0
-        """Until when to believe that the nodes limit loads, by the monotonic clock."""
+        """Until when nodes are assumed to throttle loads, by the monotonic clock."""
         self._renewing: asyncio.Task[None] | None = None
         self._errors = LastErrors()
 
     async def acquire(self, keys: list[str]) -> Acquired:
-        """Reads the distinct keys, and takes the leases of those that have to be loaded.
+        """Reads the distinct keys, and takes the leases of the values that have to be loaded.
 
-        While no node answers, values are loaded without leases, once in this process. Raises RecursiveLoad if
-        this is called from the loader of one of the keys.
+        While no node responds, values are loaded without leases, once in this process. Raises RecursiveLoad
+        if this is called from the loader of one of the keys.
         """
         reads = await self.try_read(self._backend.read_many, keys, keys)
         if reads is None:
@@ -116,14 +118,14 @@ class SingleFlight:
             reads |= again or {}
         acquired = self._classify(reads)
         if len(reads) < len(keys):
-            # The nodes of these keys did not answer, while those of others did.
+            # The nodes of these keys did not respond, while those of others did.
             left = self._without_cache([key for key in keys if key not in reads])
             acquired.loads += left.loads
             acquired.awaited += left.awaited
         return self._count(acquired)
 
     async def acquire_one(self, key: str) -> LeasedRead | Acquired:
-        """Like `acquire`, for a single key. Returns only the entry if nothing has to be loaded or awaited."""
+        """Reads one key with a lease. Returns the plain LeasedRead if nothing has to be loaded or awaited."""
         found: LeasedRead | None = await self.try_read(self._backend.read, key, (key,))
         if found is not None and (pause := retry_delay(found)):
             await asyncio.sleep(pause)
@@ -153,9 +155,10 @@ class SingleFlight:
         return acquired
 
     async def try_read(self, read: Callable[[T], Awaitable[Any]], argument: T, keys: Iterable[str]) -> Any:
-        """Returns what the nodes answer to `read(argument)`, perhaps for some keys only.
+        """Calls `read(argument)` through the circuit breaker, and returns its result, which may be partial.
 
-        Returns None if there is no answer, or none to expect. Raises RecursiveLoad as `acquire` does.
+        Returns None if the cache is unreachable. Raises RecursiveLoad if called from the loader of one of
+        `keys`.
         """
         if enclosing := self._enclosing():
             _raise_recursive({load.key for load in enclosing}.intersection(keys))
@@ -176,8 +179,11 @@ class SingleFlight:
         return found
 
     def _without_cache(self, keys: list[str]) -> Acquired:
-        """Like `unleased`. But if loads are limited, `wait` first finds out whether the nodes are only busy
-        with all those who wait."""
+        """Plans loads for keys whose read has failed.
+
+        They load without leases, unless loads were recently throttled: then they wait, because the nodes may
+        only be overloaded by waiting callers.
+        """
         return Acquired(awaited=keys) if time.monotonic() < self._throttled_until else self.unleased(keys)
 
     def unleased(self, keys: Iterable[str]) -> Acquired:
@@ -209,12 +215,11 @@ class SingleFlight:
             self._throttled_until = time.monotonic() + THROTTLE_TIMEOUT_SECONDS
 
     async def wait(self, key: str, seconds: float | None) -> bytes | Load | None:
-        """Returns the value that others are loading, or the load itself if it is now up to this caller.
+        """Waits for another caller's load. Returns the value, or a Load if this caller must now load it.
 
-        Raises a copy of their loader's exception if it ran here, otherwise LoadFailed; DeadlineExceeded if
-        they take longer than `seconds`; and RecursiveLoad if they are waiting for a load that this caller is
-        part of. While nobody may load the key because too many others are loaded, the same holds, but without
-        `seconds`, LoadFailed is raised after THROTTLE_TIMEOUT_SECONDS.
+        If the load fails, raises a copy of the loader's exception, or LoadFailed if it ran in another
+        process. Raises DeadlineExceeded after `seconds`, and RecursiveLoad if waiting would deadlock. Without
+        `seconds`, a throttled load raises LoadFailed after THROTTLE_TIMEOUT_SECONDS.
         """
         enclosing = self._enclosing()
         for load in enclosing:
@@ -276,7 +281,7 @@ class SingleFlight:
             if not wait.callers:
                 wait.is_wanted.clear()
         if not done:
-            # A loader that has waited for its turn must not take that for a deadlock.
+            # A nested loader must not mistake throttling for a deadlock.
             return wait.latest if wait.latest is not None and wait.latest.failure is not None else None
         if wait.task.cancelled():
             raise Unavailable("the client was closed")
@@ -316,7 +321,7 @@ class SingleFlight:
                 load.done.set_result(LoadResult(value, load.key in outdated))
 
     async def fail(self, load: Load, error: BaseException | None) -> LeasedRead | None:
-        """Releases the lease because the load failed, or because nobody wants it any more (None).
+        """Releases the lease because the load failed, or because no caller wants it any more (None).
 
         Returns the stale entry to use instead, if there is one. Callers that wait in this process get that
         entry, or else the error; without either, one of them loads.
@@ -431,7 +436,7 @@ class SingleFlight:
         """Waits until another process has loaded the key, or until the time is up.
 
         A lease that nobody in this process waits for any more is released. A node with too many waiting
-        callers answers immediately, hence the pauses between calls.
+        callers responds immediately, hence the pauses between calls.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
@@ -489,8 +494,7 @@ def _raise_recursive(keys: Iterable[str]) -> None:
     for key in keys:
         raise RecursiveLoad(
             f"the loader of {format_key(key)} asks for {format_key(key)} itself, or for a value that is"
-            " being loaded"
-            " from it, and would wait for ever; `get` reads what is cached without loading",
+            " being loaded from it, which would deadlock; `get` reads the cache without loading",
             key=key,
         )
 
@@ -500,7 +504,7 @@ MAX_ERRORS = 1_000
 
 
 class LastErrors:
-    """The last error of each key's loader, up to MAX_ERRORS."""
+    """The last loader exception of up to MAX_ERRORS keys, to attach as the cause of LoadFailed."""
 
     def __init__(self) -> None:
         self._errors: dict[str, BaseException] = {}
@@ -516,7 +520,7 @@ class LastErrors:
             del self._errors[next(iter(self._errors))]
 
     def failed(self, key: str, failure: pb.LoadFailure) -> LoadFailed:
-        """Returns the error, whose cause is the loader's own one if it was raised in this process."""
+        """Returns the LoadFailed for a failure that a node reports, with the local exception as its cause."""
         failed = LoadFailed(
             f"{format_key(key)} could not be loaded: {failure.error}",
             retry_after_ms=str(failure.retry_after_ms),

@@ -1,4 +1,4 @@
-"""Warming: loads keys before anybody asks for them."""
+"""Cache warming: preloads keys at a limited rate."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from cacheservice.client.values.results import Warmed
 from cacheservice.errors import CacheServiceError, InvalidArgument
 
 LOOKUP_BATCH_KEYS = 100
-"""Number of keys that are looked up together, to load only what is missing."""
+"""Number of keys that are looked up together, to find the missing ones."""
 MAX_ERRORS = 1_000
 """Maximum number of keys whose errors are kept."""
 
 
 class Warming:
-    """What became of the keys so far, and when the next one may be loaded."""
+    """The progress and rate limit of one `warm` call."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Warming:
             yield list(dict.fromkeys(part))
 
     def missing(self, keys: list[str], found: Mapping[str, Any]) -> list[str]:
-        """Returns the keys to load, given what the cache has for them: values and errors.
+        """Returns the keys to load, given the values and errors that a lookup has `found`.
 
         A key that could not be looked up is not loaded, because its value could not be cached either. If that
         holds for all of the first keys, raises the error.

@@ -55,12 +55,12 @@ class WriteBehind:
     """Stores values in the cache, and passes the last value of each key to `writer`, in batches.
 
     At most `max_pending` keys can be waiting; beyond that `set` blocks. `writer` gets up to `max_batch`
-    values by key, one call at a time. If it raises, it is called again with the same values after a pause.
-    If it is the wrong kind of function, all further calls raise TypeError.
+    values by key, one call at a time. If it raises, it is called again with the same values after a pause. If
+    it is the wrong kind of function, all further calls raise TypeError.
 
     `set`, `flush` and `close` wait for the writer, and for earlier calls, for `wait` seconds at most (None:
-    no limit). Then they raise DeadlineExceeded, with the writer's last error as its cause. What is pending
-    stays so, and the writer is still called for it.
+    no limit). Then they raise DeadlineExceeded, with the writer's last error as its cause. Pending values
+    stay queued, and are still written.
 
     Waiting values are lost if the process dies; `close` writes them first. If an entry is evicted or deleted
     before its value has been written, loads of the same client get the pending value instead of calling their
@@ -92,7 +92,7 @@ class WriteBehind:
         self._verifying = asyncio.Lock()
         self._verifier: asyncio.Task[None] | None = None
         self._changed = asyncio.Condition()
-        """Its lock makes the cache and the writer get the values in the same order."""
+        """Signals changes of the queue. Its lock gives the cache and the writer the same order of values."""
         self._failure: BaseException | None = None
         """Why the last call of the writer has failed, if it has."""
         self._task: asyncio.Task[None] | None = None
@@ -113,7 +113,7 @@ class WriteBehind:
         return {key: each.value for key, each in {**self._in_flight, **self._waiting}.items()}
 
     def unsaved(self, keys: Iterable[str]) -> dict[str, Any]:
-        """Returns the part of `pending` that has these keys."""
+        """Returns the values of the given keys that are not written to the origin yet."""
         return {
             key: each.value for key in keys if (each := self._waiting.get(key) or self._in_flight.get(key))
         }
@@ -122,7 +122,7 @@ class WriteBehind:
         """Caches the value and queues it to be written.
 
         If the call is cancelled or times out while the cache write is in flight, the value is queued all the
-        same, because readers may get it. After any other error it is not. `pending` tells which has happened.
+        same, because readers may get it. After any other error it is not. `pending` shows which has happened.
         Raises RuntimeError if closed.
         """
         async with self._time_limit() as limit, self._changed:
@@ -308,7 +308,7 @@ Queue = TypeVar("Queue", bound=WriteQueue)
 
 
 class UnsavedValues(Generic[Queue]):
-    """The write-behind queues of one client. Any thread may use this."""
+    """The write-behind queues of one client, whose values take precedence over the origin's. Thread-safe."""
 
     def __init__(self) -> None:
         self._queues: list[ref[Queue]] = []

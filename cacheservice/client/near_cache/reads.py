@@ -16,9 +16,9 @@ from cacheservice.v1 import collections_pb2 as pb
 
 
 class NearReads:
-    """Reads that look for a copy first, and keep copies of what the nodes return.
+    """Serves reads from the near cache, and fills it on a miss.
 
-    Keys of which copies are kept are read from their primary, even if a replica is nearer.
+    Keys that it covers are read from their primary, even if a replica is nearer.
     """
 
     def __init__(self, option: NearCache, nodes: Nodes, on_ring_mismatch: Callable[[str, int], None]) -> None:
@@ -30,13 +30,13 @@ class NearReads:
         return key.startswith(self._prefixes)
 
     async def read(self, router: Router, key: str) -> bytes | None:
-        """Reads one key of which copies are kept."""
+        """Reads one key from its primary, and offers the result to the near cache."""
         return (await self._read_all(router, [key], router.deadlines())).get(key)
 
     async def read_many(
         self, router: Router, keys: list[str], deadlines: Deadlines, *, nearest: bool
     ) -> dict[str, bytes]:
-        """Reads distinct keys; returns the values of those that have one."""
+        """Reads distinct keys, from the near cache where possible. Returns the values of the hits."""
         found: dict[str, bytes] = {}
         near: list[str] = []
         uncached: list[str] = []
@@ -65,7 +65,7 @@ class NearReads:
         return found
 
     async def read_leased(self, router: Router, key: str) -> LeasedRead:
-        """Reads the key for a caller that would load a missing value."""
+        """Returns the near cache's value, or reads the key from a node and asks for its lease on a miss."""
         value = self.copies.get(key)
         if value is not None:
             return LeasedRead(value, is_servable=True)
@@ -75,7 +75,7 @@ class NearReads:
         return found
 
     async def read_many_leased(self, router: Router, keys: list[str]) -> dict[str, LeasedRead]:
-        """Like `read_leased`, for distinct keys."""
+        """Reads distinct keys, from the near cache where possible, and asks for the leases of the misses."""
         kept = {key: value for key in keys if (value := self.copies.get(key)) is not None}
         found = {key: LeasedRead(value, is_servable=True) for key, value in kept.items()}
         ticket = self.copies.begin()
@@ -114,13 +114,17 @@ _RESPONSES: Final[dict[type[Any], Any]] = {
     pb.SetMembersRequest: pb.SetMembersResponse,
 }
 _MARKS: Final = {kind: bytes([number]) for number, kind in enumerate(_RESPONSES)}
-"""Tell apart requests of different kinds, which may have the same bytes."""
+"""A prefix for each request type, since different types may serialize to the same bytes."""
 
 
 async def read_collection(
     copies: NearCacheStore, key: str, request: Any, send: Callable[[str, Any], Awaitable[Any]]
 ) -> Any:
-    """Returns the response to a read: from a copy, or else from `send`, and then keeps a copy of it."""
+    """Returns the response to a collection read from the near cache, or calls `send` and caches it.
+
+    Responses are stored serialized: their size is known, callers cannot change them, and they do not keep
+    their whole batch in memory.
+    """
     if not _is_cacheable(request):
         return await send(key, request)
     request.for_copy = True
@@ -131,7 +135,7 @@ async def read_collection(
     ticket = copies.begin()
     response = await send(key, request)
     if not response.size:
-        # No event tells of an eviction. A copy would keep `get_or_load` from loading what this read lacks.
+        # Evictions send no event. Older responses would keep `get_or_load` from reloading the collection.
         copies.forget(key)
     elif response.HasField("copy_terms"):
         terms, data = response.copy_terms, response.SerializeToString()
@@ -141,7 +145,7 @@ async def read_collection(
 
 
 def _is_cacheable(request: Any) -> bool:
-    """Whether the answer depends neither on chance nor on other keys."""
+    """Whether the response is deterministic, and depends on no other key."""
     if isinstance(request, pb.SetMembersRequest):
         return not request.at_random
     if isinstance(request, pb.SortedSetRangeRequest):

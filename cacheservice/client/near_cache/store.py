@@ -1,4 +1,4 @@
-"""The copies of a near cache, which are served only while the client is sure to hear of changes."""
+"""The entries of a near cache, which are served only while invalidations are known to arrive."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ MAX_REMEMBERED = 10_000
 COPY_BYTES = 500
 """Approximate overhead of a copy in bytes, in addition to its key and value."""
 RESPONSE_TABLE_BYTES = 200
-"""What that of a collection has in addition, for the table of its answers."""
+"""Approximate additional overhead of a cached collection, for its table of responses."""
 RESPONSE_BYTES = 150
-"""Approximate overhead of each answer, in addition to itself and its request."""
+"""Approximate overhead of each cached response, in addition to its bytes and its request."""
 MAX_RESPONSES = 1_000
-"""Maximum number of answers kept of one collection. A hit keeps all of them, also those that nobody wants."""
+"""Maximum number of cached responses per collection. LRU eviction works only on whole collections."""
 
 
 @dataclass(frozen=True, slots=True)
 class NearCache:
-    """Makes a client keep copies of what it reads.
+    """Configures a near cache: copies of recently read entries in the client's own process.
 
     Only keys under `prefixes` are kept (at most 100 prefixes; if there are none, all keys). Two seconds after
     a write was acknowledged, no other client serves the old value from its near cache any more, whatever
@@ -54,7 +54,7 @@ class NearCache:
 
 
 def cached_prefixes(option: NearCache | None) -> tuple[str, ...]:
-    """Returns what the keys start with of which a client with this option keeps copies."""
+    """Returns the key prefixes that the near cache covers; none without a near cache."""
     return () if option is None else tuple(option.prefixes) or ("",)
 
 
@@ -74,14 +74,14 @@ class _Copy(NamedTuple):
     version: int
     size: int
     responses: dict[bytes, bytes] | None = None
-    """Of a collection: the answers by their requests, the oldest first."""
+    """For a collection: serialized responses by serialized request, the oldest first."""
 
 
 class NearCacheStore:
-    """The copies, and recent changes of keys. Times are in seconds of `now`.
+    """An LRU cache of entries, and a log of recent invalidations. Times are in seconds of `now`.
 
-    Whoever watches the nodes sets `live_until` and `ring_epoch`. Copies are served until `live_until`, and
-    kept only if the node that answered had the ring `ring_epoch`.
+    NearWatch sets `live_until` and `ring_epoch`. Copies are served until `live_until`, and kept only if the
+    node that responded had the ring `ring_epoch`.
     """
 
     def __init__(self, max_bytes: int, now: Callable[[], float] = time.monotonic) -> None:
@@ -119,7 +119,7 @@ class NearCacheStore:
         return None
 
     def get_response(self, key: str, request: bytes) -> bytes | None:
-        """Returns the answer to this read of a collection if there is a copy that may be served."""
+        """Returns the response to this read of a collection if there is a copy that may be served."""
         copy = self._copies.get(key)
         if copy is None or copy.responses is None:
             return None
@@ -138,7 +138,7 @@ class NearCacheStore:
         return Ticket(self._generation, self._changes, now) if now < self.live_until else None
 
     def offer(self, key: str, found: Versioned, ticket: Ticket | None) -> None:
-        """Keeps a copy of what was read, unless the key may have changed since the ticket was issued."""
+        """Caches the result of a read, unless the key may have changed since the ticket was issued."""
         if ticket is None or not self._is_latest(key, found, ticket):
             return
         self._copies.pop(key, None)
@@ -147,7 +147,7 @@ class NearCacheStore:
             self._copies[key] = _Copy(found.value, _until(found, ticket), found.version, size)
 
     def offer_response(self, key: str, request: bytes, found: Versioned, ticket: Ticket | None) -> None:
-        """Like `offer`, for the answer to a read of a collection. It joins others of the same version."""
+        """Caches the response to a collection read, unless the key may have changed since the ticket."""
         if ticket is None or not self._is_latest(key, found, ticket):
             return
         responses: dict[bytes, bytes] = {}

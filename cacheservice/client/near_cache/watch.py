@@ -18,14 +18,14 @@ from cacheservice.v1 import cache_pb2 as pb
 
 _UNCONFIRMED = (0.0, 0)
 _STEP_SECONDS = 0.1
-"""Minimum progress for which the state is updated."""
+"""Minimum extension of a node's validity period for which `live_until` is recomputed."""
 
 
 class Sources:
-    """The nodes that the client has to hear from, with the time until which each was heard, and its ring.
+    """Tracks, for each watched node, its ring epoch and until when its invalidations count as complete.
 
-    Copies are served as long as all nodes are heard and have the same ring. If a stream is lost or a ring
-    differs, all copies are dropped. Times are in seconds.
+    The near cache serves entries only while all nodes are current and have the same ring. It is cleared if a
+    stream is lost or a ring changes. Times are in seconds.
     """
 
     def __init__(self, copies: NearCacheStore) -> None:
@@ -33,7 +33,7 @@ class Sources:
         self._confirmed: dict[str, tuple[float, int]] = {}
 
     def expect(self, names: Collection[str], ring_epoch: int) -> None:
-        """Sets the nodes that have to be heard, and the ring that they should have."""
+        """Sets the nodes whose invalidations are required, and their expected ring epoch."""
         if ring_epoch == self._copies.ring_epoch and self._confirmed.keys() == set(names):
             return
         self._confirmed = {name: self._confirmed.get(name, _UNCONFIRMED) for name in names}
@@ -55,7 +55,7 @@ class Sources:
             self._update_live_until()
 
     def lost(self, name: str) -> None:
-        """Records that changes on the node may have been missed. No copy is served until it is heard."""
+        """Clears the near cache after missed events, and disables it until the node's next message."""
         self._confirmed[name] = _UNCONFIRMED
         self._invalidate()
 
@@ -87,9 +87,7 @@ class NearWatch:
         copies: NearCacheStore,
         on_ring_mismatch: Callable[[str, int], None],
     ) -> None:
-        """`on_ring_mismatch` is called with the address and ring epoch of a node that has an unexpected
-        ring.
-        """
+        """`on_ring_mismatch` gets the address and ring epoch of a node that has an unexpected ring."""
         self._nodes = nodes
         self._prefixes = prefixes
         self._copies = copies
@@ -127,7 +125,7 @@ class NearWatch:
             await asyncio.wait(tasks)
 
     def _ended(self, address: str, task: asyncio.Task[None]) -> None:
-        """Lets no copy be served once the event loop ends. Does nothing if the node has left the cluster."""
+        """Disables the near cache when a watch task ends, unless its node has left the cluster."""
         if self._streams.get(address) is task:
             self._sources.lost(address)
 
@@ -168,8 +166,7 @@ class NearWatch:
     async def _consume(
         self, address: str, on_message: Callable[[pb.WatchResponse, float], None], *, this_node_only: bool
     ) -> None:
-        """Watches one node, and calls `on_message` with each message and the time until which it is
-        sufficient.
+        """Reads a node's Watch stream, and passes each message to `on_message` with its expiry time.
 
         Copies may be served until then without hearing from the node again. Returns when the stream ends, or
         when events are missing that the node did not report as lost.

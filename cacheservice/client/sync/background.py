@@ -29,7 +29,7 @@ _LAST_EVENTS_SECONDS = 0.05
 
 
 class Interrupted(Exception):
-    """The connections were closed while the call waited for another caller's load. It must be repeated."""
+    """The connections were closed while the call waited for another caller's load. It must be retried."""
 
 
 class ThreadCall(Generic[T]):
@@ -123,7 +123,7 @@ class Background:
         self._is_stopped = False
         self._in_flight: set[asyncio.Task[Any]] = set()
         self._waits: set[asyncio.Task[Any]] = set()
-        """Calls in progress that may wait for any length of time."""
+        """Calls in flight that may wait for any length of time."""
         self._loop = new_event_loop()
         self._stopping = asyncio.Event()
         self._direct = (
@@ -139,15 +139,14 @@ class Background:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether calls need another instance.
+        """Whether the background thread is gone or stopping, so that calls need a new instance.
 
-        They also do if the process was forked without telling Python, as uWSGI does: it has no such thread.
-        Nor has a process whose interpreter is shutting down.
+        This includes a fork that bypassed Python's hooks, as in uWSGI, and interpreter shutdown.
         """
         return self._is_stopped or self._process != os.getpid() or sys.is_finalizing()
 
     def read(self, keys: list[str]) -> list[bytes | None] | None:
-        """Lets the calling thread read the values by itself if it is alone. Returns None if it is not."""
+        """Reads the keys in the calling thread if no other call is in flight. Returns None if it cannot."""
         if self._direct is None or self._in_flight or self._waiting or self.is_stopped:
             return None
         return self._direct.read(keys)
@@ -164,7 +163,7 @@ class Background:
                 return False
             self._waiting.append(call)
             # A signal handler or a finalizer may interrupt the next lines: by a call of its own, or, by an
-            # exception, for ever. So whoever comes after that does not rely on them to wake the loop.
+            # exception, for ever. So a later call does not rely on them to wake the loop.
             is_inside, self._is_beginning = self._is_beginning, True
             if is_inside or not self._is_woken:
                 self._is_woken = True
@@ -178,13 +177,13 @@ class Background:
         return True
 
     def stop(self) -> None:
-        """Waits for the calls in progress, closes the client, and ends the thread."""
+        """Waits for the calls in flight, closes the client, and ends the thread."""
         self.stop_soon()
         if self._process == os.getpid() and not sys.is_finalizing():
             self._thread.join()
 
     def stop_soon(self) -> None:
-        """Like `stop`, but returns immediately."""
+        """Asks the background thread to stop, without waiting for it."""
         if self.is_stopped:
             # After a fork, the lock may be held by a thread that does not exist in this process.
             return
@@ -209,7 +208,7 @@ class Background:
         try:
             return self._loop.create_task(call.start(self._client), context=call.context)
         except BaseException as error:
-            # The caller has passed wrong arguments, or what is no coroutine function.
+            # The caller has passed wrong arguments, or a function that is not async.
             return self._loop.create_task(_raise(error), context=call.context)
 
     def _work(self) -> None:

@@ -68,7 +68,7 @@ class SyncClient(Generic[Value]):
     Create one instance per process and share it among all threads: their operations are sent in common
     batches. It connects at the first call, and runs its connections in a background thread.
 
-    Parent and child may both go on using it after os.fork. Before the fork it waits for calls in progress and
+    Parent and child may both go on using it after os.fork. Before the fork it waits for calls in flight and
     closes its connections; each process then opens its own.
     """
 
@@ -109,12 +109,9 @@ class SyncClient(Generic[Value]):
         self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
         self._background: Background | None = None
         self._finalizer: finalize[..., SyncClient[Value]] | None = None
-        """Ends the background thread if nobody refers to this client any more."""
+        """Ends the background thread if no caller refers to this client any more."""
         self._telemetry = ClientTelemetry(self.target)
-        """Records calls that run a loader or writer in the calling thread.
-
-        The async client records the rest.
-        """
+        """Records calls that run a loader or writer in their own thread. The Client records the rest."""
         if telemetry:
             sdk.observe(self, lambda client, instruments: client._telemetry.enable(instruments))
 
@@ -132,7 +129,7 @@ class SyncClient(Generic[Value]):
         self.close()
 
     def close(self) -> None:
-        """Flushes its write-behind queues, waits for calls in progress, and closes all connections.
+        """Flushes its write-behind queues, waits for calls in flight, and closes all connections.
 
         A later call opens them again.
         """
@@ -267,8 +264,8 @@ class SyncClient(Generic[Value]):
     ) -> Value | None:
         """Returns the cached value, or calls `loader` on a miss and caches its result (read-through).
 
-        `loader` runs in the calling thread, also when it refreshes a value that other callers still get as it
-        is. See `Client.get_or_load` for the options.
+        `loader` runs in the calling thread, also when it refreshes a value that other callers are still
+        served. See `Client.get_or_load` for the options.
         """
         options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
         load = partial(call_sync, loader, key)
@@ -313,7 +310,7 @@ class SyncClient(Generic[Value]):
         cache_if: Callable[[Any], bool] | None = None,
         on_progress: Callable[[Warmed], object] | None = None,
     ) -> Warmed:
-        """Loads the keys that are not cached, in their order, before anybody asks for them.
+        """Preloads the keys that are not cached, in the given order.
 
         `loader` runs in the calling thread, for one key after the other. See `Client.warm`.
         """
@@ -404,7 +401,7 @@ class SyncClient(Generic[Value]):
         return self._unsaved.add(SyncWriteBehind(access, writer, max_pending, max_batch, wait))
 
     def touch(self, key: str, ttl: Duration) -> bool:
-        """Lets the entry expire `ttl` seconds from now. Returns whether there was one."""
+        """Sets the entry to expire `ttl` seconds from now. Returns whether the entry exists."""
         return self._run(lambda cache: cache.touch(key, ttl))
 
     @overload
@@ -434,23 +431,23 @@ class SyncClient(Generic[Value]):
         )
 
     def sorted_set(self, key: str, member: type[Member] = str) -> SyncSortedSet[Member, Value]:  # type: ignore[assignment]
-        """The sorted set under this key: members in the order of their scores."""
+        """Returns a handle for the sorted set at `key`, whose members have the type `member`."""
         return SyncSortedSet(SortedSet(BlockingCalls(self), key, member))
 
     def hash(self, key: str) -> SyncHash[Value]:
-        """The hash under this key: fields with names and values."""
+        """Returns a handle for the hash (a map of named fields) at `key`, without calling a node."""
         return SyncHash(Hash(BlockingCalls(self), key))
 
     def list(self, key: str) -> SyncValueList[Value]:
-        """The list under this key."""
+        """Returns a handle for the list at `key`, without calling a node."""
         return SyncValueList(ValueList(BlockingCalls(self), key))
 
     def unsorted_set(self, key: str, member: type[Member] = str) -> SyncUnsortedSet[Member, Value]:  # type: ignore[assignment]
-        """The set under this key; `set` writes a plain value."""
+        """Returns a handle for the set at `key`, whose members have the type `member`."""
         return SyncUnsortedSet(UnsortedSet(BlockingCalls(self), key, member))
 
     def publish(self, topic: str, value: Value) -> int:
-        """Sends a message to all that have subscribed to the topic. Returns how many these are."""
+        """Sends a message to the topic's subscribers, and returns their number."""
         return self._run(lambda cache: cache.publish(topic, value))
 
     def subscribe(self, topic: str, *, timeout: Duration = None) -> SyncSubscription[Value]:
@@ -460,20 +457,20 @@ class SyncClient(Generic[Value]):
     def call(
         self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
     ) -> T:
-        """Runs a coroutine with the Client behind this one, and returns its result.
+        """Runs `work` with the underlying asyncio Client, and returns its result.
 
             cache.call(lambda client: client.get("user:1"))
 
         It runs in the background thread, which serves all callers: it must not block. If the process forks,
-        the fork waits for it. With `is_repeatable` it is cancelled instead, and begun again after the fork:
-        use this for whatever may take long.
+        the fork waits for it. With `is_repeatable` it is cancelled instead, and restarted after the fork: use
+        this for long, idempotent work.
         """
         return self._run(work, is_wait=is_repeatable)
 
     async def acall(
         self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
     ) -> T:
-        """Like `call`, but for coroutines: it can be awaited in every event loop, and blocks none."""
+        """Runs `work` with the underlying asyncio Client, like `call`, but is awaitable in any event loop."""
         while True:
             call = AwaitedCall(work, is_wait=is_repeatable)
             self._begin(call)

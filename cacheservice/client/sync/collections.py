@@ -1,7 +1,7 @@
-"""Sorted sets, hashes, lists and sets for threads.
+"""Blocking sorted sets, hashes, lists and sets.
 
-Each object does what the one for asyncio does, in the calling thread: only the calls of nodes are made on the
-event loop in the background.
+Each wraps its asyncio counterpart and runs it in the calling thread. Only calls to nodes go through the
+background event loop.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def _run_to_completion(call: Coroutine[Any, Any, T]) -> T:
 
 
 class SyncSortedSet(Generic[Member, Value]):
-    """Members in the order of their scores. SortedSet explains the methods."""
+    """A blocking handle for a sorted set. SortedSet documents the methods."""
 
     __slots__ = ("_set", "key")
 
@@ -118,7 +118,7 @@ class SyncSortedSet(Generic[Member, Value]):
         keep_lowest: int = 0,
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
-        """Adds members with their scores, and writes the scores of those that are there."""
+        """Adds members with their scores, and updates the scores of existing members."""
         return _run_to_completion(
             self._set.add(
                 scores, only_if=only_if, keep_highest=keep_highest, keep_lowest=keep_lowest, **options
@@ -134,7 +134,7 @@ class SyncSortedSet(Generic[Member, Value]):
         keep_lowest: int = 0,
         **options: Unpack[WriteOptions],
     ) -> Incremented[float]:
-        """Adds `delta` to the score of a member; that of a new one was 0."""
+        """Adds `delta` to the score of a member. A new member starts at 0."""
         return _run_to_completion(
             self._set.incr(member, delta, keep_highest=keep_highest, keep_lowest=keep_lowest, **options)
         )
@@ -184,7 +184,7 @@ class SyncSortedSet(Generic[Member, Value]):
     def entries(
         self, prefix: str, first: int = 0, count: int = 20, *, highest_first: bool = True
     ) -> list[tuple[Member, Value | None]]:
-        """Returns members, each with the value whose key is `prefix` followed by the member: a feed."""
+        """Returns a range of members, each with the cached value at the key `prefix + member`."""
         return _run_to_completion(self._set.entries(prefix, first, count, highest_first=highest_first))
 
     def get_or_load(
@@ -196,14 +196,14 @@ class SyncSortedSet(Generic[Member, Value]):
         highest_first: bool = False,
         **options: Unpack[LoadOptions],
     ) -> list[tuple[Member, float]]:
-        """Like `range`. But if there is no such set, calls `loader` with the key, for all its members."""
+        """Reads the set like `range`. On a miss, calls `loader(key)` for all its members, and caches them."""
         load: Any = loader
         return _run_to_completion(
             self._set.get_or_load(load, first, count, highest_first=highest_first, **options)
         )
 
     def scores(self, *members: Member) -> dict[Member, float]:
-        """Returns the scores of those of the members that are in the set."""
+        """Returns the scores of the given members that are in the set."""
         return _run_to_completion(self._set.scores(*members))
 
     def rank(self, member: Member, *, highest_first: bool = False) -> int | None:
@@ -216,7 +216,7 @@ class SyncSortedSet(Generic[Member, Value]):
 
 
 class SyncHash(Generic[Value]):
-    """Fields with names and values. Hash explains the methods."""
+    """A blocking handle for a hash. Hash documents the methods."""
 
     __slots__ = ("_hash", "key")
 
@@ -232,7 +232,7 @@ class SyncHash(Generic[Value]):
         if_absent: bool = False,
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
-        """Writes fields; with `if_absent`, only those that the hash lacks."""
+        """Writes fields; with `if_absent`, only fields that the hash lacks."""
         return _run_to_completion(self._hash.set(fields, field_ttl=field_ttl, if_absent=if_absent, **options))
 
     def get(self, name: str) -> Value | None:
@@ -240,7 +240,7 @@ class SyncHash(Generic[Value]):
         return _run_to_completion(self._hash.get(name))
 
     def get_many(self, names: Iterable[str]) -> dict[str, Value]:
-        """Returns the values of those of the fields that exist."""
+        """Returns the values of the given fields that exist."""
         return _run_to_completion(self._hash.get_many(names))
 
     def all(self) -> dict[str, Value]:
@@ -250,7 +250,7 @@ class SyncHash(Generic[Value]):
     def get_or_load(
         self, loader: Callable[[str], Mapping[str, Value] | None], **options: Unpack[LoadOptions]
     ) -> dict[str, Value]:
-        """Like `all`. But if there is no such hash, calls `loader` with the key, for all its fields."""
+        """Reads the hash like `all`. On a miss, calls `loader(key)` for all its fields, and caches them."""
         load: Any = loader
         return _run_to_completion(self._hash.get_or_load(load, **options))
 
@@ -270,7 +270,7 @@ class SyncHash(Generic[Value]):
 
 
 class SyncValueList(Generic[Value]):
-    """Elements in their order. ValueList explains the methods."""
+    """A blocking handle for a list. ValueList documents the methods."""
 
     __slots__ = ("_list", "key")
 
@@ -307,7 +307,10 @@ class SyncValueList(Generic[Value]):
         count: int | None = None,
         **options: Unpack[LoadOptions],
     ) -> list[Value]:
-        """Like `range`. But if there is no such list, calls `loader` with the key, for all its elements."""
+        """Reads the list like `range`.
+
+        On a miss, calls `loader(key)` for all its elements, and caches them.
+        """
         load: Any = loader
         return _run_to_completion(self._list.get_or_load(load, first, count, **options))
 
@@ -317,7 +320,7 @@ class SyncValueList(Generic[Value]):
 
 
 class SyncUnsortedSet(Generic[Member, Value]):
-    """Members without an order. UnsortedSet explains the methods."""
+    """A blocking handle for a set. UnsortedSet documents the methods."""
 
     __slots__ = ("_set", "key")
 
@@ -338,17 +341,20 @@ class SyncUnsortedSet(Generic[Member, Value]):
         return _run_to_completion(self._set.contains(member))
 
     def contains_many(self, members: Iterable[Member]) -> set[Member]:
-        """Returns those of the members that are in the set."""
+        """Returns the given members that are in the set."""
         return _run_to_completion(self._set.contains_many(members))
 
     def members(self) -> set[Member]:
-        """Returns all members, with a call for each 10,000."""
+        """Returns all members, in pages of 10,000."""
         return _run_to_completion(self._set.members())
 
     def get_or_load(
         self, loader: Callable[[str], abc.Collection[Member] | None], **options: Unpack[LoadOptions]
     ) -> set[Member]:
-        """Like `members`. But if there is no such set, calls `loader` with the key, for all its members."""
+        """Reads the set like `members`.
+
+        On a miss, calls `loader(key)` for all its members, and caches them.
+        """
         load: Any = loader
         return _run_to_completion(self._set.get_or_load(load, **options))
 
@@ -357,11 +363,11 @@ class SyncUnsortedSet(Generic[Member, Value]):
         return _run_to_completion(self._set.random(count))
 
     def union(self, *keys: str) -> set[Member]:
-        """Returns the members that are in this set or in one of those with the given keys."""
+        """Returns the members that are in this set or in any of the sets at `keys`."""
         return _run_to_completion(self._set.union(*keys))
 
     def intersection(self, *keys: str) -> set[Member]:
-        """Returns the members that are in this set and in all those with the given keys."""
+        """Returns the members that are in this set and in all the sets at `keys`."""
         return _run_to_completion(self._set.intersection(*keys))
 
     def size(self) -> int:

@@ -1,7 +1,7 @@
-"""Reads that a thread makes by itself while it is the client's only caller.
+"""Direct reads: a SyncClient's only active thread reads on blocking sockets, without the event loop.
 
-To hand a call to the background thread and to be woken by it takes longer than the call itself. That pays
-off when the calls of several threads travel together, but many programs have a single one.
+A round trip to the background thread takes longer than the read itself. It pays off only if the calls of
+several threads are batched, and many programs have a single thread.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from cacheservice.wire import EXCHANGE
 from cacheservice.wire_format import tag, with_column
 
 WARMUP_READS: Final = 10
-"""Number of reads without other callers after which the thread connects by itself."""
+"""Number of consecutive uncontended reads after which direct reads begin."""
 TIMEOUT_FRACTION: Final = 0.1
-"""Fraction of the client's timeout for which a thread waits for an answer. Then the client reads again."""
+"""Fraction of the client's timeout after which a direct read is retried through the async client."""
 FALLBACK_SECONDS: Final = 1.0
-"""Time for which the client makes all reads after a failure, or anything else unusual."""
+"""How long all reads use the async client after an error or a ring change."""
 IDLE_SECONDS: Final = 5.0
-"""Time without reads after which the connections are closed. Nodes would soon ask for a sign of life."""
+"""Idle time after which direct connections are closed, since no thread would reply to a node's ping."""
 MAX_KEYS: Final = 1_000
 """Maximum number of keys that are read at once."""
 
@@ -41,7 +41,7 @@ _parse: Final = pb.ExchangeResponse.FromString
 
 
 def _without_keys(seconds: float, *, nearest: bool) -> bytes:
-    """Returns a request to which keys can be appended. All have one id: a connection has one at a time."""
+    """Returns a serialized read request to which keys can be appended. Its batch id is always 1."""
     request = pb.ExchangeRequest()
     ReadBatch([], SingleKeyCallers(()), (0.0, 0.0), nearest).fill(request, 1, max(1, round(seconds * 1_000)))
     return request.SerializeToString()
@@ -55,7 +55,7 @@ class DirectStream:
         self._dictionaries = ReceivedDictionaries()
 
     def receive(self) -> pb.ExchangeResponse:
-        """Waits for the answer, and returns it with the values as they were written."""
+        """Waits for the next response, and returns it with its values decompressed."""
         response = _parse(self.call.receive())
         while not response.batch_id:
             self._dictionaries.add(response.dictionary)
@@ -87,16 +87,16 @@ class DirectReader:
         self._primary_request = _without_keys(self._timeout, nearest=False)
         self._nearest_request = _without_keys(self._timeout, nearest=True)
         self._reads = 0
-        """Number of reads since there was another caller, or anything out of the ordinary."""
+        """Number of reads since the last contention or fallback."""
         self._fallback_until = 0.0
         self._last_at = 0.0
         self._is_watched = False
         """Whether `_check_idle` will be called."""
         self._is_closed = False
-        """Whether the client makes all reads from now on."""
+        """Whether direct reads are disabled for good."""
 
     def read(self, keys: list[str]) -> list[bytes | None] | None:
-        """Returns the value of each key, or None if there is none. Returns None if the client has to read."""
+        """Returns each key's value, or None for a miss. Returns no list if the async client has to read."""
         if not self._lock.acquire(False):
             self._reads = 0
             return None
@@ -105,7 +105,7 @@ class DirectReader:
         except (OSError, CallFailed):
             self._fall_back()
             return None
-        except BaseException:  # From a signal handler, while an answer is on its way.
+        except BaseException:  # From a signal handler, while a response is on its way.
             self._fall_back()
             raise
         finally:
@@ -125,7 +125,7 @@ class DirectReader:
         rows_by_address: dict[str, list[int]] = {}
         for row, key in enumerate(keys):
             rows_by_address.setdefault(self._reader(key, placement), []).append(row)
-        # Only hot keys are read from others than their primary, to whom this makes no difference.
+        # Only hot keys go to replicas. Primaries ignore the read preference.
         request = self._nearest_request if self._hot.entries else self._primary_request
         # A signal handler that forks the process closes the connections at any point from here on.
         batches: list[tuple[DirectStream, str, list[int]]] = []
@@ -177,7 +177,7 @@ class DirectReader:
         return stream
 
     def _fall_back(self) -> None:
-        """Leaves the next reads to the client, which can deal with whatever is the matter."""
+        """Closes the direct connections, and uses the async client for FALLBACK_SECONDS."""
         self._fallback_until = time.monotonic() + FALLBACK_SECONDS
         self._close()
 
@@ -188,7 +188,7 @@ class DirectReader:
         self._calls.clear()
 
     def _check_idle(self) -> None:
-        """Closes the connections if they are no longer used, or if reads have to be recorded from now on."""
+        """Closes the direct connections if they are idle, or if telemetry has been enabled."""
         sdk.detect()
         if not self._lock.acquire(blocking=False):
             self._loop.call_later(IDLE_SECONDS, self._check_idle)
@@ -204,7 +204,7 @@ class DirectReader:
             self._lock.release()
 
     def close(self) -> None:
-        """Closes the connections, for which it waits until no thread reads."""
+        """Waits briefly for a read in flight, then closes the direct connections."""
         # A thread that is forking the process in a signal handler, amid a read, cannot end that first.
         is_locked = self._lock.acquire(timeout=2 * self._timeout)
         self._is_closed = True

@@ -18,7 +18,7 @@ _FORK_HOOKS = "py-call-uwsgi-fork-hooks"
 
 class Connected(Protocol):
     def stop(self) -> None:
-        """Waits for calls in progress, then closes all connections."""
+        """Waits for calls in flight, then closes all connections."""
         ...
 
 
@@ -47,7 +47,7 @@ def forget(connected: Connected) -> None:
 
 
 def refuse_if_finalizing() -> None:
-    """Raises RuntimeError once Python runs no other threads: whoever waits for one would wait for ever."""
+    """Raises RuntimeError during interpreter shutdown, when waiting for a thread would hang."""
     if sys.is_finalizing():
         raise RuntimeError(
             "Python is shutting down and has ended the threads of the SyncClient:"
@@ -87,7 +87,7 @@ def _after_fork_in_parent() -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Renews the gate: whoever held it may never come to release it here."""
+    """Replaces the lock, whose holder may not exist in the child process."""
     global gate
     gate = threading.RLock()
 

@@ -15,7 +15,7 @@ class Run(Protocol):
     """Runs a step of ReadThrough on the event loop, and waits for it.
 
     With `is_wait`, the step only waits for others. It is then interrupted if connections are closed, and
-    repeated.
+    retried.
     """
 
     def __call__(
@@ -30,7 +30,7 @@ def get(
     options: CachingOptions,
     wait: float | None,
 ) -> dict[str, Any]:
-    """Like `ReadThrough.get`, but runs `loader` in the calling thread.
+    """Returns the keys' cached values, and loads missing ones with `loader` in the calling thread.
 
     If a value is due for a refresh, one caller refreshes it before it returns; the others return the current
     value.

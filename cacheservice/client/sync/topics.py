@@ -20,10 +20,10 @@ _LONGEST_WAIT_SECONDS = 5.0
 
 
 class SyncSubscription(Generic[Value]):
-    """Iterates over what happens in a topic while its context is active. Reconnects by itself."""
+    """A context manager and blocking iterator over a topic's messages and gaps. Reconnects automatically."""
 
     def __init__(self, run: Callable[..., Any], topic: str, timeout: Duration = None) -> None:
-        """`run` runs a coroutine with the client behind a SyncClient. It may begin again with another one."""
+        """`run` runs a coroutine with a SyncClient's asyncio client, and may restart it after a fork."""
         self.topic = topic
         self._run = run
         self._timeout = checked_timeout(timeout)
@@ -32,7 +32,7 @@ class SyncSubscription(Generic[Value]):
         self._is_closed = False
 
     def __enter__(self) -> Self:
-        """Returns once the subscription has begun: what is published from now on arrives, or is a gap."""
+        """Subscribes. Every message published after this returns is delivered, or reported as a gap."""
         self._run(self._begin)
         return self
 
@@ -53,8 +53,8 @@ class SyncSubscription(Generic[Value]):
     def receive(self, timeout: Duration = None) -> TopicMessage[Value] | TopicGap | None:
         """Returns the next message or gap, or None once the subscription is closed.
 
-        Raises DeadlineExceeded after `timeout` seconds, by default those given to `subscribe`. A wait that
-        times out, or is ended by an exception such as that of a signal handler, consumes nothing.
+        Raises DeadlineExceeded after `timeout` seconds, by default the timeout given to `subscribe`. A wait
+        that times out, or is ended by an exception such as that of a signal handler, consumes nothing.
         """
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         deadline = math.inf if seconds is None else monotonic() + seconds

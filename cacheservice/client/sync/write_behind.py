@@ -27,7 +27,7 @@ class _Stopped(RuntimeError):
 
 
 class _CallingThread(threading.Thread):
-    """Calls a function for an event loop. Unlike `asyncio.to_thread`, it still does during `atexit`."""
+    """Runs a blocking function for an event loop. Unlike `asyncio.to_thread`, it works during `atexit`."""
 
     def __init__(self, function: Callable[..., object]) -> None:
         super().__init__(name="cacheservice write-behind worker", daemon=True)
@@ -101,7 +101,7 @@ class SyncWriteBehind:
 
     @property
     def is_running(self) -> bool:
-        """False once it is closed, and in a forked child."""
+        """Whether the queue accepts calls: false after `close`, and in a forked child."""
         return not self._is_stopped and self._process == os.getpid() and not sys.is_finalizing()
 
     def unsaved(self, keys: Iterable[str]) -> dict[str, Any]:

@@ -52,7 +52,7 @@ def checked_wait(wait: Duration) -> float | None:
 
 
 class WrongFunction(TypeError):
-    """The application has passed what cannot be called in this way, however often it is tried."""
+    """A loader or writer is not callable, or is async where it must block or vice versa. Never retried."""
 
 
 def check_option(name: str, given: object, kind: type) -> None:
@@ -75,7 +75,7 @@ async def call_async(function: Callable[..., Any], *arguments: Any) -> Any:
     if not isawaitable(result):
         raise WrongFunction(
             f"{_name(function)} must be an async function, but returned {type(result).__name__}:"
-            " call what blocks by `asyncio.to_thread`, or use a SyncClient"
+            " run blocking code with `asyncio.to_thread`, or use a SyncClient"
         )
     return await result
 
@@ -87,7 +87,7 @@ def call_sync(function: Callable[..., Any], *arguments: Any) -> Any:
     if isinstance(result, Coroutine):
         result.close()
         raise WrongFunction(
-            f"{_name(function)} is an async function: a SyncClient needs plain ones, a Client takes these"
+            f"{_name(function)} is an async function: a SyncClient needs a regular one; or use a Client"
         )
     return result
 
@@ -115,7 +115,7 @@ def check_iterable(name: str, given: object, of: str = "str") -> None:
 
 
 def check_mapping(name: str, given: object, of: str) -> None:
-    """Raises TypeError unless `given` is a mapping. `of` says of what, such as "keys to values"."""
+    """Raises TypeError unless `given` is a mapping. `of` describes it, such as "keys to values"."""
     if type(given) is not dict and not isinstance(given, Mapping):
         raise TypeError(f"{name} must be a mapping of {of}, not {type(given).__name__}")
 
@@ -138,7 +138,7 @@ def checked_bound(name: str, number: float, inwards: float) -> float:
 
 
 def _nearest_float(name: str, number: float) -> float:
-    """The result may be infinite if the number is, but not NaN."""
+    """Converts a number to the nearest float. Raises InvalidArgument for NaN and on overflow."""
     nearest = number
     if type(number) is not float:
         if isinstance(number, bool) or not hasattr(number, "__float__"):
@@ -189,7 +189,7 @@ def checked_milliseconds(name: str, duration: Duration) -> int:
 
 
 def is_nearest(read_preference: str) -> bool:
-    """Whether the owner in the client's zone may answer reads, instead of the primary."""
+    """Whether the owner in the client's zone may serve reads, instead of the primary."""
     if read_preference not in ("owner", "nearest"):
         raise ValueError(f"read_preference must be 'owner' or 'nearest', not {read_preference!r}")
     return read_preference == "nearest"

@@ -10,7 +10,7 @@ from cacheservice.client.values.codecs import Value
 
 
 class Outcome(Enum):
-    """What a read found."""
+    """The outcome of a read: a fresh value, no entry, an expired value, or a cached absence."""
 
     HIT = "hit"
     MISS = "miss"
@@ -36,15 +36,15 @@ class Lookup(Generic[Value]):
     age: float
     """Time since the value was written."""
     served_by: str
-    """Name of the node whose store had the answer."""
+    """Id of the node that served the read from its store."""
     hops: int
     """Number of nodes that forwarded the request."""
     from_replica: bool
-    """Whether that node is not the key's primary. The most recent writes may then be missing."""
+    """Whether a replica served the read instead of the primary. The latest writes may then be missing."""
     size: int = 0
     """Size of the value as it was sent to the node, in bytes."""
     held_size: int = 0
-    """What the value takes in that node's memory, in bytes: less than `size` if that has compressed it."""
+    """Size of the value in the node's memory, in bytes: less than `size` if it is stored compressed."""
 
     @property
     def found(self) -> bool:
@@ -62,7 +62,7 @@ class SetResult(NamedTuple):
     version: int
     """The new version, or if nothing was stored, the version of the existing entry (0 if there is none)."""
     replicas: int
-    """Number of nodes that held the entry when the write was acknowledged, including its owner."""
+    """Number of nodes that held the entry when the write was acknowledged, including its primary."""
 
     def __bool__(self) -> bool:
         return self.stored
@@ -74,12 +74,11 @@ class Invalidated(NamedTuple):
     removed: int
     """Number of removed entries. Each counts once, regardless of how many nodes held it."""
     unreachable: tuple[str, ...]
-    """Nodes that did not answer and may still hold such entries. They will be told once they can be reached.
-    """
+    """Nodes that did not respond and may still hold matching entries. They are notified once reachable."""
 
 
 class Warmed(NamedTuple):
-    """The result of `warm`: what became of the keys. Each counts once."""
+    """The result of `Client.warm`: the number of keys with each outcome."""
 
     loaded: int
     """Number of values that were loaded, and are now cached."""
@@ -116,4 +115,4 @@ class EntryInfo(Generic[Value]):
     collection: str = ""
     """sorted_set, hash, list or set if the entry is such a collection."""
     held_size: int = 0
-    """What the value takes in a node's memory, in bytes: less than `size` if that has compressed it."""
+    """Size of the value in the node's memory, in bytes: less than `size` if it is stored compressed."""

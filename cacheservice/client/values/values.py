@@ -121,7 +121,7 @@ class Values(Generic[Value]):
         except UndecodableValue as error:
             self.undecodable += 1
             level = logging.WARNING if self.undecodable == 1 else logging.DEBUG
-            _log.log(level, "%s; it counts as missing, and so do others like it", error)
+            _log.log(level, "%s; undecodable values count as misses", error)
             return default
 
     def read_all(
@@ -150,7 +150,7 @@ class Values(Generic[Value]):
             data = codec.encode(value)
         except Exception as error:
             got = f"{type(value).__name__} for {format_key(key)}: {_describe_error(error)}"
-            raise InvalidArgument.of("value", f"what {name} can encode", got) from error
+            raise InvalidArgument.of("value", f"a value that {name} can encode", got) from error
         if not isinstance(data, bytes):
             raise TypeError(f"{name} must encode to bytes, not to {type(data).__name__}")
         return data

@@ -51,12 +51,12 @@ _TOKEN: Final = re.compile(rb"[a-z0-9!#$%&'+.^_`|~-]+")
 
 
 class _RouteFailed(Exception):
-    """Tells the requests that wait for a response that the route has failed."""
+    """Raised in the requests that wait for a response if its route has failed."""
 
     def __init__(self, response: StoredResponse | None) -> None:
         super().__init__("the route failed")
         self.response = response
-        """The error response, or None if they must call the route themselves."""
+        """The error response, or None if the waiting requests must call the route themselves."""
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class _Lookup:
     endpoint: str
     requests: tuple[RequestSnapshot, ...]
     incidental: frozenset[bytes]
-    """The INCIDENTAL headers in its key."""
+    """The INCIDENTAL request headers that are part of the cache key."""
     options: CachingOptions
     state: StateSnapshot
     dependencies: Response
@@ -77,7 +77,7 @@ class _Lookup:
     load: Load | None = None
     """The lease, while this request makes the response for which others wait."""
     response: StoredResponse | None = None
-    """The route's part of the response, if others may get it too."""
+    """The route's part of the response, if it may be served to other requests."""
     is_from_cache: bool = False
     has_read_body: bool = False
     state_read: Mapping[str, str] = field(default_factory=dict)
@@ -359,7 +359,7 @@ class Exchange:
         return _cached(lookup, stale) if stale is not None and self._use(lookup, stale, status) else None
 
     async def _discard(self, lookup: _Lookup, reason: str) -> None:
-        """Lets the waiting requests call the route themselves."""
+        """Marks the response as uncacheable, so that waiting requests call the route themselves."""
         load, lookup.load, lookup.response = lookup.load, None, None
         self._status = _with_detail("fwd=miss", reason)
         if load is not None:
@@ -402,7 +402,7 @@ class Exchange:
                 await self._store(lookup, lookup.response, headers)
             if lookup.response is not None and start["status"] in (200, 304):
                 headers = self._with_freshness(lookup, lookup.response, headers)
-            self.close()  # Middleware may have answered, after a timeout, while the endpoint still runs.
+            self.close()  # Middleware may have responded, after a timeout, while the endpoint still runs.
         return [*headers, (b"cache-status", f"cacheservice; {self._status}".encode())]
 
     async def _store(self, lookup: _Lookup, response: StoredResponse, final_headers: Headers) -> None:
@@ -426,7 +426,7 @@ class Exchange:
     ) -> list[tuple[bytes, bytes]]:
         """Adds Cache-Control, Age and Vary.
 
-        The default is `private`: a proxy would answer without running middleware and dependencies, and Vary
+        The default is `private`: a proxy would respond without running middleware and dependencies, and Vary
         cannot say "every header".
         """
         policy = lookup.policy

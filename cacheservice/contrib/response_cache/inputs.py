@@ -17,7 +17,7 @@ from starlette.types import Scope
 
 CLIENT: Final = b":client"
 SERVER: Final = b":server"
-"""These stand for the two addresses of the connection among the names of headers."""
+"""CLIENT and SERVER are pseudo-header names for the two addresses of the connection."""
 
 
 class Inputs:

@@ -91,7 +91,7 @@ class Policy:
     cache: SharedClient
     namespace: str
     options: CachingOptions
-    """Its tags are templates, with the route's parameters in braces."""
+    """The caching options. Their tags are templates, with the route's parameters in braces."""
     vary: frozenset[bytes]
     """Request headers that are always part of the key."""
     ignored: frozenset[bytes]

@@ -46,14 +46,14 @@ class StoredResponse:
     takes_dependency_headers: bool
     """False if the endpoint returned a `Response`: FastAPI does not add the dependencies' headers to one."""
     reads: Sequence[bytes] = ()
-    """Request headers that were read to make it, or "*"."""
+    """The request headers that the application read for this response, or "*" for all."""
     state: Mapping[str, str] = field(default_factory=dict)
     """Hashes of the values in `request.state` that the endpoint has read, such as a nonce, by name."""
     created: float = field(default_factory=time.time)
-    """In seconds since 1970."""
+    """When the response was created, in seconds since the Unix epoch."""
 
     def age(self) -> float:
-        """Returns the seconds since it was created."""
+        """Returns the age of the response in seconds."""
         return max(0.0, time.time() - self.created)
 
     def to_bytes(self) -> bytes:
@@ -70,7 +70,7 @@ class StoredResponse:
 
     @classmethod
     def from_bytes(cls, data: bytes | None) -> StoredResponse | None:
-        """Returns None for anything that `to_bytes` has not written."""
+        """Parses the output of `to_bytes`. Returns None for any other data."""
         line, _, body = (data or b"").partition(b"\n")
         try:
             head = json.loads(line)

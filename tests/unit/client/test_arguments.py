@@ -60,7 +60,7 @@ async def test_what_is_no_duration_is_named(cache: Client, name: str) -> None:
         ("tags", lambda cache: cache.write_through("a", b"1", None, tags="user")),
     ],
 )
-async def test_one_text_where_several_are_meant_is_told(
+async def test_one_text_where_several_are_meant_is_reported(
     address: str, cache: Client, name: str, call: Callable[[Any], Awaitable[object]]
 ) -> None:
     expected = rf"{name} must be a list, or another iterable, of str: \[b?'user'\], not b?'user'"
@@ -122,7 +122,7 @@ async def nothing(*_: object) -> None:
     pass
 
 
-async def test_a_plain_writer_is_named_and_not_repeated(cache: Client) -> None:
+async def test_a_plain_writer_is_named_and_not_retried(cache: Client) -> None:
     plain: Any = slice
     with pytest.raises(TypeError, match="must be an async function"):
         await cache.write_through("a", b"1", plain)

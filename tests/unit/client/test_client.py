@@ -52,7 +52,7 @@ def test_an_application_can_replace_its_client_in_tests(kind: type[Any]) -> None
     assert Mock(spec=kind("127.0.0.1:1")).get
 
 
-async def test_another_servers_port_is_told() -> None:
+async def test_another_servers_port_is_reported() -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await reader.read()

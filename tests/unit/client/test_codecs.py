@@ -224,7 +224,7 @@ async def test_values_that_the_codec_cannot_encode(cache: Client[Any]) -> None:
             cache.set_many({"b": 1, "a": wrong}),
         ):
             with pytest.raises(
-                InvalidArgument, match=r"value must be what JsonCodec can encode, got .* for 'a'"
+                InvalidArgument, match=r"value must be a value that JsonCodec can encode, got .* for 'a'"
             ) as caught:
                 await call
             assert caught.value.metadata["field"] == "value"

@@ -166,7 +166,7 @@ async def test_a_new_stream_gets_the_dictionary_again(
     assert await share_on_the_wire(cache, relay, entries) < 0.4
 
 
-async def test_a_dictionary_is_taken_though_its_answer_comes_too_late(
+async def test_a_dictionary_is_taken_though_its_response_comes_too_late(
     play: Play, node: Compressing, connect: Connect, steady_time: SteadyTime
 ) -> None:
     entries = node.fill()
@@ -192,7 +192,7 @@ async def test_a_dictionary_is_taken_though_its_answer_comes_too_late(
     assert await cache.get("a:1") == entries["a:1"]
 
 
-async def test_answers_are_cut_by_the_size_of_the_expanded_values(
+async def test_responses_are_cut_by_the_size_of_the_decompressed_values(
     node: Compressing, connect: Connect
 ) -> None:
     entries = node.fill()

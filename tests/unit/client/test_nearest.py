@@ -85,7 +85,7 @@ async def read_all(cache: Client, **options: Any) -> None:
     [({"read_preference": "nearest"}, {}), ({}, {"read_preference": "nearest"})],
     ids=["by the client", "by the call"],
 )
-async def test_reads_are_answered_in_the_clients_zone(
+async def test_reads_are_served_in_the_clients_zone(
     servers: dict[str, NodeServer], connect: Connect, of_client: dict[str, Any], of_call: dict[str, Any]
 ) -> None:
     cache = await connect(zone="a", **of_client)

@@ -48,7 +48,7 @@ async def test_a_scan_lists_each_entry_once_over_many_pages(
     assert [entry async for entry in cache.scan("nothing")] == []
 
 
-async def test_what_a_scan_tells_of_an_entry(cache: Client) -> None:
+async def test_a_scan_describes_an_entry(cache: Client) -> None:
     stored = await cache.set("a", b"value", ttl=60, stale=5, tags=["t"])
     [entry] = [each async for each in cache.scan()]
     assert (entry.key, entry.size, entry.version, entry.tags) == ("a", 5, stored.version, ("t",))
@@ -103,7 +103,7 @@ class OneNodeMissing(CacheServiceServicer):
         return pb.ScanResponse(entries=[pb.EntryInfo(key="b")], unreachable=["n2", "n3"])
 
 
-async def test_nodes_that_gave_no_answer_are_named(stack: AsyncExitStack) -> None:
+async def test_nodes_that_gave_no_response_are_named(stack: AsyncExitStack) -> None:
     server = grpc.aio.server()
     add_CacheServiceServicer_to_server(OneNodeMissing(), server)  # type: ignore[abstract]
     port = server.add_insecure_port("127.0.0.1:0")

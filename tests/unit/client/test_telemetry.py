@@ -201,7 +201,7 @@ async def test_what_a_loader_does_is_part_of_the_call(application: Application, 
     assert application.loads() == {"loaded": 1, "absent": 1, "failed": 1}
 
 
-async def test_who_waits_for_others_and_who_loads_anew(application: Application, cache: Client) -> None:
+async def test_who_waits_for_others_and_who_refreshes(application: Application, cache: Client) -> None:
     may_load = asyncio.Event()
 
     async def load(_: str) -> bytes:
@@ -278,7 +278,7 @@ async def test_the_near_cache_is_counted_without_spans(
     assert application.counts("cacheservice.client.near_cache.hits") == {(): 3}
 
 
-async def test_nodes_that_give_no_answer_are_counted(
+async def test_nodes_that_give_no_response_are_counted(
     application: Application, address: str, stack: AsyncExitStack
 ) -> None:
     application.set_up()

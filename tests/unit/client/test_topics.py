@@ -37,7 +37,7 @@ async def test_messages_of_any_value_reach_all_subscribers(stack: AsyncExitStack
             assert await following(subscription, 3) == [{"number": number} for number in range(3)]
 
 
-async def test_a_subscription_survives_its_node_and_tells_only_of_real_gaps(
+async def test_a_subscription_survives_its_node_and_reports_only_real_gaps(
     stack: AsyncExitStack, connect: Connect
 ) -> None:
     servers = await cluster(stack, 3)

@@ -143,7 +143,7 @@ async def test_elements_that_were_lost_on_their_way_are_told(lossy: Lossy) -> No
     async def is_done() -> bool:
         return await there.size() == 2
 
-    with pytest.raises(OutcomeUnknown, match="the answer was lost"):
+    with pytest.raises(OutcomeUnknown, match="the response was lost"):
         await lossy.losing_the_answer(jobs.pop(), is_done)
     assert await there.range() == [b"a", b"b"]
 
@@ -171,5 +171,5 @@ async def test_that_the_last_element_was_lost_on_its_way_is_told(lossy: Lossy) -
     async def is_done() -> bool:
         return await there.size() == 0
 
-    with pytest.raises(OutcomeUnknown, match="the answer was lost"):
+    with pytest.raises(OutcomeUnknown, match="the response was lost"):
         await lossy.losing_the_answer(jobs.pop(), is_done)

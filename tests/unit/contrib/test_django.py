@@ -205,7 +205,7 @@ def test_a_cancelled_request_leaves_the_value_to_the_next(node: str) -> None:
     assert cache.get("report") == "made"
 
 
-def test_a_default_that_asks_for_its_own_key_is_told(node: str) -> None:
+def test_a_default_that_asks_for_its_own_key_is_reported(node: str) -> None:
     cache = cache_at(node, "recursive")
 
     async def again() -> Any:

@@ -377,7 +377,7 @@ def test_wrong_arguments() -> None:
         ResponseCache(NOBODY, ignore_headers=["Cookie"])
 
 
-async def test_routes_answer_without_a_cache() -> None:
+async def test_routes_respond_without_a_cache() -> None:
     shop = Shop(ResponseCache(NOBODY, timeout=0.2))
     async with client_of(shop.app) as client:
         assert (await client.get("/products/7")).json() == {"id": 7, "call": 1}

@@ -220,7 +220,7 @@ def calls_for(draw: st.DrawFn, plan: Plan) -> list[Call]:
 
 @settings(max_examples=examples(40), deadline=None, suppress_health_check=list(HealthCheck))
 @given(plan=PLANS, data=st.data())
-async def test_an_application_answers_as_without_the_cache(
+async def test_an_application_responds_as_without_the_cache(
     node: str, plan: Plan, data: st.DataObject
 ) -> None:
     with warnings.catch_warnings():

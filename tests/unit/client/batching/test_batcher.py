@@ -270,7 +270,7 @@ async def test_large_reads_gather_as_long_as_the_node_has_enough_to_do() -> None
     assert leaving(500) == [100]
 
 
-async def test_what_waited_too_long_is_given_back() -> None:
+async def test_overdue_batches_are_taken_out() -> None:
     waiting = pending()
     waiting.read("a")
     assert waiting.take_overdue(now=0.4) == []

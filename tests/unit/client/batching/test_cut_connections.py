@@ -50,7 +50,7 @@ async def balancer(address: str, stack: AsyncExitStack) -> Relay:
 
 
 @pytest.mark.parametrize("method", REPEATABLE)
-async def test_what_may_be_repeated_is_repeated_once(balancer: Relay, connect: Connect, method: str) -> None:
+async def test_idempotent_operations_are_retried_once(balancer: Relay, connect: Connect, method: str) -> None:
     cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy")
     balancer.cuts = 3
     with pytest.raises(Unavailable):
@@ -72,14 +72,16 @@ async def test_an_address_where_nobody_listens_does_not_use_up_the_repetition(
 
 
 @pytest.mark.parametrize("method", ONCE)
-async def test_what_may_have_happened_is_not_repeated(balancer: Relay, connect: Connect, method: str) -> None:
+async def test_a_maybe_executed_operation_is_not_retried(
+    balancer: Relay, connect: Connect, method: str
+) -> None:
     cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy")
     balancer.cuts = 1
     with pytest.raises(OutcomeUnknown):
         await ONCE[method](cache)
 
 
-async def test_a_subscription_that_gets_no_answer_leaves_its_connection(
+async def test_a_subscription_that_gets_no_response_leaves_its_connection(
     balancer: Relay, connect: Connect, steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cacheservice.rpc.http2.protocol.KEEPALIVE_SECONDS", 3_600)

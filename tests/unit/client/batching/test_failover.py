@@ -62,9 +62,7 @@ def cut(_: pb.ExchangeRequest) -> Answer:
     [silence, cut, refusing(NotReady("not yet")), refusing(Unavailable("no"))],
     ids=["silence", "cut", "not ready", "unavailable"],
 )
-async def test_what_one_node_does_not_answer_another_one_does(
-    play: Play, connect: Connect, script: Script
-) -> None:
+async def test_a_batch_without_a_response_fails_over(play: Play, connect: Connect, script: Script) -> None:
     bad, bad_address = await play(script)
     _, good_address = await play(hits)
     cache = await connected(await connect([bad_address, good_address], timeout=timeout_for(script)))
@@ -109,7 +107,7 @@ async def test_a_node_that_hangs_delays_few_calls(play: Play, connect: Connect) 
     ],
     ids=["silence", "cut", "not ready", "overloaded"],
 )
-async def test_what_nobody_answers_is_an_error(
+async def test_a_batch_fails_if_no_node_responds(
     play: Play, connect: Connect, script: Script, kind: type[CacheServiceError]
 ) -> None:
     _, address = await play(script)
@@ -196,7 +194,7 @@ def leasing(_: pb.ExchangeRequest) -> pb.ExchangeResponse:
     return response
 
 
-async def test_a_lease_that_comes_when_another_node_has_answered_is_given_back(
+async def test_a_lease_that_comes_when_another_node_has_responded_is_released(
     play: Play, connect: Connect
 ) -> None:
     late, late_address = await play(leasing)
@@ -290,7 +288,7 @@ async def test_what_a_node_that_leaves_is_at_work_on_is_not_done_by_another(
     [(MEMBER_STATE_DEAD, 1, 60), (MEMBER_STATE_DEAD, 2, 60), (MEMBER_STATE_LEAVING, 1, 2)],
     ids=["dead", "dead target", "leaving"],
 )
-async def test_what_a_node_that_is_gone_does_not_answer_another_one_does(
+async def test_batches_of_a_departed_node_fail_over(
     in_flight: WriteUnderWay, connect: Connect, state: MemberState.ValueType, targets: int, timeout: float
 ) -> None:
     """At once when it is dead, and else in time."""

@@ -36,7 +36,7 @@ WARM_UP = round(2 / MAX_HEDGE_RATIO)
 """Reads after which at least one may be hedged."""
 
 
-def test_the_delay_is_what_most_answers_of_the_fastest_node_take() -> None:
+def test_the_delay_is_what_most_responses_of_the_fastest_node_take() -> None:
     hedging = Hedging()
     assert hedging.delay() == INITIAL_DELAY_SECONDS
     for number in range(100):
@@ -54,7 +54,7 @@ def test_the_delay_is_what_most_answers_of_the_fastest_node_take() -> None:
     assert hedging.delay() == INITIAL_DELAY_SECONDS
 
 
-def test_few_answers_are_not_enough() -> None:
+def test_few_responses_are_not_enough() -> None:
     hedging = Hedging()
     for _ in range(RECOMPUTE_INTERVAL - 1):
         hedging.record("a", 0.01)
@@ -84,7 +84,7 @@ def answer(*values: bytes) -> pb.ExchangeResponse:
     return pb.ExchangeResponse(get=columns)
 
 
-async def test_the_first_answer_counts_and_an_error_only_when_both_have_one() -> None:
+async def test_the_first_response_counts_and_an_error_only_when_both_have_one() -> None:
     futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
     first = ReadBatch(["a", "b", "c"], SingleKeyCallers(futures), TIMES)
     first.receiver = race = Race.of(first.receiver, 3, [0, 1])
@@ -123,7 +123,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("many", [False, True], ids=["get", "get_many"])
-async def test_another_node_answers_what_the_first_one_is_slow_to(
+async def test_a_slow_read_is_served_by_another_node(
     play: Play,
     connect: Connect,
     many: bool,
@@ -148,7 +148,7 @@ async def test_another_node_answers_what_the_first_one_is_slow_to(
 
 
 @pytest.mark.usefixtures("patient")
-async def test_the_slow_answer_counts_when_the_other_node_has_none(
+async def test_the_slow_response_counts_when_the_other_node_has_none(
     play: Play,
     connect: Connect,
 ) -> None:

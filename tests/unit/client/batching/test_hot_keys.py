@@ -43,7 +43,7 @@ class Time:
         return self.now
 
 
-def test_a_key_is_hot_from_the_last_answer_that_said_so_for_so_long() -> None:
+def test_a_key_is_hot_from_the_last_response_that_said_so_for_so_long() -> None:
     time = Time()
     hot = KnownHotKeys(time)
     assert not hot.has_all(["a"])
@@ -316,7 +316,7 @@ async def test_a_replica_that_lacks_the_entry_asks_the_primary(
 
 
 @pytest.mark.parametrize(("name", "lot"), [("n0", 0.0), ("n1", 0.9)])
-async def test_the_other_owner_answers_when_one_stops(
+async def test_the_other_owner_responds_when_one_stops(
     servers: dict[str, NodeServer], connect: Connect, name: str, lot: float
 ) -> None:
     cache = await connect(hot_lot=lot)

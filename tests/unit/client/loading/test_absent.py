@@ -23,7 +23,7 @@ async def test_absent_is_a_miss_to_get_and_get_many(cache: Client) -> None:
     assert await cache.get_many(["absent", "empty", "full", "missing"]) == {"empty": b"", "full": b"v"}
 
 
-async def test_lookup_tells_absent_from_missing(cache: Client) -> None:
+async def test_lookup_distinguishes_absent_from_missing(cache: Client) -> None:
     stored = await set_absent(cache, "absent")
     found = await cache.lookup("absent")
     assert (found.outcome, found.found, found.stale, found.value) == (Outcome.ABSENT, False, False, None)
@@ -32,7 +32,7 @@ async def test_lookup_tells_absent_from_missing(cache: Client) -> None:
     assert (await cache.lookup("missing")).outcome is Outcome.MISS
 
 
-async def test_a_scan_tells_absent_from_empty(cache: Client) -> None:
+async def test_a_scan_distinguishes_absent_from_empty(cache: Client) -> None:
     await set_absent(cache, "absent")
     await cache.set("empty", b"")
     entries = {entry.key: (entry.absent, entry.value) async for entry in cache.scan(values=True)}

@@ -53,7 +53,7 @@ async def test_a_method_is_cached(cache: Client) -> None:
     assert await users.find.invalidate(1)
 
 
-async def test_a_key_that_names_no_parameter_is_told_at_once(cache: Client) -> None:
+async def test_a_key_that_names_no_parameter_is_reported_at_once(cache: Client) -> None:
     with pytest.raises(ValueError, match="which is no parameter of"):
 
         @cache.cached("user:{uid}")
@@ -143,7 +143,7 @@ async def test_none_is_cached_as_long_as_other_results(cache: Client) -> None:
     assert (await cache.lookup(find_briefly.key(1))).ttl <= 5
 
 
-def test_what_cannot_be_cached_is_told_at_the_decorator() -> None:
+def test_what_cannot_be_cached_is_reported_at_the_decorator() -> None:
     cache = SyncClient("127.0.0.1:1")
 
     def rows(count: int) -> Iterator[int]:

@@ -106,7 +106,7 @@ async def test_when_the_request_that_loads_is_gone_another_one_loads(address: st
     assert sum(session.reads for session in others) == 1
 
 
-async def test_a_loader_that_asks_for_its_own_key_is_told_at_once(address: str, connect: Connect) -> None:
+async def test_a_loader_that_asks_for_its_own_key_is_reported_at_once(address: str, connect: Connect) -> None:
     cache = await connect(address)
 
     async def own(key: str) -> bytes | None:
@@ -137,7 +137,7 @@ async def test_a_loader_that_asks_for_its_own_key_is_told_at_once(address: str, 
     await asyncio.to_thread(work)
 
 
-async def test_loaders_that_wait_for_each_other_are_told(address: str, connect: Connect) -> None:
+async def test_loaders_that_wait_for_each_other_are_reported(address: str, connect: Connect) -> None:
     cache = await connect(address)
     both = asyncio.Barrier(2)
 
@@ -235,7 +235,7 @@ async def test_a_value_that_cannot_be_read_is_loaded(
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 1
 
 
-async def test_while_no_node_answers_callers_do_not_wait_for_it_one_by_one(
+async def test_while_no_node_responds_callers_do_not_wait_for_it_one_by_one(
     stack: AsyncExitStack, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(circuit_breaker, "OPEN_SECONDS", 3_600)
@@ -261,7 +261,7 @@ async def test_while_no_node_answers_callers_do_not_wait_for_it_one_by_one(
     ]
 
 
-async def test_the_cache_is_used_again_once_it_answers(
+async def test_the_cache_is_used_again_once_it_responds(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(circuit_breaker, "OPEN_SECONDS", 0.05)
@@ -349,7 +349,7 @@ async def test_a_loader_that_a_test_fails_leaves_the_key_to_others(cache: Client
     assert kept
 
 
-async def test_whoever_waits_for_another_process_is_told_that_the_client_closes(
+async def test_whoever_waits_for_another_process_is_notified_that_the_client_closes(
     address: str, connect: Connect
 ) -> None:
     origin = Origin(a=b"1")

@@ -150,7 +150,7 @@ async def becomes_stale(cache: Client, key: str) -> None:
             await asyncio.sleep(0)
 
 
-async def test_a_stale_value_is_given_at_once_and_loaded_anew_beside(cache: Client) -> None:
+async def test_a_stale_value_is_given_at_once_and_refreshed(cache: Client) -> None:
     origin = Origin(a=b"old")
     await cache.get_or_load("a", origin.load, ttl=0.001, stale=60)
     await becomes_stale(cache, "a")
@@ -166,9 +166,7 @@ async def test_a_stale_value_is_given_at_once_and_loaded_anew_beside(cache: Clie
     assert len(origin.calls) == 2
 
 
-async def test_a_refresh_that_fails_is_told_in_the_log(
-    cache: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_refresh_that_fails_is_logged(cache: Client, caplog: pytest.LogCaptureFixture) -> None:
     origin = Origin(a=b"old")
     await cache.get_or_load("a", origin.load, ttl=0.001, stale=60)
     await becomes_stale(cache, "a")
@@ -226,7 +224,7 @@ async def test_a_client_that_is_closed_gives_its_leases_back(
     assert len(origin.calls) == 2
 
 
-async def test_who_waits_too_long_is_told(connect: Connect) -> None:
+async def test_a_wait_times_out(connect: Connect) -> None:
     origin = Origin(a=b"1")
     origin.may_go_on.clear()
     cache, other = await connect(), await connect()
@@ -258,7 +256,7 @@ async def test_a_node_at_which_too_many_wait_is_not_asked_again_and_again(stack:
     assert await asyncio.gather(*loading, waiting) == [b"1", b"2", b"1"]
 
 
-async def test_a_lease_that_comes_when_nobody_waits_any_longer_is_given_back(
+async def test_a_lease_that_comes_when_nobody_waits_any_longer_is_released(
     connect: Connect, address: str, way: Way
 ) -> None:
     """It would keep everybody waiting until it expires, in ten seconds."""
@@ -318,7 +316,7 @@ async def test_options_are_checked_before_anything_is_loaded(cache: Client, opti
     assert origin.calls == []
 
 
-async def test_a_loader_that_gives_no_bytes_is_told_and_leaves_nothing_stuck(cache: Client) -> None:
+async def test_a_loader_that_gives_no_bytes_is_reported_and_leaves_nothing_stuck(cache: Client) -> None:
     async def wrong(_: str) -> Any:
         return 7
 

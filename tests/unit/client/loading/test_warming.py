@@ -64,7 +64,7 @@ async def test_some_are_loaded_at_a_time(cache: Client) -> None:
     assert len(await cache.get_many(keys)) == 500
 
 
-async def test_what_was_done_is_told_meanwhile(cache: Client) -> None:
+async def test_progress_is_reported_meanwhile(cache: Client) -> None:
     told: list[Warmed] = []
     origin = Origin(a=b"1", b=b"2")
     await cache.set("b", b"cached")

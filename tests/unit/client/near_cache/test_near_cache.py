@@ -169,7 +169,7 @@ async def test_what_a_client_changes_itself_it_reads(cluster: Cluster, change: s
 
 
 @pytest.mark.parametrize("change", ["set", "delete", "invalidate tag", "invalidate prefix"])
-async def test_an_answer_that_a_change_overtook_is_not_kept(
+async def test_a_response_that_a_change_overtook_is_not_kept(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
     """The node answers, another client changes the entry, and only then the answer is taken."""

@@ -120,7 +120,7 @@ async def test_a_client_reads_its_own_writes_and_loads_without_events(
 
 
 @pytest.mark.parametrize(("ttl", "field_ttl"), [(600, 0), (0, 600), (600, 6_000), (6_000, 600)])
-async def test_an_answer_outlives_neither_the_hash_nor_a_field(
+async def test_a_response_outlives_neither_the_hash_nor_a_field(
     cluster: Cluster, ttl: int, field_ttl: int
 ) -> None:
     cache = await cluster.near()

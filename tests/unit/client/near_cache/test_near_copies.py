@@ -48,7 +48,7 @@ def keep(copies: NearCacheStore, key: str, *reads: Versioned) -> None:
         copies.offer(key, read, copies.begin())
 
 
-def test_answers_of_different_versions_are_never_kept_together() -> None:
+def test_responses_of_different_versions_are_never_kept_together() -> None:
     copies, _ = live()
     for request, version in ((b"a", 1), (b"b", 2), (b"c", 1), (b"d", 2)):
         copies.offer_response("k", request, found(version), copies.begin())
@@ -62,7 +62,7 @@ def test_answers_of_different_versions_are_never_kept_together() -> None:
     assert copies.get_response("k", b"b") is None
 
 
-def test_an_answer_that_a_change_overtook_is_not_kept() -> None:
+def test_a_response_that_a_change_overtook_is_not_kept() -> None:
     copies, _ = live()
     ticket = copies.begin()
     copies.changed("k", 2)
@@ -70,7 +70,7 @@ def test_an_answer_that_a_change_overtook_is_not_kept() -> None:
     assert copies.get_response("k", b"a") is None
 
 
-def test_a_later_answer_does_not_prolong_earlier_ones() -> None:
+def test_a_later_response_does_not_prolong_earlier_ones() -> None:
     copies, time = live()
     copies.offer_response("k", b"a", found(ttl_ms=1_000), copies.begin())
     copies.offer_response("k", b"b", found(), copies.begin())
@@ -79,7 +79,7 @@ def test_a_later_answer_does_not_prolong_earlier_ones() -> None:
 
 
 @pytest.mark.parametrize(("max_bytes", "most"), [(5_000, 3), (1 << 30, module.MAX_RESPONSES)])
-def test_the_oldest_answers_make_room(max_bytes: int, most: int) -> None:
+def test_the_oldest_responses_make_room(max_bytes: int, most: int) -> None:
     copies, _ = live(max_bytes)
     requests = [b"%d" % number for number in range(most + 5)]
     for request in requests:
@@ -87,7 +87,7 @@ def test_the_oldest_answers_make_room(max_bytes: int, most: int) -> None:
     assert [request for request in requests if copies.get_response("k", request)] == requests[-most:]
 
 
-def test_answers_and_values_share_the_bound() -> None:
+def test_responses_and_values_share_the_bound() -> None:
     copies, _ = live(5_000)
     keep(copies, "value", found(value=bytes(2_000)))
     for request, size in ((b"a", 1_000), (b"b", 1_000), (b"too large", 5_000)):
@@ -168,7 +168,7 @@ def test_a_read_that_too_many_changes_passed_by_is_not_kept(monkeypatch: pytest.
     assert len(copies._recent_changes) == 10
 
 
-def test_own_writes_drop_what_was_read_before_they_were_answered() -> None:
+def test_own_writes_drop_what_was_read_before_they_completed() -> None:
     copies, _ = live()
     keep(copies, "k")
     with copies.writing(["k"]):
