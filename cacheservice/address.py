@@ -35,7 +35,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether it stands for all addresses of a machine, at which nobody can be called."""
+    """Whether `host` is a wildcard address (0.0.0.0 or ::), which can be bound but not advertised."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:

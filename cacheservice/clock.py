@@ -1,4 +1,4 @@
-"""Clocks that are passed as arguments, and versions that grow with every write.
+"""Injectable clocks, and the hybrid logical clock that generates versions.
 
 Everything at or below node/ takes a Clock, so that a whole cluster can run in virtual time.
 """
@@ -24,17 +24,14 @@ Accepting it could soon leave no room for later versions.
 """
 
 _ORIGIN_NS: Final = time_ns() - monotonic_ns()
-"""Read once, so that all clocks of a process agree."""
+"""Offset from the monotonic clock to the wall clock. Read once, so that all clocks of a process agree."""
 
 
 class Clock(Protocol):
     """A source of time in whole milliseconds."""
 
     def now_ms(self) -> int:
-        """Returns the time since an arbitrary fixed moment.
-
-        Never goes back; use it for durations and expiry.
-        """
+        """Returns monotonic time in milliseconds. Use it for durations and expiry."""
         ...
 
     def wall_ms(self) -> int:
@@ -46,10 +43,10 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The clocks of the machine.
+    """The operating system's monotonic and wall clocks.
 
-    `now_ms` begins at the time of the wall clock. So the times in a snapshot are right for a later process,
-    even on another machine, unless the wall clock was set while the earlier one ran.
+    `now_ms` is aligned with the wall clock at startup. So the timestamps in a snapshot need no conversion in
+    a later process, even on another machine, unless the wall clock was adjusted in between.
     """
 
     def now_ms(self) -> int:
@@ -60,7 +57,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """A clock that only moves when it is told to."""
+    """A clock for tests and simulations, which moves only through `advance` and `jump_wall`."""
 
     def __init__(self, now_ms: int = 1_000_000, wall_ms: int = 1_700_000_000_000) -> None:
         self._now_ms = now_ms
@@ -107,13 +104,13 @@ class HybridLogicalClock:
         return self._last
 
     def next_many(self, count: int) -> range:
-        """Returns `count` consecutive readings, each as from `next`."""
+        """Returns `count` consecutive versions, all above every version generated or observed so far."""
         first = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS)
         self._last = first + count - 1
         return range(first, first + count)
 
     def next(self) -> int:
-        """Returns a reading above every earlier one and above everything observed."""
+        """Returns a version above every version generated or observed so far."""
         self._last = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS)
         return self._last
 

@@ -7,16 +7,16 @@
     ├── FailedPrecondition
     │   ├── NotACounter         Increment of a value that is not a decimal int64
     │   ├── CounterOverflow     Increment beyond the range of int64
-    │   ├── WrongKind           the key holds something of another kind than the operation is for
+    │   ├── WrongKind           the key holds another kind of entry than the operation expects
     │   ├── UndecodableValue    the reader's codec cannot decode the value
-    │   ├── RecursiveLoad       a loader reads a key whose value waits for what it loads itself
+    │   ├── RecursiveLoad       a loader reads a key whose load depends on that loader
     │   ├── ClusterIdMismatch   the request was meant for another cluster
     │   ├── ProtocolMismatch    the versions of two nodes are too far apart
     │   ├── NodeIdMismatch      the request was meant for another node
     │   └── NodeIdTaken         another running process has the same node id
     ├── ResourceExhausted
     │   ├── Overloaded          too many requests in flight; retry after retry_after_ms
-    │   ├── NotOnDisk           the node's disk cannot take a write that has to be on it
+    │   ├── NotOnDisk           a durable write could not be journaled
     │   ├── EntryTooLarge       the entry would not fit in an empty store
     │   ├── CollectionTooLarge  the write would make the collection larger than it may be
     │   └── AnswerTooLarge      the values of a batch exceed one message; request this key again
@@ -25,12 +25,12 @@
     │   ├── WrongOwner          the nodes' rings differ, and the hop limit is used up
     │   ├── TooFewReplicas      fewer nodes than min_replicas store the entry
     │   ├── TooFewMembers       the ring has fewer nodes than min_members, so writes are refused
-    │   ├── OutcomeUnknown      the operation may have been executed, but there was no answer
-    │   └── NotReady            the node is starting, stopping or catching up; another one can answer
+    │   ├── OutcomeUnknown      the operation may have been executed, but there was no response
+    │   └── NotReady            the node is starting, stopping or catching up; another one can serve
     ├── DeadlineExceeded        the timeout has passed
     ├── LoadFailed              another caller failed to load the value; retry after retry_after_ms
     ├── Unimplemented           part of the API that this version does not support yet
-    └── InternalError           a defect; the node's log has the details
+    └── InternalError           a bug; the node's log has the details
 
 A cache miss or a failed condition is a result, not an error. Each class has a `reason`, which maps it to a
 gRPC status and back. So an error keeps its class across nodes and in the client.
@@ -53,12 +53,13 @@ class CacheServiceError(Exception):
         self.message = message
         self.metadata = metadata
         self.found: dict[str, Any] = {}
-        """Of a call for many keys, the results of those that have one."""
+        """If a call for many keys failed in part: the results of the keys that succeeded."""
         self.failed: dict[str, CacheServiceError] = {}
-        """Of such a call, the errors of the keys that have one."""
+        """If a call for many keys failed in part: the error of each key that failed."""
 
-    def beside(self, found: dict[str, Any], failed: dict[str, CacheServiceError]) -> CacheServiceError:
-        """The same error for one caller of many keys, with what is known of the others."""
+    def with_results(self, found: dict[str, Any], failed: dict[str, CacheServiceError]) -> CacheServiceError:
+        """Returns a copy of this error that carries the per-key results and errors of a call for many
+        keys."""
         error = type(self)(self.message, **self.metadata)
         error.found = found
         error.failed = failed
@@ -66,20 +67,22 @@ class CacheServiceError(Exception):
         return error
 
     def copy(self) -> CacheServiceError:
-        """The same error for one of several callers, so that their tracebacks do not add up in one object."""
-        return self.beside(dict(self.found), dict(self.failed))
+        """Returns a copy to raise in another caller, so that tracebacks do not accumulate in one object."""
+        return self.with_results(dict(self.found), dict(self.failed))
 
     def without_traceback(self) -> CacheServiceError:
-        """Returns this error, to be kept as an answer.
+        """Clears the traceback and cause, and returns this error for storing as a result.
 
-        Its traceback refers to the frames that keep it. That cycle would hold their requests and values until
-        the garbage collector runs, which counts objects and not bytes.
+        The traceback refers to the frames that store the error. That cycle would keep their requests and
+        values alive until the garbage collector runs, which counts objects and not bytes.
         """
         self.__cause__ = self.__context__ = None
         return self.with_traceback(None)
 
 
 class InvalidArgument(CacheServiceError):
+    """A field of the request is out of bounds. Retrying the same request cannot succeed."""
+
     reason = "INVALID_ARGUMENT"
 
     @classmethod
@@ -89,31 +92,43 @@ class InvalidArgument(CacheServiceError):
 
 
 class Unauthenticated(CacheServiceError):
+    """The caller presented no certificate or token that the node's access file accepts."""
+
     reason = "UNAUTHENTICATED"
 
 
 class PermissionDenied(CacheServiceError):
+    """The access file does not grant the caller a right that the operation needs."""
+
     reason = "PERMISSION_DENIED"
 
 
 class FailedPrecondition(CacheServiceError):
+    """The request is valid, but the state of the key or the node does not allow it."""
+
     reason = "FAILED_PRECONDITION"
 
 
 class NotACounter(FailedPrecondition):
+    """An increment found a value that is not a decimal int64."""
+
     reason = "NOT_A_COUNTER"
 
 
 class CounterOverflow(FailedPrecondition):
+    """An increment would leave the range of int64."""
+
     reason = "COUNTER_OVERFLOW"
 
 
 class WrongKind(FailedPrecondition):
+    """The key holds another kind of entry than the operation expects, such as a list instead of a hash."""
+
     reason = "WRONG_KIND"
 
 
 class UndecodableValue(FailedPrecondition):
-    """Raised by the client. `metadata` has the key, and `__cause__` is the codec's error."""
+    """The client's codec cannot decode a value. `metadata` has the key, and `__cause__` the codec's error."""
 
     reason = "UNDECODABLE_VALUE"
 
@@ -122,27 +137,37 @@ class UndecodableValue(FailedPrecondition):
 
 
 class RecursiveLoad(FailedPrecondition):
-    """Raised by the client, at once: the loader would wait for itself."""
+    """A loader read a key whose load depends on that loader. The client raises this instead of
+    deadlocking."""
 
     reason = "RECURSIVE_LOAD"
 
 
 class ClusterIdMismatch(FailedPrecondition):
+    """The request was meant for a cluster with another cluster_id."""
+
     reason = "CLUSTER_ID_MISMATCH"
 
     @classmethod
     def of(cls, own: str, meant: str, *, is_serving: bool = True) -> ClusterIdMismatch:
-        """`is_serving`: whether the node that says so has joined its cluster itself."""
+        """Creates the error with which a node of cluster `own` refuses a request for cluster `meant`.
+
+        `is_serving` is whether the refusing node has itself joined its cluster.
+        """
         return cls(
             f"this is a node of cluster {own!r}, not of {format_key(meant)}", serving=str(is_serving).lower()
         )
 
 
 class ProtocolMismatch(FailedPrecondition):
+    """Two nodes run versions whose protocols are incompatible."""
+
     reason = "PROTOCOL_MISMATCH"
 
 
 class NodeIdMismatch(FailedPrecondition):
+    """The request was meant for another node, for instance the previous holder of this address."""
+
     reason = "NODE_ID_MISMATCH"
 
     @classmethod
@@ -151,74 +176,110 @@ class NodeIdMismatch(FailedPrecondition):
 
 
 class NodeIdTaken(FailedPrecondition):
+    """Another running process has the same node id."""
+
     reason = "NODE_ID_TAKEN"
 
 
 class ResourceExhausted(CacheServiceError):
+    """A limit on memory, disk space, size or load was reached."""
+
     reason = "RESOURCE_EXHAUSTED"
 
 
 class Overloaded(ResourceExhausted):
+    """A load or rate limit was reached. Retry later, after `metadata["retry_after_ms"]` if it is set."""
+
     reason = "OVERLOADED"
 
 
 class NotOnDisk(ResourceExhausted):
+    """A write that must be durable could not be written to the node's journal."""
+
     reason = "NOT_ON_DISK"
 
 
 class EntryTooLarge(ResourceExhausted):
+    """The entry would not fit even into an empty store."""
+
     reason = "ENTRY_TOO_LARGE"
 
 
 class CollectionTooLarge(ResourceExhausted):
+    """The write would make a collection exceed its size limit."""
+
     reason = "COLLECTION_TOO_LARGE"
 
 
 class AnswerTooLarge(ResourceExhausted):
+    """The result did not fit into the batch's response message. Request this key again."""
+
     reason = "ANSWER_TOO_LARGE"
 
 
 class Unavailable(CacheServiceError):
+    """The cluster cannot serve the request at present, for instance because nodes are unreachable."""
+
     reason = "UNAVAILABLE"
 
 
 class NoOwnerReachable(Unavailable):
+    """Neither the key's primary nor any of its replicas could be reached."""
+
     reason = "NO_OWNER_REACHABLE"
 
 
 class WrongOwner(Unavailable):
+    """The nodes disagree about the key's owner, and the request has reached its forwarding limit."""
+
     reason = "WRONG_OWNER"
 
 
 class TooFewReplicas(Unavailable):
+    """Fewer nodes than the request's min_replicas store the entry."""
+
     reason = "TOO_FEW_REPLICAS"
 
 
 class TooFewMembers(Unavailable):
+    """Writes are refused because the ring has fewer nodes than the setting min_members."""
+
     reason = "TOO_FEW_MEMBERS"
 
 
 class OutcomeUnknown(Unavailable):
+    """A non-idempotent operation may or may not have been executed. A retry could apply it twice."""
+
     reason = "OUTCOME_UNKNOWN"
 
 
 class NotReady(Unavailable):
+    """The node is starting, stopping or catching up. Another node may be able to serve the request."""
+
     reason = "NOT_READY"
 
 
 class DeadlineExceeded(CacheServiceError):
+    """The call did not complete within its timeout. A write may still have been applied."""
+
     reason = "DEADLINE_EXCEEDED"
 
 
 class LoadFailed(CacheServiceError):
+    """Another caller failed to load the value. Retry after `metadata["retry_after_ms"]`."""
+
     reason = "LOAD_FAILED"
 
 
 class Unimplemented(CacheServiceError):
+    """The node's version does not support this part of the API."""
+
     reason = "UNIMPLEMENTED"
 
 
 class InternalError(CacheServiceError):
+    """A bug in cacheservice. The node's log has the details."""
+
     reason = "INTERNAL"
 
 

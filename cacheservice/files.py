@@ -20,7 +20,7 @@ def create_private(path: str | os.PathLike[str]) -> FileIO:
 
 
 def sync_folder(path: str | os.PathLike[str]) -> None:
-    """Waits until the names in the folder are on the disk. Raises OSError."""
+    """Calls fsync on a folder, so that files created, renamed or deleted in it stay so. Raises OSError."""
     folder = os.open(path, os.O_RDONLY)
     try:
         os.fsync(folder)
@@ -29,8 +29,7 @@ def sync_folder(path: str | os.PathLike[str]) -> None:
 
 
 def stamp_of(path: str | os.PathLike[str]) -> Stamp | None:
-    """Returns values that change when the file, or the file that a link points to, is replaced or written, or
-    gets other permissions."""
+    """Returns a file's (ctime, inode, size) for detecting changes, following links; None if `stat` fails."""
     try:
         status = os.stat(path)
     except OSError:
@@ -39,10 +38,10 @@ def stamp_of(path: str | os.PathLike[str]) -> Stamp | None:
 
 
 class WatchedFile(Generic[Content]):
-    """What `read` returns for the open file at `path`.
+    """Caches the parsed content of a file, and reloads it on request if the file has changed.
 
-    Raises ValueError if the file cannot be read, with the name of the `field` that has the path, and whatever
-    `read` raises.
+    `read` parses the open file, and its errors propagate. If the file cannot be opened or read, raises a
+    ValueError that names `field`, the setting that holds the path.
     """
 
     def __init__(self, path: str | os.PathLike[str], field: str, read: Callable[[BinaryIO], Content]) -> None:
@@ -53,10 +52,8 @@ class WatchedFile(Generic[Content]):
         self.content = self._open()
 
     def look(self) -> bool:
-        """Reads the file if it has changed since the last look, and returns whether it has.
-
-        If this raises an error, the previous content stays.
-        """
+        """Reloads the file if it has changed, and returns whether it has. On an error, keeps the old
+        content."""
         stamp = stamp_of(self._path)
         if stamp == self._stamp:
             return False

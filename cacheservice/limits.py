@@ -1,4 +1,4 @@
-"""Limits of the API, which nodes and clients check, and of messages in which both combine requests."""
+"""Size limits of the API and of batched messages, shared by nodes and clients."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MAX_BATCH: Final = 10_000
 MAX_MEMBER_BYTES: Final = 1024
 """Maximum size of a member of a set, and of a field of a hash."""
 MAX_COLLECTION_BYTES: Final = 8 * 1024 * 1024
-"""Maximum size of a collection that a node can be set to."""
+"""Upper bound of the setting max_collection_bytes."""
 DEFAULT_POP_BYTES: Final = (4096 - 512) * 1024
 """Default `max_bytes` of a pop: gRPC's default receive limit, less room for the rest of a batch."""
 MAX_COLLECTION_ELEMENTS: Final = 100_000
@@ -22,8 +22,8 @@ MAX_TTL_SECONDS: Final = 315_360_000.0
 MAX_COMBINED: Final = 1_000
 """Maximum number of rows in a message that combines the requests of several callers."""
 MAX_COMBINED_BYTES: Final = 1024 * 1024
-"""Maximum payload of such a message, in bytes; its last request may exceed it."""
+"""Maximum payload in bytes of a message that combines requests; its last request may exceed it."""
 MAX_TRACES: Final = 16
-"""Maximum number of traced calls for which a node records what it did with such a message."""
+"""Maximum number of traced calls in one batch for which a node records spans."""
 SLOW_SECONDS = 0.05
-"""Time after which an unanswered message no longer holds back others: the node waits for another one."""
+"""Time after which a batch in flight no longer delays the next one: its node probably awaits a peer."""

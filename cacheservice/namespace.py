@@ -4,6 +4,6 @@ from __future__ import annotations
 
 
 def namespace_of(key: str) -> str:
-    """Returns what the key has before its first colon; "" if it has none."""
+    """Returns the part of the key before its first colon; "" if it has no colon."""
     namespace, colon, _ = key.partition(":")
     return namespace if colon else ""

@@ -1,6 +1,6 @@
-"""How a setting is called on the command line and in the environment.
+"""Maps a setting's name to its command-line flag and environment variable.
 
-Apart from the settings themselves, because commands other than `serve` need only this.
+Separate from server/config.py, so that commands other than `serve` need not import pydantic.
 """
 
 from __future__ import annotations

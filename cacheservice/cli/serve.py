@@ -25,7 +25,14 @@ from cacheservice.cli.log import configure_logging
 from cacheservice.cli.output import fail
 from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.errors import NodeIdTaken
-from cacheservice.server.config import INSTEAD_OF_HOST, LEAST_BUFFERS, LEAST_MEMORY, MiB, Settings, meaning_of
+from cacheservice.server.config import (
+    INSTEAD_OF_HOST,
+    MIN_BUFFER_BYTES,
+    MIN_MEMORY,
+    MiB,
+    Settings,
+    description_of,
+)
 from cacheservice.server.process.memory import SLACK_BYTES, configure_allocator
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
@@ -124,7 +131,7 @@ def _format_error_detail(detail: Any, depth: int) -> str:
 def _flags() -> inspect.Signature:
     """Creates a text flag for each setting. `Settings` parses and checks the values, and refuses --host."""
     options = {
-        name: typer.Option(flag_of(name), help=meaning_of(name))
+        name: typer.Option(flag_of(name), help=description_of(name))
         for name in Settings.model_fields
         if name != "namespaces"
     }
@@ -195,7 +202,7 @@ def max_memory_for_limit(settings: Settings, limit: int) -> int:
     if settings.max_buffer_memory is not None:
         each = (rest - settings.max_buffer_memory) / ENTRIES_FACTOR
     else:
-        each = min((rest - LEAST_BUFFERS) / ENTRIES_FACTOR, rest / (ENTRIES_FACTOR + _DEFAULT_BUFFERS))
+        each = min((rest - MIN_BUFFER_BYTES) / ENTRIES_FACTOR, rest / (ENTRIES_FACTOR + _DEFAULT_BUFFERS))
     return int(each * settings.workers // MiB * MiB)
 
 
@@ -226,8 +233,8 @@ def resolve_max_memory(settings: Settings, limit: int | None, machine: int) -> t
 
 def _fit_to_container(settings: Settings, limit: int) -> Settings:
     memory = max_memory_for_limit(settings, limit)
-    if memory < settings.workers * LEAST_MEMORY:
-        smallest = settings.model_copy(update={"max_memory": settings.workers * LEAST_MEMORY})
+    if memory < settings.workers * MIN_MEMORY:
+        smallest = settings.model_copy(update={"max_memory": settings.workers * MIN_MEMORY})
         least = _mib(round(process_bytes(smallest) * KERNEL_FACTOR))
         raise MemoryTooSmall(f"the container's memory limit ({_mib(limit)}) must be at least {least}")
     return settings.model_copy(update={"max_memory": ByteSize(memory)})

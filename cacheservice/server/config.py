@@ -38,20 +38,20 @@ from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
 
 KiB = 1024
 MiB = 1024 * KiB
-LEAST_SHARE = 0.01
+MIN_SHARE = 0.01
 MAX_SHARES = 0.95
 """Maximum sum of the namespaces' shares of max_memory."""
-LONGEST_NAME = 253
-_LONGEST_HOST = 240
+MAX_NAME_LENGTH = 253
+_MAX_HOST_LENGTH = 240
 """Maximum length of the host in a generated node_id, which also contains the port and a worker's number."""
-LEAST_MEMORY = 1 * MiB
+MIN_MEMORY = 1 * MiB
 MAX_CONNECTIONS = 10_000
 """Default of max_connections if the process may open many files."""
-LEAST_BUFFERS = 64 * MiB
+MIN_BUFFER_BYTES = 64 * MiB
 """Minimum default of max_buffer_memory, however small max_memory is."""
 MAX_PORT = 65_535
 MAX_WORKERS = 64
-MOST_BETWEEN_SNAPSHOTS = 600
+MAX_JOURNAL_SNAPSHOT_SECONDS = 600
 """Maximum of snapshot_seconds with a journal: the time for which nodes remember deletions."""
 ENTRY_SLACK = 64 * KiB
 """Bytes that the key, the tags and the framing may add to a value in one message."""
@@ -85,7 +85,7 @@ def _split_list(value: object) -> object:
 
 Address = Annotated[str, AfterValidator(_as_address)]
 Seconds = Annotated[float, Field(ge=0, le=MAX_TTL_SECONDS, allow_inf_nan=False)]
-Name = Annotated[str, Field(min_length=1, max_length=LONGEST_NAME, pattern=r"^[A-Za-z0-9._-]+$")]
+Name = Annotated[str, Field(min_length=1, max_length=MAX_NAME_LENGTH, pattern=r"^[A-Za-z0-9._-]+$")]
 
 
 Policy = Literal["lru", "lfu", "fifo", "s3fifo", "adaptive"]
@@ -98,7 +98,7 @@ Compressing = Literal["off", "dictionary"]
 
 
 class LoadSettings(BaseModel):
-    """How values are loaded from their origin, and what is served in the meantime."""
+    """Settings for read-through loading: leases, stale values, early refresh and negative caching."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
 
@@ -119,8 +119,8 @@ class LoadSettings(BaseModel):
     retry_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 10
     """How long nobody may load a value whose load has failed twice in a row."""
     max_loads_per_second: Annotated[float, Field(ge=0, le=1_000_000, allow_inf_nan=False)] = 0
-    """How many values a second callers may begin to load, on all nodes together. The others wait for their
-    turn; 0 for no limit."""
+    """Maximum number of loads that may start per second, in the whole cluster. Further loads wait; 0 for no
+    limit."""
 
 
 class NamespaceSettings(LoadSettings):
@@ -148,10 +148,10 @@ class NamespaceSettings(LoadSettings):
     """How values are kept in memory; by default as for the rest of the node."""
 
     @model_validator(mode="after")
-    def _fits_together(self) -> NamespaceSettings:
+    def _check_consistency(self) -> NamespaceSettings:
         _check_ttls(self.default_ttl_seconds, self.max_ttl_seconds)
-        if 0 < self.share < LEAST_SHARE:
-            raise ValueError(f"share must be 0 or at least {LEAST_SHARE:g}, got {self.share:g}")
+        if 0 < self.share < MIN_SHARE:
+            raise ValueError(f"share must be 0 or at least {MIN_SHARE:g}, got {self.share:g}")
         if self.policy and not self.share:
             raise ValueError("a namespace with a policy of its own needs a share")
         return self
@@ -198,23 +198,23 @@ class Settings(LoadSettings, BaseSettings):
     tls_client_auth: Literal["require", "optional", "none"] = "require"
     """Whether callers must present a certificate signed by tls_ca. With none, or with optional and without an
     access_file, everybody who can reach the port can do everything that a node can."""
-    tls_server_name: Annotated[str, Field(max_length=LONGEST_NAME)] = ""
+    tls_server_name: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
     """Name that all nodes' certificates contain, if they do not contain the nodes' addresses."""
     access_file: FilePath | None = None
-    """TOML file that says who may do what, by certificate or token. It is read again when it changes. Without
-    it, every caller may do everything. Requires TLS."""
+    """TOML file that grants rights to callers, identified by certificate or token. It is reloaded when it
+    changes. Without it, every caller has all rights. Requires TLS."""
     health_listen: Address | None = None
     """HOST:PORT of an additional port that serves health checks only, without TLS: for probes that do not
     support TLS or have no certificate."""
     http_listen: Address | None = None
-    """HOST:PORT of an additional port that serves a page about the cluster, /metrics for Prometheus, /healthz
-    and /readyz over HTTP, without TLS. By default there is none."""
+    """HOST:PORT of an additional HTTP port, without TLS, for the status page, /metrics for Prometheus,
+    /healthz and /readyz. By default there is none."""
     http_keys: Literal["hidden", "shown"] = "hidden"
-    """Whether the page on http_listen lists hot and big keys. Whoever reaches the port can then read them."""
-    zone: Annotated[str, Field(max_length=LONGEST_NAME)] = ""
+    """Whether the status page lists hot and big keys. Anyone who can reach http_listen can then read them."""
+    zone: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
     """The node's availability zone, or its rack or room. Replicas are placed in different zones if
     possible."""
-    failure_domain: Annotated[str, Field(max_length=LONGEST_NAME)] = ""
+    failure_domain: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
     """Name of the machine, or of any other group of nodes that fail together. Nodes in one failure domain
     never hold the same entry. By default each node is its own; several workers share their parent's node_id.
     """
@@ -224,29 +224,28 @@ class Settings(LoadSettings, BaseSettings):
     http_listen, and divide max_memory equally; all other settings apply to each worker."""
     weight: Annotated[int, Field(ge=1, le=100)] = 1
     """The node's share of the keys, relative to other nodes."""
-    max_memory: Annotated[ByteSize, Field(ge=LEAST_MEMORY)] = ByteSize(256 * MiB)
-    """Memory for entries, including keys and overhead, for instance 256MiB; with several workers, for all of
-    them together. Each process uses at most 1.15 times its part of this, plus 64 MiB, plus max_buffer_memory.
-    In a container with a memory limit, the default is what fits into that."""
-    max_buffer_memory: Annotated[ByteSize, Field(ge=LEAST_MEMORY)] | None = None
-    """Memory for requests and answers in flight, in each worker. Requests beyond it wait, or are refused with
-    RESOURCE_EXHAUSTED; entries are never evicted for them. The default is an eighth of max_memory, but at
-    least 64MiB."""
-    max_connection_memory: Annotated[ByteSize, Field(ge=LEAST_MEMORY // 4)] | None = None
+    max_memory: Annotated[ByteSize, Field(ge=MIN_MEMORY)] = ByteSize(256 * MiB)
+    """Memory for entries, including keys and overhead, for instance 256MiB; with several workers, their
+    total. Each process uses at most 1.15 times its part of this, plus 64 MiB, plus max_buffer_memory. In a
+    container with a memory limit, the default is derived from that limit."""
+    max_buffer_memory: Annotated[ByteSize, Field(ge=MIN_MEMORY)] | None = None
+    """Memory for requests and responses in flight, in each worker. Requests beyond it wait, or are refused
+    with RESOURCE_EXHAUSTED; entries are never evicted for them. The default is an eighth of max_memory, but
+    at least 64MiB."""
+    max_connection_memory: Annotated[ByteSize, Field(ge=MIN_MEMORY // 4)] | None = None
     """Maximum part of max_buffer_memory that one connection may use; by default half of it."""
     policy: Policy = "lru"
     """Eviction policy: lru, lfu, fifo, s3fifo, or adaptive, which is hardly ever worse than lru and usually
     the best of them."""
     compression: Compressing = "off"
-    """How values are kept in memory: dictionary means that those of 64 bytes to 16 KiB are compressed with a
-    dictionary for each namespace, if that saves at least a quarter. Reads and writes then take more processor
-    time."""
+    """In-memory compression. With dictionary, values of 64 bytes to 16 KiB are compressed with a dictionary
+    trained for each namespace, if that saves at least a quarter. Reads and writes then take more CPU time."""
     replication_factor: Annotated[int, Field(ge=1, le=5)] = 2
     """Number of nodes that hold each entry. While nodes have different values, as during a rolling update,
     the highest one applies."""
     replication: Replication = "all"
-    """When a write is acknowledged: all means once every live node that should hold the entry has it, async
-    once its owner has it. Writes with min_replicas always wait for that many nodes."""
+    """When a write is acknowledged: with all, once the primary and every live replica have it; with async,
+    once the primary has it. Writes with min_replicas always wait for that many nodes."""
     min_members: Annotated[int, Field(ge=0, le=10_000)] = 0
     """Minimum number of nodes in the ring for writes. With fewer, writes are refused, as on the smaller side
     of a network partition."""
@@ -259,19 +258,19 @@ class Settings(LoadSettings, BaseSettings):
     """Maximum size of a sorted set, hash, list or set. Writes that would exceed it are refused. If
     max_value_bytes is less, that applies."""
     max_message_bytes: Annotated[ByteSize, Field(ge=64 * KiB, le=1024 * MiB)] = ByteSize(32 * MiB)
-    """Maximum size of a request. Larger ones are refused, and values that do not fit into an answer of
-    this size are left out. This limits the memory that one call can take."""
+    """Maximum size of a request or response. Larger requests are refused, and values that do not fit into a
+    response are left out. This limits the memory that one call can take."""
     max_in_flight: Annotated[int, Field(ge=1, le=100_000)] = 2_000
-    """Maximum number of client requests in progress. More are refused with RESOURCE_EXHAUSTED."""
+    """Maximum number of client requests in flight. More are refused with RESOURCE_EXHAUSTED."""
     max_connections: Annotated[int, Field(ge=1, le=1_000_000)] | None = None
-    """Maximum number of clients' connections, in each worker. Calls on further ones are refused with
-    RESOURCE_EXHAUSTED; other nodes and health checks are not. The default leaves some of the files that the
-    process may have open for the node itself, and is at most 10,000."""
+    """Maximum number of client connections, in each worker. Calls on further connections are refused with
+    RESOURCE_EXHAUSTED; other nodes and health checks are exempt. The default is somewhat below the process's
+    limit on open files, and at most 10,000."""
     default_timeout_seconds: Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)] = 5.0
     """Deadline of client requests that have none."""
     forward_timeout_seconds: Annotated[float, Field(gt=0, le=60, allow_inf_nan=False)] = 1.0
-    """How long to wait for another node's answer for a key before the next owner is asked. For writes,
-    each MiB adds a second."""
+    """How long a forwarded operation waits for a response before it fails over to the key's next owner. For
+    writes, each MiB adds a second."""
     replication_timeout_seconds: Annotated[float, Field(gt=0, le=60, allow_inf_nan=False)] = 0.5
     """How long a write waits for its replicas. Each MiB adds a second."""
     join_timeout_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 5.0
@@ -284,33 +283,34 @@ class Settings(LoadSettings, BaseSettings):
     """How long a node waits to receive the entries that it owns before it reports ready anyway. Once it is
     ready, the next node can be stopped without losing entries."""
     drain_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 60.0
-    """How long a stopping node may take to hand its entries over to the others."""
+    """How long a stopping node may take to hand off its entries to other nodes."""
     handoff_rate: Annotated[ByteSize, Field(ge=64 * KiB)] = ByteSize(64 * MiB)
     """Maximum rate at which a node sends entries to others after the ring has changed, in bytes per second,
     for instance 64MiB."""
     data_dir: Path | None = None
-    """Folder for snapshots of the entries, which are restored if all nodes were gone. In it, each node has a
-    folder named after its node_id. By default there are no snapshots."""
+    """Folder for snapshots and journals, which are restored after a restart of all nodes. Each node uses a
+    subfolder named after its node_id. By default nothing is written to disk."""
     snapshot_seconds: Seconds = 300
-    """How often a node with a data_dir writes a snapshot, beside the one when it stops. With 0 there is only
-    that one, and it is removed before the node serves again."""
+    """Interval between snapshots of a node with a data_dir. A node also writes a final snapshot when it
+    stops. With 0 it writes only the final one, and deletes it before serving again."""
     journal: Journaling = "none"
-    """When a write is on the disks of the nodes that hold it: write means before it is acknowledged, second
-    within a second, and none with the next snapshot. Needs a data_dir."""
+    """When a write becomes durable on the nodes that hold it: with write, before it is acknowledged; with
+    second, within a second; with none, at the next snapshot. Needs a data_dir."""
     restore_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 3.0
-    """How long a starting node restores its snapshot before it serves, beside the entries of its last ten
-    minutes. The hottest entries come first, and the others follow while it serves."""
+    """How long a starting node restores older entries, hottest first, before it serves and restores the rest
+    in the background. Journaled entries and those of the snapshot's last ten minutes are always restored
+    first."""
     restore_wait_seconds: Annotated[float, Field(ge=0, le=300, allow_inf_nan=False)] = 30.0
-    """How long a node that has restored its snapshot waits for those that last served beside it, if none of
-    them is back, or no owner of some keys. They may know that its entries are out of date."""
+    """How long a node that has restored its snapshot waits for its last known peers, which may have newer
+    data. It stops waiting once one peer and one owner of each key are back."""
     skip_unusable_files: bool = False
     """Whether a node starts although it cannot use a snapshot or journal that it needs. The file is kept.
     Entries may then be missing, or have earlier values, so set it for one start only."""
     snapshots_kept: Annotated[int, Field(ge=1, le=1_000)] = 2
     """Number of snapshots that are kept."""
     snapshot_share: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.8
-    """Maximum fraction of the volume that the snapshots of a node may use. If there is no room for as many as
-    should be kept, the oldest are removed first, but never the last one."""
+    """Maximum fraction of the volume that a node's snapshots may use. If snapshots_kept of them do not fit,
+    the oldest are deleted, but never the newest."""
     default_ttl_seconds: Seconds = 0
     """Time to live of entries written without one; 0 for no expiry. Applies to namespaces without settings of
     their own."""
@@ -329,24 +329,24 @@ class Settings(LoadSettings, BaseSettings):
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     """Minimum level of messages that are logged to stderr."""
     log_format: Literal["text", "json"] = "text"
-    """Format of these messages. With json, each line is an object with time, level, node_id, logger and
+    """Format of log messages. With json, each line is an object with time, level, node_id, logger and
     message."""
 
     @model_validator(mode="before")
     @classmethod
-    def _has_no_host(cls, given: object) -> object:
+    def _reject_host(cls, given: object) -> object:
         if isinstance(given, dict) and "host" in given:
-            raise ValueError(f"host is no setting: {INSTEAD_OF_HOST}")
+            raise ValueError(f"host is not a setting: {INSTEAD_OF_HOST}")
         return given
 
     @model_validator(mode="after")
-    def _has_a_name(self) -> Settings:
+    def _default_node_id(self) -> Settings:
         if not self.node_id:
-            object.__setattr__(self, "node_id", _name_at(self.advertise or self.listen))
+            object.__setattr__(self, "node_id", _node_id_for(self.advertise or self.listen))
         return self
 
     @model_validator(mode="after")
-    def _fits_together(self) -> Settings:
+    def _check_consistency(self) -> Settings:
         _check_advertise(self)
         _check_ttls(self.default_ttl_seconds, self.max_ttl_seconds)
         if self.workers > 1:
@@ -364,7 +364,7 @@ class Settings(LoadSettings, BaseSettings):
         return self
 
     @model_validator(mode="after")
-    def _knows_nodes_by_certificate(self) -> Settings:
+    def _check_access_file(self) -> Settings:
         if self.access_file is not None and (self.tls_cert is None or self.tls_client_auth == "none"):
             raise ValueError(
                 "access_file needs tls_cert, tls_key and tls_ca, and tls_client_auth require or optional: "
@@ -373,7 +373,7 @@ class Settings(LoadSettings, BaseSettings):
         return self
 
     @model_validator(mode="after")
-    def _certificates_can_be_used(self) -> Settings:
+    def _check_certificates(self) -> Settings:
         if self.certificates() is None:
             _check_plaintext(self)
         return self
@@ -381,7 +381,7 @@ class Settings(LoadSettings, BaseSettings):
     @property
     def buffer_bytes(self) -> int:
         """max_buffer_memory or its default, in bytes."""
-        return self.max_buffer_memory or max(LEAST_BUFFERS, self.max_memory // 8)
+        return self.max_buffer_memory or max(MIN_BUFFER_BYTES, self.max_memory // 8)
 
     @property
     def connection_limit(self) -> int:
@@ -413,14 +413,14 @@ class Settings(LoadSettings, BaseSettings):
         return (init_settings, env_settings, TomlConfigSettingsSource(settings_cls, file))
 
 
-def _name_at(address: str) -> str:
+def _node_id_for(address: str) -> str:
     """Derives a unique node_id from the address; for a wildcard, from the name of the machine.
 
     With port 0 it is random, because the port changes with each start too.
     """
     host, port = split_address(address)
     host = gethostname() if is_wildcard(host) else host
-    return f"{re.sub('[^A-Za-z0-9._-]', '-', host)[:_LONGEST_HOST]}-{port or secrets.token_hex(4)}"
+    return f"{re.sub('[^A-Za-z0-9._-]', '-', host)[:_MAX_HOST_LENGTH]}-{port or secrets.token_hex(4)}"
 
 
 def _check_plaintext(settings: Settings) -> None:
@@ -437,16 +437,18 @@ def _check_plaintext(settings: Settings) -> None:
 
 
 def _check_journal(settings: Settings) -> None:
-    """A snapshot replaces what was written down before. It must be made while deletions are remembered."""
-    by_namespace = {f"namespaces.{name}.journal": some.journal for name, some in settings.namespaces.items()}
+    """Checks that a journal has a data_dir, and that snapshots compact it before tombstones expire."""
+    by_namespace = {
+        f"namespaces.{name}.journal": namespace.journal for name, namespace in settings.namespaces.items()
+    }
     modes = {"journal": settings.journal, **by_namespace}
     name = next((name for name, mode in modes.items() if mode not in (None, "none")), None)
     if name is None:
         return
     if settings.data_dir is None:
         raise ValueError(f"{name} = {modes[name]!r} needs a data_dir, on a volume that outlives the node")
-    if not 0 < settings.snapshot_seconds <= MOST_BETWEEN_SNAPSHOTS:
-        bound = f"above 0 and at most {MOST_BETWEEN_SNAPSHOTS}"
+    if not 0 < settings.snapshot_seconds <= MAX_JOURNAL_SNAPSHOT_SECONDS:
+        bound = f"above 0 and at most {MAX_JOURNAL_SNAPSHOT_SECONDS}"
         raise ValueError(f"{name} needs snapshot_seconds {bound}, got {settings.snapshot_seconds:g}")
 
 
@@ -458,10 +460,10 @@ def _check_advertise(settings: Settings) -> None:
 
 
 def _check_workers(settings: Settings) -> None:
-    longest = LONGEST_NAME - len(f"-w{settings.workers - 1}")
+    longest = MAX_NAME_LENGTH - len(f"-w{settings.workers - 1}")
     if len(settings.node_id) > longest:
         raise ValueError(f"node_id must be at most {longest} characters with {settings.workers} workers")
-    if settings.max_memory < settings.workers * LEAST_MEMORY:
+    if settings.max_memory < settings.workers * MIN_MEMORY:
         raise ValueError(f"max_memory must be at least 1 MiB for each of {settings.workers} workers")
     for name in ("listen", "advertise", "health_listen", "http_listen"):
         address = getattr(settings, name)
@@ -470,14 +472,14 @@ def _check_workers(settings: Settings) -> None:
         _, port = split_address(address)
         highest = MAX_PORT + 1 - settings.workers
         if not 1 <= port <= highest:
-            bound = f"from 1 to {highest} with {settings.workers} workers, which have the ports that follow"
+            bound = f"from 1 to {highest} with {settings.workers} workers, which use consecutive ports"
             raise ValueError(f"the port of {name} must be {bound}, got {port}")
     for name, other in _PORTS_APART:
         address, other_address = getattr(settings, name), getattr(settings, other)
         if _overlap(address, other_address, settings.workers):
             raise ValueError(
                 f"the ports of {name} ({address}) and {other} ({other_address}) must be at least "
-                f"{settings.workers} apart with {settings.workers} workers, which have the ports that follow"
+                f"{settings.workers} apart with {settings.workers} workers, which use consecutive ports"
             )
 
 
@@ -490,7 +492,7 @@ def _overlap(one: str | None, other: str | None, count: int) -> bool:
     return may_be_same and abs(port - other_port) < count
 
 
-def meaning_of(name: str) -> str:
+def description_of(name: str) -> str:
     """Description of the setting, on one line."""
     return " ".join((Settings.model_fields[name].description or "").split())
 
@@ -502,5 +504,5 @@ def as_markdown() -> str:
         flag = "" if name == "namespaces" else f"`{flag_of(name)}`, "
         default = field.default.human_readable() if isinstance(field.default, ByteSize) else field.default
         shown = "" if default in (None, "", (), {}) else default
-        rows.append(f"| {flag}`{variable_of(name)}` | {shown} | {meaning_of(name)} |")
+        rows.append(f"| {flag}`{variable_of(name)}` | {shown} | {description_of(name)} |")
     return "\n".join(rows) + "\n"

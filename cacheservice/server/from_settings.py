@@ -20,11 +20,11 @@ CLIENT_CERTIFICATES = {
     "optional": ssl.CERT_OPTIONAL,
     "none": ssl.CERT_NONE,
 }
-"""By the setting tls_client_auth."""
+"""The ssl module's verify mode for each value of the setting tls_client_auth."""
 
 
 def access_of(settings: Settings, own_names: Callable[[], Sequence[str]]) -> Access:
-    """`own_names` returns the names in the node's certificate."""
+    """Creates the node's access control. `own_names` returns the names in the node's certificate."""
     path = settings.access_file
     file = None if path is None else AccessFile(path, own_names, settings.node_id)
     return Access(file, open_to_all=OPEN_TO_ALL, for_nodes=FOR_NODES, for_operators=FOR_OPERATORS)
@@ -65,9 +65,9 @@ def persistence_config(settings: Settings) -> PersistenceConfig:
 
 def store_of(settings: Settings) -> Store | PartitionedStore:
     by_namespace = {
-        name: Store(int(settings.max_memory * some.share), some.policy or settings.policy)
-        for name, some in settings.namespaces.items()
-        if some.share
+        name: Store(int(settings.max_memory * namespace.share), namespace.policy or settings.policy)
+        for name, namespace in settings.namespaces.items()
+        if namespace.share
     }
     shared = settings.max_memory - sum(store.max_bytes for store in by_namespace.values())
     default = Store(shared, settings.policy)
@@ -83,7 +83,9 @@ def namespaces_of(settings: Settings) -> Namespaces:
         journal=settings.journal,
         compression=settings.compression,
     )
-    return Namespaces(policy(default), {name: policy(some) for name, some in settings.namespaces.items()})
+    return Namespaces(
+        policy(default), {name: policy(namespace) for name, namespace in settings.namespaces.items()}
+    )
 
 
 def _policy(
@@ -107,5 +109,5 @@ def _policy(
 
 
 def _milliseconds(seconds: float) -> int:
-    """Rounds a duration, but not to 0, which means that there is none."""
+    """Converts seconds to milliseconds. Never rounds a positive duration to 0, which means "disabled"."""
     return max(1, round(seconds * 1_000)) if seconds else 0

@@ -35,7 +35,7 @@ class MissingReplicasLog:
         self._reported = 0
 
     def update(self, ring: Ring, members: Collection[Member]) -> None:
-        """Must be called after each change of the members."""
+        """Logs any change in the number of missing replicas. Call it after every membership change."""
         self._ring, self._members = ring, members
         self._is_standalone &= len(members) == 1
         if self._is_standalone or all(member.node_id != self._node_id for member in ring.members):

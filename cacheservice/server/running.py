@@ -1,4 +1,4 @@
-"""Runs a node as a process of its own, until it is told to stop."""
+"""Runs a node as the main task of a process, until a signal stops it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from cacheservice.server.process.stop_signals import ignore_stop_signals, on_sto
 _log = logging.getLogger(__name__)
 
 SWITCH_SECONDS = 0.000_5
-"""Time after which a thread has to pass the interpreter's lock on; a tenth of Python's default.
+"""The GIL's switch interval: a tenth of Python's default.
 
-The threads that read and write snapshots need it several times for each block, each time for a moment. With
-the default they spend more time on waiting for the event loop than on their work.
+Snapshot threads briefly need the GIL several times per block. With the default, they would spend more time
+waiting for the event loop than working.
 """
 
 
@@ -39,9 +39,9 @@ async def serve(
     if settings.access_file is None:
         _log.info("no access_file: every caller may do everything that a node may")
     server.own_process()
-    told_to_stop = asyncio.create_task(stopped.wait())
+    stop_requested = asyncio.create_task(stopped.wait())
     joining = asyncio.create_task(_get_ready(server))
-    await asyncio.wait((told_to_stop, joining, server.name_taken), return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait((stop_requested, joining, server.name_taken), return_when=asyncio.FIRST_COMPLETED)
     if joining.done() and not server.name_taken.done():
         try:
             await joining
@@ -52,14 +52,14 @@ async def serve(
         _log.info("ready node=%s address=%s cluster=%s tls=%s", *names, _tls(settings))
     else:
         joining.cancel()
-    await asyncio.wait((told_to_stop, server.name_taken), return_when=asyncio.FIRST_COMPLETED)
-    gives_way = server.name_taken.done() and not stopped.is_set()
-    told_to_stop.cancel()
+    await asyncio.wait((stop_requested, server.name_taken), return_when=asyncio.FIRST_COMPLETED)
+    has_lost_id = server.name_taken.done() and not stopped.is_set()
+    stop_requested.cancel()
     ignore_stop_signals()
     _log.info("stopping")
     await server.stop()
     _log.info("stopped")
-    if gives_way:
+    if has_lost_id:
         raise NodeIdTaken(
             f"another running process, at {server.name_taken.result()}, has the id {settings.node_id!r}; "
             "node ids must be distinct: give this node another --node-id, or stop that process"

@@ -176,7 +176,7 @@ class MultiKeyCaller:
             return
         if self._failed:
             first = next(iter(self._failed.values()))
-            self.future.set_exception(first.beside(self._results, self._failed))
+            self.future.set_exception(first.with_results(self._results, self._failed))
         else:
             self.future.set_result(self._results)
 

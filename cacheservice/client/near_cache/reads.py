@@ -61,7 +61,7 @@ class NearReads:
             else:
                 found |= read
         if failed:
-            raise next(iter(failed.values())).beside(found, failed)
+            raise next(iter(failed.values())).with_results(found, failed)
         return found
 
     async def read_leased(self, router: Router, key: str) -> LeasedRead:
@@ -83,7 +83,7 @@ class NearReads:
         try:
             reads = await router.read_many_leased(uncached) if uncached else {}
         except CacheServiceError as error:
-            raise error.beside(found | error.found, error.failed) from None
+            raise error.with_results(found | error.found, error.failed) from None
         for key, read in reads.items():
             self._keep(key, read, ticket)
         return found | reads
@@ -99,7 +99,7 @@ class NearReads:
             reads = await router.read_many(keys, deadlines, kind=VersionedReadBatch)
         except CacheServiceError as error:
             values = {key: read.value for key, read in error.found.items()}
-            raise error.beside(values, error.failed) from None
+            raise error.with_results(values, error.failed) from None
         for key, found in reads.items():
             self.copies.offer(key, found, ticket)
         return {key: found.value for key, found in reads.items()}

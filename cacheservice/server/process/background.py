@@ -1,4 +1,4 @@
-"""A node's background tasks."""
+"""A node's background tasks (expiry, memory limit, dictionary training), and their supervision."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _IDLE_SECONDS: Final = 0.05
 
 
 async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
-    """Runs `work`, which should never return, and restarts it after a pause if it fails.
+    """Runs the endless task `work`. If it fails, logs the error and restarts it after a pause.
 
-    Without expiry or gossip, a node would look healthy but not be. All failures are logged.
+    A node whose expiry or gossip task had died would otherwise still look healthy.
     """
     while True:
         try:
@@ -53,32 +53,35 @@ async def enforce_memory_limit(store: Store | PartitionedStore, buffers: NodeBuf
 
 
 class TrainingThread:
-    """Nearly all of the work is done without Python's lock, so that the event loop goes on.
+    """Trains compression dictionaries one at a time in a thread, mostly without holding the GIL.
 
-    The thread has no low priority: if it had to wait for a processor while it has the lock, the event loop
-    would wait, too.
+    The thread keeps normal priority: if it were descheduled while holding the GIL, the event loop would
+    stall.
     """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "dictionaries")
 
     def run_training(self, job: TrainingJob, then: Callable[[bytes | None], None]) -> None:
-        """Calls `job` in the thread, and `then` in the event loop with its result; None if it raises."""
+        """Runs `job` in the thread, then passes its dictionary (None on failure) to `then` on the event
+        loop."""
 
         def is_done(done: asyncio.Future[bytes | None]) -> None:
             if not done.cancelled():
                 then(done.result())
 
-        asyncio.get_running_loop().run_in_executor(self._thread, _tried, job).add_done_callback(is_done)
+        asyncio.get_running_loop().run_in_executor(self._thread, _train_or_log, job).add_done_callback(
+            is_done
+        )
 
     def close(self) -> None:
-        """Waits for the dictionary that is being learned, and gives up the others."""
+        """Waits for the running training job, and cancels the queued ones."""
         self._thread.shutdown(cancel_futures=True)
 
 
-def _tried(job: TrainingJob) -> bytes | None:
+def _train_or_log(job: TrainingJob) -> bytes | None:
     try:
         return job()
     except Exception:
-        _log.exception("could not learn a dictionary")
+        _log.exception("could not train a dictionary")
         return None

@@ -1,7 +1,7 @@
-"""Keeps the memory of the whole process within its limit, not just what the store accounts for.
+"""Keeps the resident memory of the whole process within its limit, including fragmentation.
 
-Memory has three parts, each with its own limit: entries, requests and answers in flight, and everything else
-(SLACK_BYTES). None may use another's.
+Memory has three separate budgets: entries, requests and responses in flight, and everything else
+(SLACK_BYTES). None may borrow from another.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ MAX_GROWTH = 1.03
 the rest of that allows for overshoot."""
 SMALLEST_SHARE = 0.05
 TRIM_PAUSE = 0.04
-"""How much must be written, relative to max_memory, before holes are returned to the system again."""
+"""Fraction of max_memory that must be written between two calls of malloc_trim."""
 YOUNG_OBJECTS = 5_000
-"""By how many the objects must grow before the garbage collector runs. With Python's 700 to 2,000, that would
-happen each time that the queues of an overloaded node fill again."""
+"""Threshold of the garbage collector's youngest generation. With Python's 700 to 2,000, a collection would
+run every time that the queues of an overloaded node refill."""
 
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
@@ -45,15 +45,13 @@ _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 
 
 def configure_allocator() -> None:
-    """Configures glibc to return memory that large values leave behind. Must be called before threads start.
+    """Tunes glibc's malloc against fragmentation. Call it before any thread starts.
 
-    By default, each thread that stores something may get a heap of its own, with its own fragmentation. And
-    the size above which glibc maps allocations separately, so that they leave no holes, grows with the values
-    seen. Together they cost up to half of the memory with mixed sizes.
+    By default, each thread may get its own arena, and the mmap threshold grows with the largest values seen.
+    With mixed value sizes, this wastes up to half of the memory.
 
-    Messages follow the same threshold, and touching a new page costs more than writing to it. So the
-    threshold is larger than would be best for values alone, and the end of the heap is not returned
-    immediately. Other C libraries have no such settings, or none known to us.
+    Message buffers use the same threshold, and page faults are expensive. So the threshold is higher than
+    would be best for values alone, and the heap is trimmed lazily. Does nothing without `mallopt`.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
@@ -63,11 +61,10 @@ def configure_allocator() -> None:
 
 
 def configure_gc() -> None:
-    """Excludes all existing objects from garbage collection.
+    """Excludes all existing objects from garbage collection, and makes collections less frequent.
 
-    Modules and servicers live until the end, and scanning them is most of a full collection. The collector
-    does not track the table of entries in any case. Of what grows with that table, it only sees tags that
-    several entries share.
+    Modules and servicers live as long as the process, and scanning them is most of a full collection. The
+    collector does not track entries, only tags that several entries share.
     """
     gc.collect()
     gc.freeze()
@@ -75,31 +72,28 @@ def configure_gc() -> None:
 
 
 def return_free_memory() -> None:
-    """Returns the holes between allocations to the system, as far as they cover whole pages.
-
-    That takes about a microsecond for each of them, in which the process does nothing else.
-    """
+    """Returns free heap pages to the operating system. Blocks for about a microsecond per free chunk."""
     with suppress(OSError, AttributeError):
-        # By its name, because the container image replaces the function for all others; see no_trim.c.
+        # Looked up in libc itself, because the container image overrides the global symbol; see no_trim.c.
         ctypes.CDLL("libc.so.6").malloc_trim(0)
 
 
 def resident_bytes() -> int:
-    """Resident memory of the process in bytes; 0 if the system does not report it.
+    """Returns the process's resident memory in bytes, or 0 if the system does not report it.
 
-    Without pages of files, such as the program's code: if memory is short, the system drops those itself.
+    File-backed pages, such as code, are excluded because the kernel can reclaim them.
     """
     try:
         file = _statm()
     except FileNotFoundError:
         return 0
-    _, resident, of_files, *_ = os.pread(file, 100, 0).split()
-    return (int(resident) - int(of_files)) * _PAGE_BYTES
+    _, resident, file_backed, *_ = os.pread(file, 100, 0).split()
+    return (int(resident) - int(file_backed)) * _PAGE_BYTES
 
 
 @cache
 def _statm() -> int:
-    """Stays open, so that memory is limited also while the process can open no more files."""
+    """Returns a descriptor of /proc/self/statm, kept open in case the process runs out of descriptors."""
     return os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)
 
 
@@ -110,10 +104,10 @@ class NodeBuffers:
     each other.
     """
 
-    def __init__(self, max_bytes: int, of_one: int) -> None:
+    def __init__(self, max_bytes: int, connection_bytes: int) -> None:
         soon = asyncio.get_running_loop().call_soon
-        self.of_clients = refusing_budget(max_bytes * 3 // 4, of_one)
-        """Also covers messages from this node to others, which are sent on behalf of clients."""
+        self.of_clients = refusing_budget(max_bytes * 3 // 4, connection_bytes)
+        """Budget for clients' messages, and for the requests sent to other nodes on their behalf."""
         self.of_peers = MemoryBudget(max_bytes // 4, max_bytes // 4, soon=soon)
 
     @property
@@ -136,12 +130,12 @@ class MemoryLimiter:
         self._target = self._max_bytes * MAX_GROWTH + SLACK_BYTES
         self._seen = 0
         self._trimmed = -self._max_bytes
-        self._told = 4
+        self._logged_quarter = 4
         self._compacted = 0
         self._compaction: Iterator[None] = iter(())
 
     def check(self, resident: Callable[[], int]) -> None:
-        """Adjusts the share, at most once per 1 % of the store's limit that has been written.
+        """Adjusts the store's limit to the process's memory usage, once per 1 % of max_memory written.
 
         `resident` returns the memory of the process in bytes, without messages in flight. Checking less often
         would allow overshoot; and without writes, there is no growth that eviction could correct.
@@ -152,16 +146,16 @@ class MemoryLimiter:
         self._seen = written
         excess = (resident() - self._target) / self._max_bytes
         if excess > 0 and written - self._trimmed > self._max_bytes * TRIM_PAUSE:
-            # No entry should go for holes that messages or other entries have left behind.
+            # Release free pages before evicting entries because of them.
             self._trimmed = written
             return_free_memory()
             excess = (resident() - self._target) / self._max_bytes
         if excess > 0:
             used = sum(part.bytes for part in self._parts) / self._max_bytes
             self.share = max(SMALLEST_SHARE, min(self.share, used) - excess - 0.005)
-            self._tell(resident())
+            self._log_reduction(resident())
         else:
-            self._told = max(self._told, int(self.share * 4))
+            self._logged_quarter = max(self._logged_quarter, int(self.share * 4))
             self.share = min(1.0, self.share + (0.01 if excess < -0.02 else 0.003))
         for part in self._parts:
             part.limit = int(part.max_bytes * self.share)
@@ -169,20 +163,17 @@ class MemoryLimiter:
             self._compacted = written
             self._compaction = chain.from_iterable(part.compact() for part in self._parts)
 
-    def _tell(self, resident: int) -> None:
+    def _log_reduction(self, resident: int) -> None:
         """Logs a warning each time the store loses another quarter of its memory."""
         quarter = int(self.share * 4)
-        if quarter < self._told:
+        if quarter < self._logged_quarter:
             _log.warning(
                 "the process uses %d MiB, above its limit; entries may use %.0f %% of max_memory for now",
                 resident >> 20,
                 self.share * 100,
             )
-        self._told = quarter
+        self._logged_quarter = quarter
 
     def compact(self) -> bool:
-        """Moves some entries closer together, for a few milliseconds. Returns whether there is more to do.
-
-        A single page left over from many keeps the memory around it from being used for larger values.
-        """
+        """Defragments the store for a few milliseconds. Returns whether there is more to do."""
         return next(self._compaction, _DONE) is not _DONE

@@ -1,4 +1,4 @@
-"""Handling of SIGTERM and SIGINT: the first one stops the process in order, and all others are ignored."""
+"""Handling of SIGTERM and SIGINT: the first signal starts a graceful shutdown, and later ones are ignored."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ def on_stop_signal(stop: Callable[[], None]) -> None:
     """
     loop = asyncio.get_running_loop()
 
-    def told(*_: object) -> None:
+    def handle_signal(*_: object) -> None:
         for number in _STOP_SIGNALS:
             # Not SIG_IGN: a child process that is started next would inherit it, and miss its own SIGTERM.
             signal.signal(number, lambda *_: None)
         if not loop.is_closed():
             loop.call_soon_threadsafe(stop)
 
-    # Without any handler of its own, a loop may start to wait without noticing a signal. So it gets this one.
+    # A loop without any signal handler may sleep through a signal, so register a dummy handler.
     loop.add_signal_handler(signal.SIGURG, lambda: None)
     # Repeated signals may fill the loop's wakeup socket. Python would print a traceback for each further one.
     signal.set_wakeup_fd(signal.set_wakeup_fd(-1), warn_on_full_buffer=False)
     for number in _STOP_SIGNALS:
-        signal.signal(number, told)
+        signal.signal(number, handle_signal)
 
 
 def ignore_stop_signals() -> None:
-    """Ignores the signals even while the interpreter shuts down. No child process may be started later."""
+    """Ignores SIGTERM and SIGINT, even during interpreter shutdown. Start no child process afterwards."""
     for number in _STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)

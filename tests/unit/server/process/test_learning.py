@@ -41,6 +41,6 @@ async def test_a_namespace_learns_again_after_a_failure(
         patch.setattr("cacheservice.node.shard.compression.train", fail)
         at.write("a", range(20))
     await until(lambda: not at.compression.is_training_first)
-    assert "could not learn a dictionary" in caplog.text
+    assert "could not train a dictionary" in caplog.text
     at.write("a", range(100))
     await until(at.compression.in_use)
