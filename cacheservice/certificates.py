@@ -7,11 +7,12 @@ import logging
 import os
 import re
 import ssl
+import struct
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, BinaryIO, NamedTuple
 
 from cacheservice.files import Stamp, WatchedFile, stamp_of
@@ -21,6 +22,12 @@ _log = logging.getLogger(__name__)
 MAX_TOKEN_BYTES = 8_192
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]+)-----END")
 _KINDS_OF_NAMES = ("DNS", "URI", "IP Address")
+
+# DER tags and object identifiers of RFC 5280, sections 4.1 and 4.2.1.6.
+_VERSION_TAG, _EXTENSIONS_TAG = 0xA0, 0xA3
+_DNS_TAG, _URI_TAG, _IP_TAG = 0x82, 0x86, 0x87
+_COMMON_NAME_OID, _ALT_NAMES_OID = b"\x55\x04\x03", b"\x55\x1d\x11"
+_STRING_ENCODINGS = {0x0C: "utf-8", 0x1C: "utf-32-be", 0x1E: "utf-16-be"}
 
 FilePath = str | os.PathLike[str]
 
@@ -87,11 +94,7 @@ def expiry_of(pem: bytes) -> float:
     by_subject: dict[bytes, float] = {}
     try:
         for text in _PEM_CERTIFICATE.findall(pem):
-            # RFC 5280, section 4.1. The version, which has the tag 0xA0, is optional.
-            _, certificate = next(_der_elements(base64.b64decode(text)))
-            _, signed = next(_der_elements(certificate))
-            fields = [content for tag, content in _der_elements(signed) if tag != 0xA0]
-            _serial, _algorithm, _issuer, validity, subject, *_ = fields
+            _serial, _algorithm, _issuer, validity, subject, *_ = (content for _, content in _fields(text))
             _not_before, (_, not_after) = _der_elements(validity)
             if len(not_after) == len("YYMMDDHHMMSSZ"):
                 not_after = (b"20" if not_after < b"50" else b"19") + not_after
@@ -100,6 +103,47 @@ def expiry_of(pem: bytes) -> float:
     except (ValueError, StopIteration):
         return 0
     return min(by_subject.values(), default=0)
+
+
+@lru_cache(maxsize=256)
+def names_in_pem(pem: bytes) -> tuple[str, ...]:
+    """Returns `names_in` for a verified certificate in PEM format, which the module ssl cannot decode."""
+    fields = _fields(_PEM_CERTIFICATE.findall(pem)[0])
+    names = []
+    for _, extensions in _der_elements(dict(fields).get(_EXTENSIONS_TAG, b"")):
+        for _, extension in _der_elements(extensions):
+            (_, oid), *_, (_, value) = _der_elements(extension)
+            if oid == _ALT_NAMES_OID:
+                names += _alternative_names(value)
+    common_names = []
+    _, subject = fields[4]
+    for _, attributes in _der_elements(subject):
+        for _, attribute in _der_elements(attributes):
+            (_, oid), (tag, text) = _der_elements(attribute)
+            if oid == _COMMON_NAME_OID:
+                common_names.append(f"CN={text.decode(_STRING_ENCODINGS.get(tag, 'latin-1'))}")
+    return (*names, *common_names[-1:])
+
+
+def _alternative_names(extension: bytes) -> list[str]:
+    """Returns the DNS names, URIs and IP addresses in a subjectAltName, spelt as by the module ssl."""
+    [(_, entries)] = _der_elements(extension)
+    names = []
+    for tag, name in _der_elements(entries):
+        if tag in (_DNS_TAG, _URI_TAG):
+            names.append(name.decode())
+        elif tag == _IP_TAG and len(name) == 4:
+            names.append(".".join(map(str, name)))
+        elif tag == _IP_TAG and len(name) == 16:
+            names.append(":".join(f"{group:X}" for group in struct.unpack(">8H", name)))
+    return names
+
+
+def _fields(text: bytes) -> list[tuple[int, bytes]]:
+    """Returns tag and content of each signed field of a base64 certificate, except the optional version."""
+    _, certificate = next(_der_elements(base64.b64decode(text)))
+    _, signed = next(_der_elements(certificate))
+    return [field for field in _der_elements(signed) if field[0] != _VERSION_TAG]
 
 
 def _der_elements(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from cacheservice.testing.local import TEST_SETTINGS
 from tests.effort import FULL_EXAMPLES
 from tests.steady_time import SteadyTime
 
@@ -91,3 +92,10 @@ async def steady_time() -> SteadyTime:
     steady = SteadyTime()
     vars(asyncio.get_running_loop())["time"] = steady.now
     return steady
+
+
+@pytest.fixture(params=["builtin", pytest.param("grpcio", marks=pytest.mark.slow)])
+def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Runs the test once with each gRPC server, for all nodes that it starts in this process."""
+    monkeypatch.setitem(TEST_SETTINGS, "transport", request.param)
+    return str(request.param)

@@ -188,6 +188,9 @@ class Settings(LoadSettings, BaseSettings):
     seeds: Annotated[tuple[Address, ...], NoDecode, BeforeValidator(_split_list)] = ()
     """HOST:PORT of some members, separated by commas. One host name may resolve to many of them. The node
     keeps trying all; its own address may be among them."""
+    transport: Literal["builtin", "grpcio"] = "builtin"
+    """The gRPC server. builtin is faster, bounds the memory of messages and sheds load; grpcio is the
+    reference implementation. A cluster may have nodes of both kinds."""
     tls_cert: FilePath | None = None
     """The node's certificate with all intermediate ones, as PEM. With tls_cert, tls_key and tls_ca, the node
     uses TLS for all connections with clients and other nodes. Changed files are reloaded."""
@@ -354,6 +357,7 @@ class Settings(LoadSettings, BaseSettings):
         if any(not name or ":" in name for name in self.namespaces):
             raise ValueError("the name of a namespace must not be empty, nor have a ':' in it")
         _check_journal(self)
+        _check_transport(self)
         if sum(namespace.share for namespace in self.namespaces.values()) > MAX_SHARES:
             raise ValueError(f"the shares of the namespaces must be at most {MAX_SHARES:g} together")
         if self.max_value_bytes + ENTRY_SLACK > self.max_message_bytes:
@@ -450,6 +454,18 @@ def _check_journal(settings: Settings) -> None:
     if not 0 < settings.snapshot_seconds <= MAX_JOURNAL_SNAPSHOT_SECONDS:
         bound = f"above 0 and at most {MAX_JOURNAL_SNAPSHOT_SECONDS}"
         raise ValueError(f"{name} needs snapshot_seconds {bound}, got {settings.snapshot_seconds:g}")
+
+
+def _check_transport(settings: Settings) -> None:
+    """Refuses the settings that grpcio's server cannot honour."""
+    if settings.transport != "grpcio":
+        return
+    limits = "max_buffer_memory", "max_connection_memory", "max_connections"
+    unsupported = [name for name in limits if getattr(settings, name) is not None]
+    if settings.tls_client_auth == "optional":
+        unsupported.append("tls_client_auth optional")
+    if unsupported:
+        raise ValueError(f"transport grpcio does not support {', '.join(unsupported)}: use transport builtin")
 
 
 def _check_advertise(settings: Settings) -> None:

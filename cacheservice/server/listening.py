@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from cacheservice.address import split_address
 from cacheservice.rpc.builtin.server import BuiltinServer
+from cacheservice.rpc.grpcio import GrpcioServer
 from cacheservice.rpc.server import MemoryBudget, Server, ServerOptions
 from cacheservice.server.config import Settings
 
@@ -14,6 +15,8 @@ from cacheservice.server.config import Settings
 def rpc_servers(settings: Settings, options: ServerOptions, budget: MemoryBudget) -> tuple[Server, Server]:
     """Returns a node's gRPC servers: the main one, and the plaintext one for `health_listen`."""
     plaintext = ServerOptions(options.max_message_bytes)
+    if settings.transport == "grpcio":
+        return GrpcioServer(options), GrpcioServer(plaintext)
     return BuiltinServer(options, budget, settings.connection_limit), BuiltinServer(plaintext, budget)
 
 

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trustme
 from pydantic import ValidationError
 
-from cacheservice.certificates import Certificates, Tls, names_in
+from cacheservice.certificates import Certificates, Tls, names_in, names_in_pem
 from cacheservice.server.config import Settings
 from cacheservice.wire import explained
 from tests.certificates import NAME, Authority, put, settings_of
@@ -203,3 +204,16 @@ def test_its_own_certificate_is_described_as_to_others(tls: Tls, tmp_path: Path)
     assert Certificates(Tls(tls.ca)).own() is None
     other = Authority().issue(tmp_path / "other", NAME)
     assert Certificates(replace(other, ca=tls.ca)).own() is None
+
+
+@pytest.mark.parametrize("common_name", [None, "café", "node\0.evil"])
+def test_both_transports_read_the_same_names(tmp_path: Path, common_name: str | None) -> None:
+    authority = trustme.CA()
+    issued = authority.issue_cert(
+        "b.test", "10.0.0.1", "fe80::a", "mail@a.test", "a.test", common_name=common_name
+    )
+    authority.cert_pem.write_to_path(tmp_path / "ca")
+    issued.private_key_and_cert_chain_pem.write_to_path(tmp_path / "own")
+    names = names_in(Certificates(Tls(tmp_path / "ca", tmp_path / "own", tmp_path / "own")).own())
+    assert len(names) == 4 + bool(common_name)
+    assert names_in_pem(issued.cert_chain_pems[0].bytes()) == names

@@ -112,7 +112,7 @@ def is_answer(headers: dict[str, str]) -> bool:
 def from_metadata(metadata: Metadata) -> list[tuple[str, str]]:
     """Returns the headers that carry the metadata. What is not printable ASCII is percent-encoded."""
     return [
-        (name, b64encode(value).decode().rstrip("=") if isinstance(value, bytes) else _quoted(value))
+        (name, b64encode(value).decode().rstrip("=") if isinstance(value, bytes) else percent_encode(value))
         for name, value in metadata
     ]
 
@@ -132,7 +132,7 @@ def trailers(status: CallStatus, metadata: Metadata = ()) -> bytes:
         return END
     headers = [("grpc-status", str(status.code))]
     if status.message:
-        headers.append(("grpc-message", _quoted(status.message)))
+        headers.append(("grpc-message", percent_encode(status.message)))
     if status.details and len(status.details) <= MAX_DETAILS_BYTES:
         headers.append((_DETAILS, b64encode(status.details).decode().rstrip("=")))
     return encode_headers(headers + from_metadata(metadata))
@@ -172,7 +172,7 @@ def with_table(encoded: bytes) -> tuple[bytes, bytes]:
     return bytes(encoder.encode(fields, huffman=False)), bytes(encoder.encode(fields, huffman=False))
 
 
-def _quoted(message: str) -> str:
+def percent_encode(message: str) -> str:
     """Percent-encodes a message, and truncates it if it is too long for clients."""
     quoted = quote(message, safe=_PRINTABLE)
     if len(quoted) <= MAX_MESSAGE_CHARACTERS:

@@ -19,6 +19,8 @@ cpu: 500m
 settings:
   policy: lru
   replication_factor: 2
+  # The gRPC server: builtin or grpcio (docs/transports.md).
+  # transport: builtin
 
 # A volume for each pod, with snapshots of its entries: the cache has them again after all pods were gone
 # (docs/snapshots.md, which also says how to turn this on for a release that exists).

@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import pytest
+
 from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.builtin.server import BuiltinServer
 from cacheservice.rpc.server import Method, Pipeline
 from cacheservice.server.app import NodeServer
+
+only_builtin = pytest.mark.parametrize("transport", ["builtin"], indirect=True)
+"""Marks a test that would otherwise run on both transports."""
 
 
 def builtin_of(node: NodeServer) -> BuiltinServer:

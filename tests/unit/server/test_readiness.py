@@ -20,6 +20,8 @@ from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.server.serving import address_of, started
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 CACHE = "cacheservice.v1.CacheService"
 UNRESOLVABLE = "no..host:7700"
 """A name that fails without a question to any server."""

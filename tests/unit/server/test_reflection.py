@@ -5,10 +5,13 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 import grpc
+import pytest
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 from tests.unit.server.serving import address_of, started
+
+pytestmark = pytest.mark.usefixtures("transport")
 
 
 async def test_a_method_is_a_symbol(stack: AsyncExitStack) -> None:

@@ -27,6 +27,8 @@ from tests.certificates import NAME, Authority, settings_of
 from tests.grpcio import open_channel
 from tests.unit.server.serving import address_of, started
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 Start = Callable[..., Awaitable[NodeServer]]
 
 
@@ -158,7 +160,7 @@ async def test_health_alone_is_there_without_tls(start: Start) -> None:
     address = f"127.0.0.1:{server.health_port}"
     assert await status(address, None) == HealthCheckResponse.SERVING
     async with Client(address, routing="proxy", timeout=20) as cache:
-        with pytest.raises(CallFailed, match="there is no method"):
+        with pytest.raises(CallFailed, match=r"there is no method|Method not found"):
             await cache.nodes.at(address).cache.Get(GetRequest(key="k"))
 
 

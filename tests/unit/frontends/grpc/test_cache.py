@@ -28,6 +28,8 @@ from cacheservice.wire import from_status
 from tests.grpcio import from_rpc_error
 from tests.unit.server.conftest import StartNode
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 UNKNOWN: Any = 3
 """A value that the enum does not have."""
 

@@ -21,6 +21,8 @@ from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.unit.frontends.grpc.test_cache import error_of
 from tests.unit.server.serving import address_of, settled, started
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 DONE, CONFLICT = pb.COLLECTION_OUTCOME_DONE, pb.COLLECTION_OUTCOME_CONFLICT
 UNKNOWN: Any = 9
 """A value that no enum has."""

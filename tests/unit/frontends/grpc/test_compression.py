@@ -19,6 +19,8 @@ from tests.unit.server.serving import address_of, started
 from tests.unit.server.telemetry.fetching import samples_of
 from tests.waiting import until
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 MiB = 1 << 20
 MAX_MEMORY = 7_600_000
 FIRST = 2_000

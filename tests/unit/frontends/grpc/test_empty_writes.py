@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.server.conftest import StartNode
+
+pytestmark = pytest.mark.usefixtures("transport")
 
 
 async def test_empty_batches_of_writes_have_empty_results(start_node: StartNode) -> None:

@@ -33,6 +33,8 @@ from tests.unit.rpc.handlers import pipelined
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import serving as serving_methods
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 MiB = 1024 * 1024
 HIT, MISS, STALE = pb.GET_OUTCOME_HIT, pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_STALE
 

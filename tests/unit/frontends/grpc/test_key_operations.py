@@ -31,6 +31,8 @@ from tests.unit.frontends.grpc.test_exchange import MiB, exchange, reads, servin
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import channel_to, two_settled
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 
 def operations(number: int, *items: pb.KeyOperation) -> pb.ExchangeRequest:
     return pb.ExchangeRequest(batch_id=number, operations=pb.KeyOperations(operations=items))

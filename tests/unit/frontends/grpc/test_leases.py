@@ -22,6 +22,8 @@ from tests.unit.frontends.grpc.test_exchange import exchange
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import channel_to, two_settled
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 RING = Ring([RingMember("n1"), RingMember("n2")])
 KEY = next(key for key in map(str, range(1_000)) if RING.owners(key, 1) == ("n1",))
 OTHER = next(key for key in map(str, range(1_000)) if RING.owners(key, 1) == ("n2",))

@@ -20,6 +20,8 @@ from cacheservice.wire import from_status
 from tests.unit.frontends.grpc.test_exchange import exchange, reads
 from tests.unit.server.conftest import StartNode
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 ZONES = {"n1": "a", "n2": "b", "n3": "b"}
 RING = Ring([RingMember(name, zone) for name, zone in ZONES.items()])
 KEY = next(key for key in map(str, range(1_000)) if RING.owners(key, 2) == ("n1", "n2"))

@@ -11,8 +11,10 @@ from cacheservice.cli.connecting import AllNodes
 from cacheservice.client import Client
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from tests.unit.rpc.handlers import builtin_of
+from tests.unit.rpc.handlers import builtin_of, only_builtin
 from tests.unit.server.serving import address_of, channel_to, two_settled
+
+pytestmark = pytest.mark.usefixtures("transport")
 
 
 async def test_the_named_member_answers_or_refuses(stack: AsyncExitStack) -> None:
@@ -32,6 +34,7 @@ async def test_the_named_member_answers_or_refuses(stack: AsyncExitStack) -> Non
         assert refusal.value.code().name == code
 
 
+@only_builtin
 async def test_commands_pass_over_targets_that_are_down_or_cannot_relay(stack: AsyncExitStack) -> None:
     """A node of an earlier version cannot. If none can, the reason given is that of the member's address."""
     first, second = await two_settled(stack)

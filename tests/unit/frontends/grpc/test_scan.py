@@ -19,6 +19,8 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.unit.server.conftest import StartNode
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 KEYS = [f"item:{number}" for number in range(600)]
 
 

@@ -17,6 +17,8 @@ from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.unit.frontends.grpc.test_cache import error_of
 from tests.unit.server.conftest import StartNode
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 
 @pytest.fixture
 async def channel(start_node: StartNode) -> grpc.aio.Channel:

@@ -20,6 +20,8 @@ from tests.grpcio import from_rpc_error
 from tests.unit.client.nodes import cluster
 from tests.unit.server.serving import address_of, settled
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 DEADLINE_SECONDS = 20
 
 

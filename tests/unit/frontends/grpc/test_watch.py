@@ -23,6 +23,8 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.grpcio import from_rpc_error
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 DEADLINE_SECONDS = 20
 
 

@@ -14,10 +14,11 @@ import grpc
 import pytest
 
 from cacheservice.certificates import Certificates, Tls
+from cacheservice.rpc.grpcio import server_credentials
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.rpc.http2.connect import Connector
 from cacheservice.rpc.http2.headers import CallStatus
-from tests.certificates import NAME, Authority, server_credentials
+from tests.certificates import NAME, Authority
 from tests.grpcio import open_channel
 from tests.unit.rpc.echo import MAX_MESSAGE_BYTES, METHOD, Echoes, Messages, opened
 from tests.waiting import until

@@ -78,17 +78,23 @@ def rules(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def start(
-    stack: AsyncExitStack, authority: Authority, tmp_path: Path, rules: Path, monkeypatch: pytest.MonkeyPatch
+    stack: AsyncExitStack,
+    authority: Authority,
+    tmp_path: Path,
+    rules: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    transport: str,
 ) -> Start:
     monkeypatch.setattr(access, "LOOK_SECONDS", 0.01)
     files = settings_of(authority.issue(tmp_path / "node"))
+    client_auth = "optional" if transport == "builtin" else "require"
     return lambda **settings: started(
-        stack, access_file=rules, tls_client_auth="optional", **{**files, **settings}
+        stack, access_file=rules, tls_client_auth=client_auth, **{**files, **settings}
     )
 
 
 @pytest.fixture
-def identity(authority: Authority, tmp_path: Path) -> Callable[[str], Tls]:
+def identity(authority: Authority, tmp_path: Path, transport: str) -> Callable[[str], Tls]:
     """What a caller presents: a certificate of that name, or a token if it is called so."""
 
     def made(name: str) -> Tls:
@@ -98,6 +104,8 @@ def identity(authority: Authority, tmp_path: Path) -> Callable[[str], Tls]:
             return replace(tls, server_name=NAME)
         file = tmp_path / name / "token"
         file.write_text(name.removeprefix("token ") + "\n")
+        if transport == "grpcio":  # It requires a certificate of every caller.
+            return replace(tls, server_name=NAME, token=file)
         return Tls(tls.ca, server_name=NAME, token=file)
 
     return made

@@ -12,9 +12,10 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
 from cacheservice.certificates import Certificates, Tls
+from cacheservice.rpc.server import Method
+from cacheservice.server.telemetry.telemetry import NodeTelemetry
 from tests.certificates import NAME
 from tests.grpcio import open_channel
-from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.auth.test_access import Start, authority, identity, rules, start
 from tests.unit.server.serving import address_of
 
@@ -96,10 +97,17 @@ BY_KEY = tuple(f"CacheService/{name}" for name in ("Batch", "Exchange", "RenewLe
 
 @pytest.mark.parametrize("name", sorted(ALL))
 async def test_each_caller_may_do_what_the_file_says(
-    start: Start, identity: Callable[[str], Tls], name: str
+    start: Start, identity: Callable[[str], Tls], name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    served: list[str] = []
+
+    def record(_: object, path: str, method: Method) -> Method:
+        served.append(path)
+        return method
+
+    monkeypatch.setattr(NodeTelemetry, "observed", record)
     server = await start()
-    paths = {path.rpartition(".")[2]: path for path in sorted(builtin_of(server)._methods.handlers)}
+    paths = {path.rpartition(".")[2]: path for path in sorted(served)}
     assert {rpc for rpc, _, _ in TABLE} == set(paths)
     certificates = Certificates(identity(name))
     authorization = certificates.authorization()

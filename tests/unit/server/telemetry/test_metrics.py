@@ -20,6 +20,8 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import Samples, fetch, samples_of
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 DOCUMENT = Path(__file__).resolve().parents[4] / "docs" / "monitoring.md"
 LOAD_SECONDS = 0.25
 LARGEST = "cacheservice_namespace_largest_value_bytes"

@@ -28,6 +28,8 @@ from tests.unit.client.application import Application, application_fixture, iden
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.collector import Collector, collector_fixture  # noqa: F401
 
+pytestmark = pytest.mark.usefixtures("transport")
+
 CALLER = "00f067aa0ba902b7"
 """The span in which the application calls."""
 
