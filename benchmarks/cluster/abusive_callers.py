@@ -24,8 +24,7 @@ from hpack import Encoder
 from benchmarks.cluster.overload import BATCHES, SINGLE, overload
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.calls import CallFailed
-from cacheservice.rpc.http2.channel import Channel
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.channel import Channel, Connector
 from cacheservice.rpc.http2.connection import MAX_STREAMS
 from cacheservice.rpc.http2.frames import ErrorCode, Flag, FrameKind
 from cacheservice.rpc.http2.headers import encode_headers, request_headers

@@ -14,8 +14,7 @@ from google.protobuf.message_factory import GetMessageClass
 from cacheservice.certificates import Certificates
 from cacheservice.rpc.http2.blocking import BlockingCall
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
-from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel, Connector
 from cacheservice.rpc.http2.headers import encode_headers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import PROBE_SECONDS

@@ -15,10 +15,10 @@ import pytest
 from cacheservice import Client
 from cacheservice.errors import Overloaded
 from cacheservice.node.shard.leases import LEASE_BYTES, MAX_LEASE_BYTES
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.rpc.http2.protocol import Http2Protocol
-from cacheservice.rpc.http2.stream import Stream
 from cacheservice.testing import NodeProcess
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub

@@ -19,7 +19,7 @@ from cacheservice.node.operations import Change, Delete
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.rpc.http2.connection import Connection
+from cacheservice.rpc.http2.connection import Connection, Stream
 from cacheservice.rpc.http2.frames import (
     PREFACE,
     ErrorCode,
@@ -33,7 +33,6 @@ from cacheservice.rpc.http2.frames import (
 )
 from cacheservice.rpc.http2.headers import END, request_headers
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.http2.stream import Stream
 from cacheservice.server.codecs import columns, decode, encode, gossip, peer, replication, watch
 from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack

@@ -19,8 +19,8 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.builtin import tasks
 from cacheservice.rpc.builtin.fair_queue import FairQueue
 from cacheservice.rpc.builtin.in_flight import InFlight
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import Handler
-from cacheservice.rpc.http2.gzip import compressed
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -34,8 +34,8 @@ from cacheservice.rpc.http2.headers import (
     to_metadata,
     trailers,
 )
+from cacheservice.rpc.http2.messages import compressed
 from cacheservice.rpc.http2.receiver import End
-from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     Aborted,

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.rpc.builtin.in_flight import InFlight
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, DONE, CallStatus, trailers
 from cacheservice.rpc.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.rpc.http2.receiver import End
-from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.server import Method, Pipeline, call_status, internal_error
 from cacheservice.rpc.timing import TIMER_SECONDS, LateRequests, QueueDelayEstimator
 from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parsed

@@ -9,8 +9,8 @@ from typing import Any, NoReturn, Protocol, TypeVar
 from opentelemetry.context import attach
 
 from cacheservice.rpc.builtin.in_flight import InFlight
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import DONE, UNAVAILABLE, CallStatus
-from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.server import Method
 from cacheservice.rpc.traces import HEADER, caller_context
 

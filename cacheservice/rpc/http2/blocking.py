@@ -10,7 +10,7 @@ from typing import Final
 
 from cacheservice.address import endpoint
 from cacheservice.rpc.http2.calls import failure_of
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.channel import Connector
 from cacheservice.rpc.http2.connection import Connection
 from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.headers import is_answer

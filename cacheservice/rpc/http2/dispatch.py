@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import (
     ACCEPTED_ENCODINGS,
     INTERNAL,
@@ -16,7 +17,6 @@ from cacheservice.rpc.http2.headers import (
     trailers,
 )
 from cacheservice.rpc.http2.receiver import Receiver
-from cacheservice.rpc.http2.stream import Stream
 
 Handler = Callable[[Stream], Receiver]
 """Handles a new call: returns the receiver of its messages. Must not end the call itself."""

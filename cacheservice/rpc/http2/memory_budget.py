@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
-from cacheservice.rpc.http2.turns import Soon, Turns
-
-if TYPE_CHECKING:
-    from cacheservice.rpc.http2.stream import Stream
+from cacheservice.rpc.http2.receiver import Receiver
+from cacheservice.rpc.http2.scheduler import Soon, Turns
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 """Flow-control window that a client grants a server for each stream, in bytes."""
@@ -37,6 +35,15 @@ SMALL_BYTES: Final = 1024 * 1024
 PARTS_OF_ONE: Final = 16
 """Divisor of a connection's limit: this part of it is always available, whatever others hold."""
 _NO_LIMIT: Final = 2**60
+
+
+class WaitingStream(Protocol):
+    """The members of connection.Stream that a budget needs in order to suspend and resume it."""
+
+    receiver: Receiver
+    waits_for_memory: bool
+
+    def memory_available(self) -> None: ...
 
 
 class MemoryBudget:
@@ -134,12 +141,12 @@ class ConnectionBudget:
         self._of_calls = -FEW_CALLS_BYTES
         """Estimate for its open calls. Only what is above 0 counts for all connections."""
         self._is_bounded = is_bounded
-        self._wanted: dict[Stream, int] = {}
+        self._wanted: dict[WaitingStream, int] = {}
         """Bytes that each stream is waiting for."""
-        self._parked: dict[Stream, int] = {}
+        self._parked: dict[WaitingStream, int] = {}
         """Bytes received of the messages of these streams."""
         self._line: Turns | None = None
-        self._answering: dict[Stream, None] = {}
+        self._answering: dict[WaitingStream, None] = {}
         """Streams that wait until the peer has accepted earlier answers."""
 
     @property
@@ -216,7 +223,7 @@ class ConnectionBudget:
         is_small = self.held + self.parked + size <= self.buffers.of_one // PARTS_OF_ONE
         return self._is_bounded and not is_small and self.buffers.is_overdrawn_by(size)
 
-    def want(self, stream: Stream, size: int, come: int) -> bool:
+    def want(self, stream: WaitingStream, size: int, come: int) -> bool:
         """Makes the stream wait until there is room for `size` more bytes.
 
         `come` is the number of bytes received of its message. Returns False if too many bytes are already
@@ -237,21 +244,17 @@ class ConnectionBudget:
         buffers.wait(self)
         return True
 
-    def wait_for_turn(self, stream: Stream) -> None:
-        """Calls `take_turn` of the stream when its complete message may be handed on."""
-        self.buffers.turns.wait(stream.take_turn)
-
     def wait_in_line(self, step: Callable[[], None]) -> None:
         """Calls the function in a later turn. All such steps of a connection share one place in the line."""
         self._line = self._line or Turns(self.buffers.turns.wait)
         self._line.wait(step)
 
-    def wait_to_answer(self, stream: Stream) -> None:
+    def wait_to_answer(self, stream: WaitingStream) -> None:
         """Calls `writable` of the stream's receiver once `may_answer` is True."""
         self._answering[stream] = None
         self.buffers.wait(self)
 
-    def got(self, stream: Stream) -> None:
+    def got(self, stream: WaitingStream) -> None:
         """Ends the stream's wait for room."""
         self.buffers.wanted -= self._wanted.pop(stream, 0)
         self._park(-self._parked.pop(stream, 0))
@@ -260,7 +263,7 @@ class ConnectionBudget:
         self.parked += size
         self.buffers.parked += size
 
-    def forget(self, stream: Stream) -> None:
+    def forget(self, stream: WaitingStream) -> None:
         """Removes a stream that has ended."""
         if self.is_waiting:
             self.got(stream)
@@ -276,6 +279,6 @@ class ConnectionBudget:
         for stream, size in self._wanted.items():
             if self.has_room(size):
                 self.got(stream)
-                stream.has_room()
+                stream.memory_available()
                 return True
         return False

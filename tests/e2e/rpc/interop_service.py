@@ -17,8 +17,8 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
 from cacheservice.rpc.builtin.calls import Methods
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import Handler
-from cacheservice.rpc.http2.stream import Stream
 from tests.unit.rpc.handlers import add_handlers
 
 SERVICE = "grpc.testing.TestService"

@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice import Client
 from cacheservice.errors import AnswerTooLarge
-from cacheservice.rpc.http2 import stream
+from cacheservice.rpc.http2 import connection as stream
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub

@@ -8,12 +8,11 @@ from collections.abc import Callable
 import pytest
 
 from cacheservice.rpc.http2 import connection, frames
-from cacheservice.rpc.http2.connection import Connection, WriteMany
+from cacheservice.rpc.http2.connection import Connection, Stream, WriteMany
 from cacheservice.rpc.http2.frames import Flag, FrameKind, Setting
 from cacheservice.rpc.http2.headers import encode_headers, request_headers
 from cacheservice.rpc.http2.memory_budget import WINDOW_BYTES, MemoryBudget
 from cacheservice.rpc.http2.receiver import End
-from cacheservice.rpc.http2.stream import Stream
 
 REQUEST = request_headers("/test/Method", "localhost", is_tls=False)
 MAX_MESSAGE_BYTES = 1024 * 1024

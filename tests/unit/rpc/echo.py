@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable
 
 from cacheservice.rpc.http2.calls import ClientCall
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.channel import Connector
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import ConnectionLimit
 from cacheservice.rpc.http2.headers import OK, CallStatus, trailers
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.http2.stream import Stream
 
 METHOD = "/test.Test/Echo"
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024

@@ -8,7 +8,7 @@ import pytest
 from hpack import Encoder
 
 from cacheservice.rpc.http2 import frames
-from cacheservice.rpc.http2.connection import Connection
+from cacheservice.rpc.http2.connection import Connection, Stream
 from cacheservice.rpc.http2.frames import (
     PREFACE,
     ErrorCode,
@@ -18,7 +18,6 @@ from cacheservice.rpc.http2.frames import (
     frame,
 )
 from cacheservice.rpc.http2.headers import encode_headers
-from cacheservice.rpc.http2.stream import Stream
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, Heard, joining
 
 END_HEADERS, END_STREAM = Flag.END_HEADERS, Flag.END_STREAM

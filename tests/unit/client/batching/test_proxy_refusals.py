@@ -9,11 +9,11 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.errors import NotReady
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.frames import ErrorCode
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.receiver import NOBODY, Receiver
-from cacheservice.rpc.http2.stream import Stream
 from cacheservice.rpc.server import call_status
 from cacheservice.v1.cache_pb2 import IncrementRequest
 from tests.unit.rpc.handlers import builtin_of

@@ -12,12 +12,11 @@ import pytest
 
 from cacheservice.rpc.http2 import protocol
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
-from cacheservice.rpc.http2.channel import MAX_WAITING, Channel
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.channel import MAX_WAITING, Channel, Connector
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, END, UNAVAILABLE, CallStatus, trailers
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.http2.stream import Stream
 from cacheservice.testing.relay import Relay
 from tests.loop_time import let_pass
 from tests.unit.rpc.echo import MAX_MESSAGE_BYTES

@@ -15,7 +15,7 @@ from hpack import Encoder
 
 from cacheservice.rpc.http2 import frames, protocol
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.channel import Connector
 from cacheservice.rpc.http2.frames import Flag, FrameKind, frame
 from tests.loop_time import let_pass
 from tests.unit.rpc.echo import MAX_MESSAGE_BYTES, METHOD, Echoes, opened

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from cacheservice.rpc.http2 import frames
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.frames import FIRST_FRAME_BYTES, MAX_FRAME_BYTES, Flag, FrameKind, Setting
 from cacheservice.rpc.http2.headers import CallStatus, status_of, trailers
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
-from cacheservice.rpc.http2.stream import Stream
 from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 

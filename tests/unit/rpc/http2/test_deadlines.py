@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.rpc.http2 import frames
-from cacheservice.rpc.http2.deadlines import LEAST_BYTES, MAX_TICKS
+from cacheservice.rpc.http2.connection import LEAST_BYTES, MAX_TICKS, Stream
 from cacheservice.rpc.http2.frames import ErrorCode, Flag, FrameKind, frame
 from cacheservice.rpc.http2.headers import DONE, trailers
-from cacheservice.rpc.http2.stream import Stream
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES
 from tests.unit.rpc.victim import Victim
 

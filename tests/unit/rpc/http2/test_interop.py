@@ -16,7 +16,7 @@ import pytest
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.rpc.grpcio import server_credentials
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
-from cacheservice.rpc.http2.connect import Connector
+from cacheservice.rpc.http2.channel import Connector
 from cacheservice.rpc.http2.headers import CallStatus
 from tests.certificates import NAME, Authority
 from tests.grpcio import open_channel

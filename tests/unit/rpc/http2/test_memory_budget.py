@@ -12,6 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.frames import Flag, FrameKind, frame
 from cacheservice.rpc.http2.headers import RESOURCE_EXHAUSTED, CallStatus, status_of, trailers
 from cacheservice.rpc.http2.memory_budget import (
@@ -22,7 +23,6 @@ from cacheservice.rpc.http2.memory_budget import (
     MemoryBudget,
 )
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
-from cacheservice.rpc.http2.stream import Stream
 from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 

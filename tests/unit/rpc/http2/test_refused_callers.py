@@ -7,7 +7,7 @@ import ssl
 
 import pytest
 
-from cacheservice.rpc.http2.refused_callers import PAUSE_SECONDS, RefusedCallers
+from cacheservice.rpc.http2.server import PAUSE_SECONDS, RefusedCallers
 
 
 def failure(reason: str) -> ssl.SSLError:

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from cacheservice.rpc.http2.connection import SLICE_BYTES
 from cacheservice.rpc.http2.headers import DONE, trailers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.http2.sending import SLICE_BYTES
 from tests.unit.rpc.both_ends import BothEnds
 from tests.unit.rpc.http2.test_memory_budget import Soon
 

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cacheservice.rpc.http2 import frames, protocol, server
-from cacheservice.rpc.http2.deadlines import MAX_TICKS
+from cacheservice.rpc.http2.connection import MAX_TICKS
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.rpc.http2.frames import PREFACE, ErrorCode, Flag, FrameKind, frame
 from cacheservice.rpc.http2.headers import CallStatus, encode_headers, request_headers, trailers

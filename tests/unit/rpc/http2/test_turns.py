@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cacheservice.rpc.http2.turns import Turns
+from cacheservice.rpc.http2.scheduler import Turns
 
 
 class Loop:
