@@ -1,9 +1,9 @@
-"""The form of a value that is compressed with a dictionary, in a node's memory and on the network.
+"""Encoding of dictionary-compressed values, in a node's memory and on the network.
 
 It has the dictionary's number, the size of the value, and the blocks of a zstandard frame (RFC 8878). The
 frame's header follows from the size, and is left out.
 
-Clients need not have the package zstandard, so that is imported only when it is used.
+The zstandard package is optional for clients, so it is imported on first use.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ MAX_COMPRESSIBLE_BYTES: Final = 16 * 1024
 writers can compress them."""
 
 _ABOUT: Final = Struct(">BH")
-"""What is before the blocks: the dictionary's number, and the size of the value."""
+"""Prefix of a compressed value: the dictionary's number, and the uncompressed size."""
 _ABOUT_BYTES: Final = _ABOUT.size
 _BARE_HEADER_BYTES: Final = 6
-"""Size of the header of a frame that tells neither a size, a checksum nor a dictionary's id."""
+"""Size of a zstandard frame header without content size, checksum or dictionary id."""
 _HEADER: Final = Struct("<5sI")
 _SINGLE_SEGMENT: Final = b"\x28\xb5\x2f\xfd\xa0"
-"""The magic number, and that the size follows. Such a frame cannot ask for more memory than that."""
+"""Magic number and descriptor of a single-segment frame, whose content size bounds the decoder's memory."""
 _LEVEL: Final = 5
 _SEARCH_LOG: Final = 3
 _MATCH_BYTES: Final = 5
-"""With these, values are 3 % smaller than at level 3, in under twice as long; level 6 takes 3 times."""
+"""These parameters compress 3 % better than level 3 in under twice the time; level 6 takes three times."""
 _TABLE_LOG: Final = 14
-"""Size of the tables with the places of a dictionary: one for each of its bytes. With half as many, values
-are 1.6 % larger; more gain nothing."""
+"""Log2 of the size of the match tables: one cell per dictionary byte. Half as many make values 1.6 % larger;
+more gain nothing."""
 _WORTH_IT: Final = 8
-"""A value stays as it is if less than this part of it would be saved."""
+"""A value stays uncompressed unless compression saves at least its size divided by this number."""
 
 
 def dictionary_number(data: bytes, start: int = 0) -> int:
@@ -48,13 +48,13 @@ def dictionary_number(data: bytes, start: int = 0) -> int:
 
 
 def decompressed_size(data: bytes, start: int = 0) -> int:
-    """Returns the size that the compressed value which begins at `start` had before."""
+    """Returns the original size in bytes of the compressed value that begins at `start`."""
     size: int = _ABOUT.unpack_from(data, start)[1]
     return size
 
 
 def has_zstandard() -> bool:
-    """Whether zstandard is installed, in a build that has all that `Compressor` and `Decompressor` need."""
+    """Whether zstandard is installed with a backend that supports batch operations."""
     try:
         features = set(getattr(import_module("zstandard"), "backend_features", ()))
     except ImportError:
@@ -63,8 +63,7 @@ def has_zstandard() -> bool:
 
 
 class Compressor:
-    """Compresses values of 1 to MAX_COMPRESSIBLE_BYTES with a dictionary. Not to be used by two threads at a
-    time.
+    """Compresses values of 1 to MAX_COMPRESSIBLE_BYTES with a dictionary. Not thread-safe.
 
     Raises ZstdError if the dictionary is damaged.
     """
@@ -91,7 +90,7 @@ class Compressor:
         self._frame_of = self._compressor.compress
 
     def compress(self, value: bytes) -> bytes | None:
-        """Returns None if the value would hardly become smaller."""
+        """Returns the compressed value, or None if compression saves less than an eighth."""
         frame, size = self._frame_of(value), len(value)
         if len(frame) > size - size // _WORTH_IT:
             return None
@@ -99,10 +98,10 @@ class Compressor:
 
 
 class Decompressor:
-    """Expands the values of one dictionary. Not to be used by two threads at a time.
+    """Decompresses values that were compressed with one dictionary. Not thread-safe.
 
-    For what is no such value, `decompress_checked` raises ValueError; the others also struct.error or
-    ZstdError.
+    On malformed input, `decompress_checked` raises ValueError; the other methods may also raise struct.error
+    or ZstdError.
     """
 
     def __init__(self, dictionary: bytes) -> None:
@@ -112,12 +111,14 @@ class Decompressor:
         self._errors: tuple[type[Exception], ...] = StructError, ZstdError
 
     def decompress(self, data: bytes, start: int = 0) -> bytes:
-        """Expands the value that begins at `start`."""
+        """Decompresses the value that begins at offset `start` of `data`."""
         return self._decompressor.decompress(_frame(data, start))
 
     def decompress_checked(self, data: bytes) -> bytes:
-        """Expands a value that others have compressed. If that succeeds, it does for every reader, and the
-        value is larger than `data`."""
+        """Decompresses an untrusted value.
+
+        Raises ValueError if `data` is malformed, has trailing bytes, or is not smaller than the result.
+        """
         try:
             value = self._decompressor.decompress(_frame(data, 0), allow_extra_data=False)
         except self._errors as error:
@@ -127,9 +128,10 @@ class Decompressor:
         return value
 
     def decompress_all(self, values: Sequence[bytes]) -> list[bytes]:
-        """Same as `decompress` for each of at least one value, but gives up Python's lock only once.
+        """Decompresses one or more values, releasing the GIL only once.
 
-        Beside a thread that computes, it takes 5 ms to get the lock back: half a second for 100 values.
+        Next to a CPU-bound thread, reacquiring the GIL takes 5 ms, which would be half a second for 100
+        values.
         """
         if len(values) == 1:
             return [self.decompress(values[0])]

@@ -55,7 +55,7 @@ class _Table:
 
     def __init__(self, tokens: int) -> None:
         self.slots = array("H", bytes(2 * SLOTS))
-        """Index of `groups` for each slot; or _NOT_LOOKED_AT, or _DIFFERENT if a token is within the slot."""
+        """Index into `groups` for each slot; or _UNRESOLVED, or _MIXED if a token lies within the slot."""
         self.by_token: list[tuple[str, ...] | None] = [None] * tokens
         """Owners of the keys that belong to each token; filled on demand."""
         self.groups: list[tuple[str, ...]] = [(), ()]
@@ -95,7 +95,7 @@ class Ring:
             for member in self.members
         ]
         self.virtual_nodes = max((count for count, _ in stated), default=virtual_nodes)
-        """For each unit of weight; where the members differ, the highest."""
+        """Virtual nodes per unit of weight; the highest value if the members differ."""
         self.replication_factor = max((factor for _, factor in stated), default=replication_factor)
         """How many nodes hold each key, if there are as many failure domains."""
         self.epoch = _epoch(self.members, stated)
@@ -134,16 +134,17 @@ class Ring:
         return f"{has}, but replication_factor is {wanted}: {cause}; {remedy}, or lower replication_factor"
 
     def owners(self, key: str, count: int) -> tuple[str, ...]:
-        """Returns the ids of the `count` nodes that hold `key`, its owner first.
+        """Returns the ids of the `count` nodes that hold `key`, the primary first.
 
-        These are the first nodes in distinct failure domains, clockwise from the key, as far as they exist.
-        After the owner, nodes in zones that are not used yet come before others.
+        These are the first nodes in distinct failure domains, clockwise from the key; fewer if there are not
+        enough. After the primary, nodes in zones that are not used yet come before others.
         """
         table = self._tables.get(count) or self._table(count)
         return table.groups[table.slots[slot_of(key)]] or self._look(table, key, count)
 
     def owners_in(self, slot: int, count: int) -> tuple[str, ...]:
-        """Returns the owners of all keys in the slot; () if they differ, or if none was looked at before."""
+        """Returns the cached owners that all keys in the hash slot share; () if they differ or are not
+        cached."""
         table = self._tables.get(count) or self._table(count)
         return table.groups[table.slots[slot]]
 
@@ -154,7 +155,7 @@ class Ring:
     def holds(self, node_id: str, keys: Collection[str], count: int) -> bool:
         """Whether the node is among the `count` nodes that hold each of the keys."""
         if keys and len(self.members) == self.failure_domain_count <= count:
-            # Each member holds everything, as while one of three is away.
+            # Every member holds every key, for example while one of three nodes is down.
             return any(member.node_id == node_id for member in self.members)
         table = self._tables.get(count) or self._table(count)
         slots, groups = table.slots, table.groups
@@ -179,7 +180,7 @@ class Ring:
         return bisect_right(self._tokens, position) % len(self._tokens)
 
     def _look(self, table: _Table, key: str, count: int) -> tuple[str, ...]:
-        """Returns the owners of the key; stores them for its slot if all keys there have the same."""
+        """Finds the key's owners by binary search, and caches them if its whole hash slot shares them."""
         if not self._tokens:
             return ()
         position = position_of(key)
@@ -258,8 +259,10 @@ def hash_tag(key: str) -> str:
 
 
 def _epoch(members: tuple[RingMember, ...], stated: list[tuple[int, int]]) -> int:
-    """`stated`: the virtual nodes and the replication factor of each member. Where all agree the epoch is the
-    same as in versions that know one setting for all."""
+    """Hashes the members into the ring's epoch; 0 for an empty ring.
+
+    `stated` has the number of virtual nodes and the replication factor of each member.
+    """
     if not members:
         return 0
     described = [

@@ -22,7 +22,7 @@ Value = TypeVar("Value")
 
 
 def text_bytes(text: str) -> int:
-    """Returns an upper bound for the memory of the characters: one wide character widens all the others."""
+    """Returns an upper bound of the string's memory: one wide character widens all the others."""
     return len(text) if text.isascii() else 4 * len(text)
 
 
@@ -50,7 +50,7 @@ class Accounts:
 
 
 class Budget:
-    """The bytes that each account holds of one resource."""
+    """A memory limit for one resource, and the bytes that each application's account uses of it."""
 
     def __init__(
         self, resource: str, limit: int, on_refusal: Callable[[str, str], None] | None = None
@@ -84,7 +84,7 @@ class Budget:
             self.held.pop(account, None)
 
     def take(self, account: str, size: int) -> None:
-        """Like `charge`, but raises Overloaded if the account has no room for `size` bytes."""
+        """Charges `size` bytes to the account. Raises Overloaded if they exceed its share."""
         if size <= self.room(account):
             self.charge(account, size)
             return
@@ -116,7 +116,7 @@ class Budget:
 
 
 class Budgets:
-    """All budgets of a node."""
+    """All memory budgets of a node, by resource."""
 
     def __init__(self, on_refusal: Callable[[str, str], None] | None = None) -> None:
         """`on_refusal` is called with the application and the resource for which it had no room."""

@@ -89,7 +89,7 @@ class Node:
         self.router = Router(clock, self.peers, shard, self.ownership, config.forward_timeout_ms)
         self.stats = self.router.stats
         self.ring_epoch = self.ownership.ring_epoch
-        """Returns the epoch of the ring that this node routes by. Each answer has it, so it is compiled."""
+        """Returns the epoch of the ring that this node routes by. Compiled, as every response needs it."""
         self._on_settled = on_settled
         self.events = Events(config.node_id, shard, clock, self.ring_epoch)
         self.sweeps = Sweeps(shard.store, shard.compression, clock)
@@ -167,7 +167,7 @@ class Node:
         return self.peers.view.ring
 
     def lists(self, ring: Ring, key: str, unreachable: Collection[str]) -> bool:
-        """Whether this node is the primary of the key in that ring that is not `unreachable`."""
+        """Whether a scan lists the key here: this node is its first owner in `ring` outside `unreachable`."""
         owners = ring.owners(key, ring.replication_factor)
         return next((owner for owner in owners if owner not in unreachable), None) == self.node_id
 
@@ -208,7 +208,7 @@ class Node:
         self._spare_replicas.view_changed(is_moving=view.before is not None)
         self.settled_rings.note(view, self.handoff.dropped_unowned)
         self.peers.set_view(view)
-        # A node that returns gets what it missed from the handoff.
+        # A node that rejoins gets the writes that it missed from the handoff.
         self.replicator.hints.retain(
             {*view.membership_generations, *(member.node_id for member in view.ring.members)}
         )
@@ -220,9 +220,9 @@ class Node:
         self._see_whether_settled()
 
     def begin_restoring(self) -> None:
-        """Must be called before this node restores a snapshot, and that before it enters the ring.
+        """Pauses handoff and turns on read repair. Call it before restoring a snapshot, outside the ring.
 
-        For as long as removals are remembered, others may return with later snapshots.
+        Read repair lasts as long as tombstones do, because other nodes may still return with later snapshots.
         """
         self._warmup.needs_read_repair = True
         self.handoff.is_paused = True
@@ -232,7 +232,7 @@ class Node:
         asyncio.get_running_loop().call_later(TOMBSTONE_MS / 1_000, self._warmup.end_read_repair)
 
     def serve_restored(self, until: int, *, has_rest: bool) -> None:
-        """Must be called after `begin_restoring`, and before the node enters the ring.
+        """Prepares to serve restored entries. Call it after `begin_restoring`, before entering the ring.
 
         The snapshot has the writes up to version `until`. With `has_rest`, more of it is restored later.
         """
@@ -242,7 +242,7 @@ class Node:
         self._see_what_to_keep()
 
     def end_restoring(self) -> None:
-        """Must be called after `serve_restored`, once nothing more comes from the snapshot."""
+        """Resumes handoff once the whole snapshot has been restored. Call it after `serve_restored`."""
         self.handoff.is_paused = False
         # It is not known which other nodes have the same entries.
         self.handoff.start_over()
@@ -258,7 +258,7 @@ class Node:
             self._see_whether_settled()
 
     def _see_what_to_keep(self) -> None:
-        """Has the shard remember what is written while this node or another may be reading a snapshot."""
+        """Retains the versions of new writes for as long as any node may still be restoring a snapshot."""
         warmup = self._warmup
         if self._restored_until and (
             warmup.is_restoring or (warmup.needs_read_repair and not warmup.is_complete)

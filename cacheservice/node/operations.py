@@ -1,4 +1,7 @@
-"""The operations of a node, and their results. Times are in milliseconds."""
+"""The operations of a node, and their results. Times are in milliseconds.
+
+Frequently created classes derive from Record, because mypyc does not compile a dataclass's `__init__`.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class LoadFailure:
     error: str
     retry_after_ms: int
     may_wait: bool = False
-    """Whether no load failed, but too many others have begun. Those who wait get their turn."""
+    """True if the load is only rate-limited, so that a caller who waits will be admitted."""
 
 
 class GetOutcome(IntEnum):
@@ -63,19 +66,19 @@ Value: TypeAlias = bytes | memoryview
 """A value. A large one can be a view of the message or the entry that contains it, to avoid a copy."""
 
 TO_LOAD: Final = 1
-"""The caller would load the value from its origin."""
+"""Lease kind: the caller will load the value from its origin."""
 TO_COPY: Final = 2
-"""The caller would take the value from elsewhere, for instance from another cache."""
+"""Lease kind: the caller will copy the value from another cache, so load limits do not apply."""
 
 
 @dataclass(slots=True, init=False)
 class Get:
-    """A read. Frequent operations and results are not frozen, and have an `__init__` that is compiled."""
+    """A read of one key."""
 
     key: str
     known_version: int = 0
     nearest: bool = False
-    """Whether a nearby replica may answer, although it may lack the latest write."""
+    """Whether a nearby replica may serve the read, although it may lack the latest write."""
     lease: int = 0
     """Whether the caller wants the lease if the value is missing: TO_LOAD, TO_COPY, or 0."""
 
@@ -102,7 +105,7 @@ class Set:
     stale_if_error_ms: int = 0
     absent: bool = False
     collection: bool = False
-    """Whether the value is a collection as it is packed, without ids of writes."""
+    """Whether the value is an encoded collection, without request ids."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,14 +147,14 @@ class Renew:
 
 
 class ValueJoin(Protocol):
-    """Adds to a response the values of keys that are named in it: those with `prefix`."""
+    """Adds to a collection read's response the values stored under `prefix + member`."""
 
     prefix: str
 
     def keys(self, response: Any) -> list[str]: ...
 
     def mark_lacking(self, response: Any, outcomes: Sequence[int], errors: Mapping[int, Any]) -> None:
-        """Notes which of these keys have no value, by the results of their reads; errors are by position."""
+        """Marks the members without a value in the response, given each read's outcome or error."""
 
 
 @dataclass(slots=True, init=False)
@@ -165,7 +168,7 @@ class ReadCollection:
     """The request, to be forwarded."""
     others: tuple[str, ...] = ()
     join: ValueJoin | None = None
-    """What the called node adds once it has the response; see Batches.execute."""
+    """Values that the coordinator adds to the response."""
     for_copy: bool = False
     """Whether the caller wants to keep the response in its near cache."""
 
@@ -192,19 +195,19 @@ class WriteCollection:
     write: Callable[[StoredCollection], tuple[Edit | None, Any]]
     """Returns the edit, None if nothing changes, and the response."""
     show: Callable[[StoredCollection], Any]
-    """Returns the response if the write does not take place."""
+    """Builds the response for a write that is skipped."""
     request: Any
-    """See ReadCollection."""
+    """The request, to be forwarded."""
     idempotent: bool
     ttl_ms: int = 0
     renews: bool = False
-    """Whether the time to live of a collection that exists begins anew."""
+    """Whether the write restarts the time to live of an existing collection."""
     tags: tuple[str, ...] = ()
     if_version: int | None = None
     """Version that the collection must have; 0 if there must be none."""
     request_id: bytes = b""
     lease_token: bytes = b""
-    """Not empty: the contents were loaded with this lease, and replace what is there."""
+    """If set, the contents were loaded with this lease, and replace the stored collection."""
     if_present: bool = False
     """Whether the collection must exist."""
     is_pop: bool = False
@@ -257,7 +260,7 @@ class GetResult:
     served_by: str = ""
     hops: int = 0
     from_replica: bool = False
-    """Whether the node that answered is not the primary of the key."""
+    """Whether the node that served the read is not the primary of the key."""
     lease: Lease | None = None
     load_failure: LoadFailure | None = None
     hot_ms: int = 0
@@ -295,8 +298,7 @@ class GetResult:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether one who requested the lease can wait: for the value that another caller is loading, or for
-        the turn to load it."""
+        """Whether a caller that requested the lease can wait: for another's load, or for the rate limit."""
         failure = self.load_failure
         is_free = failure is None or failure.may_wait
         return self.outcome is GetOutcome.MISS and self.lease is None and is_free
@@ -333,7 +335,7 @@ class IncrementResult:
 class ReleaseResult:
     released: bool
     fallback: GetResult | None = None
-    """The entry to use instead, if there is one."""
+    """A stored entry that the caller can serve instead of the value it did not load, if any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,18 +354,18 @@ class CollectionOutcome(IntEnum):
 
 @dataclass(slots=True, init=False)
 class CollectionRead:
-    """`response` is that of the rpc, `size` its approximate size in bytes."""
+    """Result of a collection read: the rpc's `response`, and its approximate `size` in bytes."""
 
     response: Any
     size: int
     found: bool = True
     """Whether there is such a collection."""
     copy_ttl_ms: int | None = None
-    """For how long the response stays true without a write; 0: for ever. None if no copy is to be kept."""
+    """How long a near cache may keep the response: 0 for no limit, None for not at all."""
     owner_epoch: int = 0
     """With `copy_ttl_ms`: the ring epoch of this node, if it is the key's primary."""
     values: list[bytes] | None = None
-    """Those of a ValueJoin. They enter the response last, so that they are not copied with it."""
+    """The joined values. They are added to the response last, to avoid copying them."""
 
     def __init__(self, response: Any, size: int, found: bool = True) -> None:
         self.response = response
@@ -376,7 +378,7 @@ class CollectionRead:
 
 @dataclass(slots=True, init=False)
 class CollectionWritten:
-    """`response` is that of the rpc, without its state, which is in the other fields."""
+    """Result of a collection write: the rpc's `response`, and the collection's state afterwards."""
 
     response: Any
     outcome: CollectionOutcome
@@ -421,9 +423,9 @@ class Change:
     version: int
     _packed: Packed | CompressedEntry | None
     patch: Patch | None
-    """If there is one, `packed` lacks its value, which the patch makes of the one before."""
+    """If set, `packed` has no value: applying the patch to the previous value produces it."""
     delta: Change | None
-    """The same change with a patch. To be tried first, because it is shorter."""
+    """This change as a patch, which is sent first because it is smaller."""
 
     def __init__(
         self,
@@ -442,7 +444,7 @@ class Change:
     @property
     def packed(self) -> Packed | None:
         packed = self._packed
-        # Not kept: there may be thousands of changes, of which few are read at a time.
+        # Not cached: there may be thousands of changes, of which few are read at a time.
         return packed.decompressed() if isinstance(packed, CompressedEntry) else packed
 
     @property
@@ -458,12 +460,12 @@ class Change:
 
     @staticmethod
     def sizes(changes: Sequence[Change]) -> list[int]:
-        """Same as `size` of each one, in less time."""
+        """Returns the uncompressed size of each change in bytes; faster than reading `size` of each."""
         return [len(each._packed) if isinstance(each._packed, bytes) else each.size for each in changes]
 
     @staticmethod
     def whole_entries(changes: Sequence[Change]) -> list[Packed | None]:
-        """Same as `packed` of each one, in less time; but None where there is a patch."""
+        """Returns the uncompressed entry of each change; None for deletions and patches."""
         return [
             None
             if each.patch is not None
@@ -484,7 +486,7 @@ class Change:
 
 
 def bytes_in(changes: Sequence[Change]) -> int:
-    """Returns the size of the entries."""
+    """Returns the total uncompressed size of the changes' entries in bytes."""
     return sum(Change.sizes(changes))
 
 

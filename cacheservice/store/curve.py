@@ -12,7 +12,7 @@ from cacheservice.store.slots import MAX_SLOTS
 
 FACTORS = (0.5, 1.0, 2.0)
 MAX_SAMPLED = 2_048
-"""Maximum number of sampled keys in the miniature of the store's own size; beyond it, the rate is halved."""
+"""Maximum number of keys in the full-size miniature cache; beyond it, the sampling rate is halved."""
 FIRST_RATE = 1 / 128
 MAX_COUNTED = 1 << 16
 """Number of hits after which the counts are halved, so that the estimate follows the load."""
@@ -21,7 +21,7 @@ _HASHES = 1 << 64
 _LOWEST_HASH = -(1 << 63)
 _COST_BYTES = 8
 _MOST_HELD = MAX_SLOTS // 2
-"""Maximum number of keys in any miniature. It takes very uneven sizes to get there."""
+"""Maximum number of keys in any miniature cache. Only very uneven entry sizes reach it."""
 
 
 class _Miniature:
@@ -43,7 +43,7 @@ class _Miniature:
         return True
 
     def set(self, key: str, header: bytes, replaces: bool) -> None:
-        """Adds the key. If it is there, changes it only with `replaces`."""
+        """Adds the key. An existing key is updated only if `replaces` is true."""
         entries, cost = self.entries, _cost(key, header)
         slot = entries.table.find(key, hash(key))
         if slot and replaces:
@@ -98,7 +98,7 @@ class HitRatioCurve:
         self._reads = reads
         self._reads_seen = 0
         self._expected = 0.0
-        """Number of reads that a sample of this rate should contain, since hits have been counted."""
+        """Expected number of sampled reads in the period that the hit counters cover."""
         self._rate = FIRST_RATE
         self.below = _LOWEST_HASH + int(_HASHES * FIRST_RATE)
         """Upper bound of the sample: a key is sampled if its hash is less than this."""
@@ -143,7 +143,7 @@ class HitRatioCurve:
         return any(size.drop_dead(now) for size in self._sizes.values())
 
     def estimate(self, factor: float, hit_ratio: float) -> float:
-        """Estimated hit ratio of a store with `factor` (one of FACTORS) times the memory, if this one's is
+        """Estimates the hit ratio with `factor` (one of FACTORS) times the memory, given the actual
         `hit_ratio`.
 
         The difference between two miniatures is added to the real hit ratio, because a sampling error affects
@@ -158,14 +158,14 @@ class HitRatioCurve:
         return min(1.0, max(0.0, hit_ratio + gained))
 
     def _expect(self) -> float:
-        """Returns `_expected`, brought up to date with the store's reads."""
+        """Returns the expected number of sampled reads, including the store's reads since the last call."""
         reads = self._reads()
         expected = self._expected + (reads - self._reads_seen) * self._rate
         self._reads_seen = reads
         return expected
 
     def _header(self, key: str, packed: bytes) -> bytes:
-        """Returns a plain entry with the times of `packed`, whose value is what `packed` costs."""
+        """Returns a stand-in for `packed`: the same header, with the entry's cost in place of its value."""
         return packed[:FLAGS] + b"\0" + self._cost(key, packed).to_bytes(_COST_BYTES)
 
 

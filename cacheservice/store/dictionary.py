@@ -1,7 +1,7 @@
-"""Compresses the values of entries with a dictionary: an excerpt of what similar values have in common.
+"""Trains zstandard dictionaries (RFC 8878), and compresses the values of entries with them.
 
-A single value of some hundred bytes has little to refer back to. With a dictionary it refers to that, too,
-and takes half or a third (zstandard, RFC 8878).
+A value of a few hundred bytes compresses poorly by itself. With a dictionary of the substrings that similar
+values share, it shrinks to a half or a third.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from cacheservice.store.entry import Packed, exchanged, value_start, version_of
 MIN_SAVING: Final = 1 / 4
 """Minimum fraction of the values' size that a dictionary must save."""
 LEAST_GAIN: Final = 1 / 20
-"""Minimum fraction by which values must become smaller with a new dictionary than with the present one."""
+"""Minimum fraction by which a new dictionary must beat the current one in order to replace it."""
 
 _SEGMENT_BYTES: Final = 200
 _MATCH_BYTES: Final = 6
-"""With these given, training does not try others, and takes 50 ms instead of several hundred."""
+"""Fixed training parameters skip zstandard's parameter search: 50 ms instead of several hundred."""
 _HELD_OUT: Final = 8
-"""One in so many samples is not learned from, but tells what the dictionary saves."""
+"""One in this many samples is held out of training, to measure the dictionary's saving."""
 
 
 class Dictionary:
-    """Compresses values of entries, and expands them again. Not to be used by two threads at a time.
+    """A zstandard dictionary that compresses and decompresses the values of entries. Not thread-safe.
 
     Raises ZstdError if the data is damaged.
     """
@@ -44,24 +44,24 @@ class Dictionary:
     def __init__(self, data: bytes, number: int = 0, namespace: str = "", generation: int = 0) -> None:
         self.data = data
         self.id: int = xxh3_64_intdigest(data)
-        """The same on all nodes."""
+        """Hash of the data; identifies the dictionary across nodes."""
         self.number = number
-        """What the entries of one node refer to it by."""
+        """Node-local number by which compressed values refer to the dictionary."""
         self.namespace = namespace
-        """That of the values that it has excerpts of."""
+        """Namespace of the values that the dictionary was trained on."""
         self.generation = generation
-        """One more than that of the namespace's dictionary before it."""
+        """Grows by one with each new dictionary of the namespace."""
         self.decompressor = Decompressor(data)
         self._compressor: Compressor | None = None
-        """Made when it is needed: it takes four times as much memory as the rest."""
+        """Created on first use, because it takes four times as much memory as the other fields."""
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Of the dictionaries for a namespace, nodes prefer that with the highest rank."""
+        """Orders the dictionaries of a namespace; nodes converge on the highest."""
         return self.generation, self.id
 
     def compress(self, packed: Packed) -> bytes:
-        """Returns the entry with its value compressed, or as it is if that is hardly smaller.
+        """Returns the entry with its value compressed, or unchanged if compression saves too little.
 
         The value must have 1 to MAX_COMPRESSIBLE_BYTES.
         """
@@ -70,12 +70,12 @@ class Dictionary:
         return packed if value is None else exchanged(packed, start, value)
 
     def decompress(self, held: bytes) -> Packed:
-        """Returns the entry that `compress` was given."""
+        """Returns the entry with its value decompressed."""
         start = value_start(held)
         return Packed(exchanged(held, start, self.decompressor.decompress(held, start)))
 
     def share(self, values: Sequence[bytes]) -> float:
-        """Returns the size of the values as they would be held, relative to their size."""
+        """Returns the stored size of the values with this dictionary, divided by their original size."""
         return sum(len(self._compress(value) or value) for value in values) / max(1, sum(map(len, values)))
 
     def _compress(self, value: bytes) -> bytes | None:
@@ -85,25 +85,25 @@ class Dictionary:
 
 
 class CompressedEntry:
-    """A compressed entry with its dictionary, so that it can be read however long after it left the store,
-    and on any node."""
+    """A compressed entry with its dictionary, so that it stays readable outside the store and on other nodes.
+    """
 
     __slots__ = ("_held", "_whole", "dictionary")
 
     def __init__(self, held: bytes, dictionary: Dictionary, whole: Packed | None = None) -> None:
-        """`whole` is the expanded entry, if that exists anyway."""
+        """`original` is the uncompressed entry, if the caller has it; it saves decompressing later."""
         self._held = held
         self._whole = whole
         self.dictionary = dictionary
 
     @staticmethod
     def of(whole: Packed, compressed: bytes, dictionary: Dictionary) -> CompressedEntry:
-        """Returns the entry with that compressed form of its value."""
+        """Creates an instance from an uncompressed entry and its already compressed value."""
         return CompressedEntry(exchanged(whole, value_start(whole), compressed), dictionary, whole)
 
     @property
     def size(self) -> int:
-        """Size of the expanded entry in bytes."""
+        """Size of the uncompressed entry in bytes."""
         return len(self._held) + growth(self._held)
 
     @property
@@ -112,20 +112,21 @@ class CompressedEntry:
 
     @property
     def number(self) -> int:
-        """What the value refers to its dictionary by."""
+        """The dictionary number that is embedded in the compressed value."""
         return number_in(self._held)
 
     def decompressed(self) -> Packed:
         return self._whole or self.dictionary.decompress(self._held)
 
     def numbered(self, number: int) -> bytes:
-        """Returns the entry for a store in which its dictionary has that number."""
+        """Returns the compressed entry with its dictionary number replaced by `number`."""
         held = self._held
         start = value_start(held)
         return held if held[start] == number else held[:start] + bytes((number,)) + held[start + 1 :]
 
     def as_sent(self) -> Packed:
-        """Returns an entry that has the compressed form as its value, as if that had been written."""
+        """Returns the entry with the compression flag cleared, so that codecs send the compressed value as it
+        is."""
         start = value_start(self._held)
         return Packed(exchanged(self._held, start, self._held[start:]))
 
@@ -136,13 +137,13 @@ def number_in(held: bytes) -> int:
 
 
 def growth(held: bytes) -> int:
-    """Returns by how many bytes an entry with a compressed value grows when it is expanded."""
+    """Returns the uncompressed size of a compressed entry minus its stored size, in bytes."""
     start = value_start(held)
     return decompressed_size(held, start) - (len(held) - start)
 
 
 class Samples:
-    """Values to learn from, in one buffer. As objects they would leave holes that entries cannot fill."""
+    """Sample values for dictionary training, in one buffer; separate objects would fragment the heap."""
 
     def __init__(self) -> None:
         self._data = bytearray()
@@ -162,10 +163,10 @@ class Samples:
 
 
 def train(samples: Sequence[bytes], present: bytes | None) -> bytes | None:
-    """Returns the data of a dictionary for values like the samples.
+    """Trains a zstandard dictionary on the samples, and returns its data.
 
-    Returns None if it would save less than MIN_SAVING, or hardly more than the one with the `present` data.
-    Takes 50 ms for a MiB, in which other threads can run.
+    Returns None if it saves less than MIN_SAVING, or improves on the `current` dictionary by less than
+    MIN_GAIN. Takes 50 ms for a MiB, mostly without the GIL.
     """
     taught = [sample for place, sample in enumerate(samples) if place % _HELD_OUT]
     try:

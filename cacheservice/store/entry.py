@@ -6,8 +6,8 @@ An entry expires when it stops being fresh, and is dead when it is no longer ser
 The header begins with the time of death, most significant byte first, so that packed entries sort by it:
 `packed < dead_before(now)` is all that it takes to check for expiry.
 
-A store may hold an entry with its value compressed (see dictionary.py). Everything else is then where it was.
-What reads only that takes `bytes`; what reads the value, or passes the entry on, takes `Packed`.
+A store may hold an entry with its value compressed (see dictionary.py); the metadata keeps its layout.
+Functions that read only metadata take `bytes`; functions that need the original value take `Packed`.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ FLAGS: Final = _HEADER.size - 1
 """Offset of the flags byte in a packed entry. It is 0 if the entry has nothing but a header and a value."""
 
 Packed = NewType("Packed", bytes)
-"""A packed entry whose value is as it was written."""
+"""A packed entry whose value is not dictionary-compressed."""
 
 VIEWED_BYTES: Final = 1024 * 1024
-"""Minimum size of an entry whose value is read as a view: copying so much takes longer than all the rest."""
+"""Entries of at least this size are read through a memoryview, because copying would dominate the read."""
 
 MAX_TIME = 2**63
 """Latest time, in ms, that an entry may contain."""
@@ -66,14 +66,14 @@ class Entry:
     stale_ms: int
     """How long after `expires` the entry is still served as stale."""
     load_ms: int
-    """How long the writer took to load the value. For collections, see node/collections/expiry.py."""
+    """How long the writer took to load the value. Hashes reuse the field; see `expire_with_fields`."""
     tags: tuple[str, ...]
     stale_if_error_ms: int
     """How long after `expires` the entry is kept for callers that fail to load the value (stale-if-error)."""
     absent: bool
     """Whether the entry records that the value does not exist (negative caching)."""
     collection: bool
-    """Whether the value is a collection, in the form that node/collections describes."""
+    """Whether the value is a collection, encoded as node/collections describes."""
 
     def __init__(
         self,
@@ -164,15 +164,15 @@ def pack_plain(value: bytes, version: int, created: int, expires: int) -> Packed
 def pack_all_plain(
     values: Sequence[bytes], versions: Sequence[int], created: Iterable[int], expires: Iterable[int]
 ) -> list[Packed]:
-    """Same as `pack_plain` for each row, in less time."""
+    """Packs columns of entries without optional fields; faster than calling `pack_plain` for each."""
     dead_at = [time or _NEVER for time in expires]
     headers = map(_pack_header, dead_at, versions, created, repeat(0))
     return list(map(add, headers, values))
 
 
 def unpack_all_plain(plain: Sequence[bytes]) -> tuple[list[bytes], list[int], list[int]]:
-    """The value of each packed entry, when it was created, and when it expires; all must be plain."""
-    # Three numbers for each. With a sign, _NEVER reads as -1.
+    """Unpacks entries without optional fields into columns: values, creation times and expiry times."""
+    # Each header has three numbers. Read as signed, _NEVER is -1.
     numbers = list(unpack_all(f">{3 * len(plain)}q", b"".join([packed[:FLAGS] for packed in plain])))
     expires = [0 if time == -1 else time & _NEVER for time in numbers[::3]]
     return [packed[_HEADER_SIZE:] for packed in plain], numbers[2::3], expires
@@ -211,12 +211,13 @@ def versions_of(entries: Sequence[bytes | None]) -> list[int]:
 
 
 def plain_values(found: list[Packed | None]) -> list[bytes | None]:
-    """Values of the plain entries (see `is_plain`), and None in the places of all others."""
+    """Returns the value of each entry; None where it is missing, compressed or has optional fields."""
     return [packed[_HEADER_SIZE:] if packed and not packed[FLAGS] else None for packed in found]
 
 
 def stored_values(found: list[bytes | None]) -> list[bytes | None]:
-    """Same as `plain_values`, but also those of entries that would be plain if they were expanded."""
+    """Returns the stored value of each entry, compressed or not; None if it is missing or has optional
+    fields."""
     return [held[_HEADER_SIZE:] if held and not held[FLAGS] & _HAS_OPTIONS else None for held in found]
 
 
@@ -236,7 +237,7 @@ def value_size(packed: bytes) -> int:
 
 
 def is_collection(packed: bytes) -> TypeGuard[Packed]:
-    """Whether the entry's value is a collection. Those are never compressed."""
+    """Whether the entry's value is a collection. Collections are never compressed."""
     return packed[FLAGS] & _IS_COLLECTION > 0
 
 
@@ -247,7 +248,7 @@ def parted(packed: Packed) -> tuple[Packed, memoryview]:
 
 
 def is_compressed(packed: bytes) -> bool:
-    """Whether the entry's value is compressed, so that it takes its dictionary to read it."""
+    """Whether the entry's value is compressed with a dictionary."""
     return packed[FLAGS] & _IS_COMPRESSED > 0
 
 
@@ -260,8 +261,8 @@ def value_start(packed: bytes) -> int:
 
 
 def exchanged(packed: bytes, start: int, value: bytes) -> bytes:
-    """Returns the entry with the other form of its value, which begins at `start`: compressed if it was as
-    written, and the other way round."""
+    """Returns the entry with its compression flag flipped, and the bytes from `start` on replaced by `value`.
+    """
     flags = packed[FLAGS] ^ _IS_COMPRESSED
     return b"".join((packed[:FLAGS], _FLAG_BYTES[flags], packed[FLAGS + 1 : start], value))
 
@@ -272,7 +273,8 @@ def is_absent(packed: bytes) -> bool:
 
 
 def freshness(packed: bytes, now: int) -> Freshness:
-    """Freshness of an entry that is not dead at `now`."""
+    """Classifies an entry that the store still serves at `now`: fresh, stale, or kept only for failed loads.
+    """
     if not packed[FLAGS] & _HAS_OPTIONS:
         return Freshness.FRESH
     dies = dead_at(packed)
@@ -286,7 +288,10 @@ def freshness(packed: bytes, now: int) -> Freshness:
 
 
 def is_fresh_for_loads(packed: bytes, now: int, loads: float) -> bool:
-    """Whether an entry with options has a plain value that stays fresh for more than `loads` load times."""
+    """Whether the entry stays fresh for more than `loads` times the duration of its last load.
+
+    The entry must have optional fields. Returns False for collections and negative entries.
+    """
     stale_ms, stale_if_error_ms, load_ms, _ = _OPTIONS.unpack_from(packed, _HEADER_SIZE)
     left = dead_at(packed) - max(stale_ms, stale_if_error_ms) - now
     return left > loads * load_ms and not packed[FLAGS] & (_IS_ABSENT | _IS_COLLECTION)
@@ -313,9 +318,9 @@ def dead_at(packed: bytes) -> int:
 
 
 def shifted(packed: Packed, ms: int) -> Packed:
-    """Moves the times at which the entry was created and dies by `ms`, for a clock with another beginning.
+    """Shifts the entry's timestamps by `ms`, to convert them to a clock with a different origin.
 
-    An entry that died before the new clock began is dead at 0.
+    An end of life before the new clock's origin becomes 0.
     """
     dies, version, created, flags = _unpack_header(packed)
     header: bytes = _pack_header(dies if dies == _NEVER else max(0, dies + ms), version, created + ms, flags)
@@ -324,7 +329,7 @@ def shifted(packed: Packed, ms: int) -> Packed:
 
 
 def dead_before(time: int) -> bytes:
-    """Upper bound to compare packed entries with: exactly those that die before `time` are less."""
+    """Returns a bound such that `packed < bound` exactly if the entry's life ends before `time`."""
     return _TIME.pack(time)
 
 
@@ -352,14 +357,14 @@ measured by benchmarks/store/memory.py in stores whose entries were replaced sev
 """
 
 LARGE_OVERHEAD: Final = 85
-"""Bytes that an entry costs beyond that if it is too large for a page, mostly for its own object."""
+"""Additional cost in bytes of an entry that is too large for a page, and so needs its own object."""
 
 TAG_OVERHEAD = 180
 """Bytes that a tag costs in addition to its text (which the index holds too), if no other entry has it."""
 
 
 def cost_in_bytes(policy: str) -> Callable[[str, bytes], int]:
-    """Returns the function that computes what a key and its packed entry cost in a store with `policy`."""
+    """Returns a function that computes the memory cost in bytes of a key and its entry under `policy`."""
     overhead = ENTRY_OVERHEAD[policy]
 
     def cost(key: str, packed: bytes) -> int:

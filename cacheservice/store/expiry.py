@@ -1,4 +1,4 @@
-"""Index of the entries of a segment by the time at which they die."""
+"""Expiry index: finds the entries of a segment that are due for removal."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from cacheservice.store.slots import FIRST_SLOT, capacity_for
 
 TICK_MS: Final = 1_000
 LAST_TICK: Final = (1 << 31) - 1
-"""68 years after the clock began. An entry that dies later is removed only when it is read."""
+"""68 years after the clock's origin. An entry that expires later is removed only when it is read."""
 
 
 class ExpiryIndex:
-    """The tick in which the entry of each slot dies, and a lower bound of all of them.
+    """Stores the second (tick) in which each slot's entry must be removed, and a lower bound of all ticks.
 
-    Once the bound has passed, finding the dead means comparing some thousand numbers that are side by side in
-    memory. Unlike a heap or a timing wheel, that costs a write next to nothing, and an entry four bytes.
+    Once the bound has passed, a linear scan of about a thousand integers finds the expired entries. Unlike a
+    heap or a timing wheel, this costs a write almost nothing, and an entry four bytes.
     """
 
     __slots__ = ("_soonest", "_ticks")
 
     def __init__(self) -> None:
         self._ticks = vec[i32]()
-        """By slot. Only as long as the entries that die need it."""
+        """Tick by slot. The array only extends to the last slot whose entry expires."""
         self._soonest = LAST_TICK
 
     def note(self, slot: int, packed: bytes) -> None:
-        """Must be called for each entry that is added or replaced."""
-        # A packed entry begins with the time of its death. With a sign, "never" reads as -1.
+        """Records when the slot's entry expires. Must be called for each entry that is added or replaced."""
+        # A packed entry begins with the end of its life. Read as signed, "never" is -1.
         dead_at: i64 = read_i64_be(packed, 0)
         tick: int = dead_at // TICK_MS if 0 <= dead_at < LAST_TICK * TICK_MS else LAST_TICK
         if slot >= len(self._ticks):
@@ -47,11 +47,11 @@ class ExpiryIndex:
             self._ticks[slot] = LAST_TICK
 
     def has_due(self, now: int) -> bool:
-        """Whether `due` may find anything. It takes longer only then."""
+        """Whether any entry may have expired by `now`. O(1)."""
         return self._soonest < min(now // TICK_MS, LAST_TICK)
 
     def due(self, now: int, limit: int) -> list[int]:
-        """Returns up to `limit` slots whose tick is over. The caller must remove them."""
+        """Returns up to `limit` slots whose entries have expired. The caller must remove them."""
         end = min(now // TICK_MS, LAST_TICK)
         slots: list[int] = []
         if not self.has_due(now):

@@ -17,12 +17,12 @@ UNKNOWN: Final = 1 << 16
 
 
 class Ghosts:
-    """Tells how long ago a key was added, if it is among the last few thousand.
+    """Remembers the last few thousand evicted keys, and how many evictions ago each was added.
 
-    It is a hash table without chaining. Each place holds 14 more bits of the key's hash, and a sequence
-    number that tells the key's age; a later key with the same place overwrites the earlier one. At most one
-    key in five is lost that way, and one unknown key in 16,000 is mistaken for a known one. That costs a
-    fifth of a point of hit ratio; a dict of the keys would cost ten times the memory.
+    It is a hash table without chaining. Each bucket holds 14 more bits of the key's hash, and a sequence
+    number that gives the key's age; a collision overwrites the earlier key. At most one key in five is lost
+    that way, and one unknown key in 16,000 is a false positive. That costs a fifth of a point of hit ratio; a
+    dict of the keys would cost ten times the memory.
     """
 
     __slots__ = ("_mask", "_number", "_table")
@@ -51,7 +51,7 @@ class Ghosts:
     def _grow(self, horizon: int) -> None:
         """Enlarges the table for `horizon` keys.
 
-        The old content is repeated, so that keys are found whatever the additional bits of their place are.
+        The old content is repeated, so that keys are found whatever the additional bits of their bucket are.
         """
         places = list(self._table)
         while len(places) < _PLACES_PER_KEY * horizon:

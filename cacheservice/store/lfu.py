@@ -13,15 +13,15 @@ from cacheservice.store.policy import MOST_TURNS, Generations
 from cacheservice.store.slots import Renumbering
 
 USES_PER_AGE: Final = 3
-"""Number of uses per entry held after which all counts are halved."""
+"""All use counts are halved after this many uses per stored entry."""
 
 
 class LFU(Generations):
     """Evicts the entry with the fewest recent uses; of several, the one that reached that number first.
 
-    An entry has a turn for each use after its first. Counts end at four, because counting further improves
-    the hit ratio by a tenth of a point at most. If no entry with a single use is left, all counts drop by
-    one, which makes room to tell the entries apart again.
+    An entry earns a credit for each use after its first. Counts saturate at four, because counting further
+    improves the hit ratio by a tenth of a point at most. If no entry with a single use is left, all counts
+    drop by one.
 
     Counts that never decay would keep last week's popular entries. So all counts are halved from time to
     time, during an eviction, which takes time proportional to the number of entries. Everything else is O(1).

@@ -45,10 +45,10 @@ class PartitionedStore:
         return [refused for entry in entries for refused in self._part(entry[0]).set_many([entry])]
 
     def reserve(self, count: int) -> None:
-        """Does nothing: handoffs and snapshots tell how many entries come, but not to which parts.
+        """Does nothing, because the distribution of the `count` expected entries over partitions is unknown.
 
-        A guess would leave a part of few large values with many empty segments, for good. So the parts grow
-        as their entries arrive, which only takes longer.
+        A guess would permanently leave a partition of few large values with many empty segments. Growing on
+        demand is only slower.
         """
 
     def delete(self, key: str) -> bool:
@@ -109,11 +109,11 @@ class PartitionedStore:
         return chain.from_iterable(self._stores)
 
     def _from(self, start: int) -> Iterator[tuple[int, Store]]:
-        """Yields the stores from position `start` on, each with the position of its beginning."""
+        """Yields each partition from scan position `start` on, with its first scan position."""
         for number in range(start >> HASH_BITS, len(self._stores)):
             yield number << HASH_BITS, self._stores[number]
 
     def _part(self, key: str) -> Store:
-        # As `namespace_of`, without a call for each key.
+        # `namespace_of`, inlined for speed.
         namespace, colon, _ = key.partition(":")
         return self.parts.get(namespace, self._default) if colon else self._default

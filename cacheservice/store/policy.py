@@ -1,4 +1,4 @@
-"""What an eviction policy is, and the two that need no more than one queue."""
+"""The eviction policy interface, the queues that policies are built from, and FIFO, LRU and CLOCK."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class Queues:
 
     def __init__(self) -> None:
         self._links = vec[i16]([place & ~1 for place in range(2 * FIRST_SLOT)])
-        """For each slot the next one and the previous one, as their places here: twice their numbers."""
+        """The next and the previous slot of each slot, as indexes into this array (twice the slot number)."""
         self.marks = vec[u8]([0] * FIRST_SLOT)
-        """For each slot the number of the queue that it was added to, until the policy changes that."""
+        """One byte of policy state per slot; initially the number of the queue that the slot was added to."""
         self.count = 0
         """Number of slots in all queues."""
 
     def first(self, queue: int) -> int:
-        """Returns the slot that has been in the queue longest, or 0 if that is empty."""
+        """Returns the slot at the head of the queue, or 0 if the queue is empty."""
         place: int = self._links[2 * queue]
         return 0 if place == 2 * queue else place >> 1
 
@@ -45,15 +45,15 @@ class Queues:
         return slots
 
     def append(self, queue: int, slot: int) -> None:
-        """Adds a slot that is in no queue to the end of one."""
+        """Adds an unlinked slot at the tail of the queue."""
         self._insert(queue, slot, 2 * queue)
 
     def prepend(self, queue: int, slot: int) -> None:
-        """Adds a slot that is in no queue before the first of one."""
+        """Adds an unlinked slot at the head of the queue."""
         self._insert(queue, slot, self._links[2 * queue])
 
     def move_to_end(self, queue: int, slot: int) -> None:
-        """Moves a slot from its queue to the end of that or another one. Its mark stays as it is."""
+        """Moves a slot from its current queue to the tail of `queue`, without changing its mark."""
         links, place, end = self._links, 2 * slot, 2 * queue
         after: int = links[place]
         before: int = links[place + 1]
@@ -75,7 +75,7 @@ class Queues:
         self.count -= 1
 
     def fill_from(self, other: Queues, renumbering: Renumbering) -> None:
-        """Adds the slots that `renumbering` keeps of another object, with their order and their marks."""
+        """Copies the slots of `other` that `renumbering` keeps, preserving their order and marks."""
         self._reserve(max(renumbering))
         for queue in range(QUEUES):
             for slot in reversed(other.last_to_first(queue)):
@@ -83,7 +83,7 @@ class Queues:
                     self._insert(other.marks[slot], new, 2 * queue)
 
     def _insert(self, mark: int, slot: int, after: int) -> None:
-        """Adds the slot before the one whose place is `after`."""
+        """Links the slot in front of the slot at index `after` of the link array."""
         if slot >= len(self.marks):
             self._reserve(slot)
         links, place = self._links, 2 * slot
@@ -105,8 +105,8 @@ class Queues:
 class EvictionPolicy(Queues):
     """Keeps the slots of a segment in queues, and knows which one to evict next.
 
-    A policy knows neither keys, sizes nor times: the store decides when to evict, the policy decides what.
-    As it stands, it has one queue and ignores uses; each policy overrides what it does otherwise.
+    A policy knows neither keys, sizes nor times: the store decides when to evict, the policy picks the
+    victim. This base class has one queue and ignores accesses.
     """
 
     __slots__ = ()
@@ -116,11 +116,11 @@ class EvictionPolicy(Queues):
         self.append(0, slot)
 
     def add_coldest(self, slot: int) -> None:
-        """As `add`, but as the one that is worth least of all."""
+        """Adds the slot of a new entry as the next eviction victim."""
         self.prepend(0, slot)
 
     def use(self, slot: int) -> None:
-        """Notes that the entry was read or replaced."""
+        """Records that the slot's entry was read or replaced."""
 
     def remove(self, slot: int) -> None:
         """Removes the slot of an entry that was deleted or has expired."""
@@ -168,15 +168,15 @@ class LRU(EvictionPolicy):
 
 MOST_TURNS: Final = 3
 GENERATIONS: Final = MOST_TURNS + 1
-"""Number of queues that this takes, from queue 0 on."""
+"""Number of queues that `Generations` uses, starting with queue 0."""
 
 
 class Generations(EvictionPolicy):
-    """Base of the policies that count uses, with one queue for each number of turns that entries have left.
+    """Generalised CLOCK (Smith, ACM TODS 1978), the base of the eviction policies that count accesses.
 
-    Entries without a turn left are evicted first. If there are none, every entry loses a turn: each queue
-    takes the role of the one below. So the hand of this clock goes round at once instead of step by step,
-    and no eviction has to pass over entries. Every operation is O(1).
+    Accesses earn an entry credits, and there is one queue for each number of credits. Entries without credits
+    are evicted first. If there are none, every entry loses one: each queue takes the role of the one below.
+    So no eviction has to skip over entries, and every operation is O(1).
     """
 
     __slots__ = ("_hand",)
@@ -184,10 +184,10 @@ class Generations(EvictionPolicy):
     def __init__(self) -> None:
         super().__init__()
         self._hand = 0
-        """The queue of the entries without a turn left."""
+        """Number of the queue that holds the entries without credits."""
 
     def queue_for(self, turns: int) -> int:
-        """Returns the queue of the entries that have so many turns left."""
+        """Returns the queue of the entries that survive `credit` more rounds of the clock hand."""
         return (self._hand + turns) % GENERATIONS
 
     def turns_of(self, slot: int) -> int:
@@ -195,7 +195,8 @@ class Generations(EvictionPolicy):
         return (queue - self._hand) % GENERATIONS
 
     def give_turns(self, slot: int, turns: int) -> None:
-        """Makes the slot the last of those that have so many turns left."""
+        """Moves the slot to the tail of the queue whose entries survive `credit` more rounds of the clock
+        hand."""
         queue = (self._hand + turns) % GENERATIONS
         self.move_to_end(queue, slot)
         self.marks[slot] = queue

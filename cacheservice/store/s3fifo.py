@@ -11,7 +11,7 @@ from cacheservice.store.policy import GENERATIONS, MOST_TURNS, Generations
 from cacheservice.store.slots import Renumbering
 
 SMALL: Final = GENERATIONS
-"""The small queue. The mark of a slot in it is this plus the number of its uses."""
+"""Number of the small queue. The mark of a slot in it is SMALL plus the slot's access count."""
 SMALL_SHARE: Final = 0.1
 """Share of the entries that the small queue holds."""
 ENOUGH_USES: Final = 2
@@ -19,8 +19,7 @@ ENOUGH_USES: Final = 2
 MAX_TURNS: Final = 64
 """Maximum number of entries that move to the main queue before one is evicted regardless of its use.
 
-If all entries are in use, it hardly matters which one goes, and going through a queue of thousands takes
-long.
+If all entries are in use, the choice of victim hardly matters, and scanning thousands would be slow.
 """
 
 
@@ -108,20 +107,20 @@ class S3FIFO(Generations):
         self._ghosts.add(ghost, self.count - self._in_small)
 
     def _left_main(self, ghost: int) -> None:
-        """The same for the main queue."""
+        """Called with the fingerprint of a key that was evicted from the main queue."""
 
 
 LEAST_SHARE: Final = 0.01
 LARGEST_SHARE: Final = 0.99
 MARGIN: Final = 0.1
-"""By how much a queue would have had to be longer, as a share of all entries, for a miss to count against it.
+"""A miss grows a queue if it would have been a hit with a queue longer by this share of all entries.
 
 Half or twice as much makes hardly a difference; see docs/hit-ratio.md.
 """
 
 
 class Adaptive(S3FIFO):
-    """S3-FIFO that gives room to the queue in which it brings more hits.
+    """S3-FIFO that adapts the sizes of its small and main queue to the workload.
 
     A key that returns soon after a queue evicted it would still be here if that queue were a little longer,
     so the queue grows by one entry. "Soon" is the same number of evictions for both queues, so they settle
@@ -159,7 +158,7 @@ class Adaptive(S3FIFO):
         return False
 
     def _left_small(self, ghost: int) -> None:
-        # A table for all of them would take twice the memory, and save a tenth of a point of misses.
+        # A table for `count` keys would take twice the memory, and save a tenth of a point of misses.
         self._ghosts.add(ghost, self.count // 2)
 
     def _left_main(self, ghost: int) -> None:

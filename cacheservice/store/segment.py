@@ -1,4 +1,4 @@
-"""One part of the store's table, small enough to process all of it in one short step."""
+"""A segment: one part of the store's hash table, small enough to process in one short step."""
 
 from __future__ import annotations
 
@@ -20,11 +20,10 @@ HASH_BITS: Final = 64
 
 
 class Segment:
-    """The entries whose hashes begin with the same bits: keeps their table, their eviction order and their
-    indexes by expiry and by tag in step.
+    """The entries whose hashes share a prefix, with their table, eviction order, expiry index and tag index.
 
-    An entry keeps its slot until it is removed, or the segment is split or compacted. `key_hash` is always
-    `hash(key)`, and `cost` what the function of that name returns for the entry.
+    An entry keeps its slot until it is removed, or the segment is split or compacted. In all methods,
+    `key_hash` is `hash(key)`, and `cost` is the result of the cost function for the entry.
     """
 
     __slots__ = ("_cost", "bytes", "depth", "expiry", "policy", "table", "tags")
@@ -105,7 +104,7 @@ class Segment:
         return [table.key(slot) for slot in (table.slots() if slots is None else slots)]
 
     def items(self, slots: list[int] | None = None) -> list[tuple[str, bytes]]:
-        """Same as `keys`, with the packed entries."""
+        """Returns the keys and packed entries of the slots; by default all, in no particular order."""
         table = self.table
         return [(table.key(slot), table.packed(slot)) for slot in (table.slots() if slots is None else slots)]
 
@@ -131,7 +130,7 @@ class Segment:
         return other
 
     def compact(self) -> None:
-        """Copies keys and small entries to newly allocated memory, and gives up the free slots."""
+        """Copies keys and small entries to newly allocated memory, and releases the free slots."""
         self._take(self, self.table.slots())
 
     def _take(self, source: Segment, slots: list[int]) -> None:
@@ -145,7 +144,8 @@ class Segment:
         self.tags = source.tags.copy(renumbering)
 
     def _release(self, slot: int, key: str) -> int:
-        """Removes an entry that has left the policy, and returns its cost."""
+        """Removes an entry from the table and the indexes, after the policy has dropped it. Returns its cost.
+        """
         packed = self.table.packed(slot)
         self.expiry.remove(slot)
         self._untag(slot, packed)
@@ -165,7 +165,7 @@ class Segment:
 
 
 class TagIndex:
-    """Slots by tag. Most tags occur on a single entry of a segment; such a tag costs one place in a dict."""
+    """Index of a segment's slots by tag. A tag on a single entry, the usual case, costs one dict item."""
 
     __slots__ = ("_slots",)
 

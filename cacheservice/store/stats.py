@@ -1,4 +1,4 @@
-"""What a store has done, and what it holds of each namespace."""
+"""Operation counters of a store, and its memory usage by namespace."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Usage = dict[str, tuple[float, float, float]]
 """By namespace: number of entries, of bytes, and of bytes that are saved by compressed values."""
 
 SEGMENTS_COUNTED = 128
-"""Maximum number of segments that `usage` looks at.
+"""Maximum number of segments that `usage_of` samples.
 
 They have up to 163,840 entries, which is enough to know the share of each namespace to a tenth of a point.
 """

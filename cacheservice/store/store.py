@@ -83,13 +83,14 @@ class Store:
         self._segments = [Segment(POLICIES[policy](), self._cost)]
         self._shift = HASH_BITS
         self._native_shift: i64 = HASH_BITS - 1
-        """The same for an i64, which is faster, but cannot be shifted by 64. A shift by 63 leaves the sign,
-        and 0 and -1 both select the only segment."""
+        """`_shift` as an i64, which is faster but cannot shift by 64. A shift by 63 leaves the sign, and 0
+        and -1 both select the only segment."""
         self._least_depth = self._splits_at = 0
-        """The depth that `reserve` asks for, and `stats.sets` from which the next split for it is due."""
+        """The segment depth requested by `reserve`, and the `stats.sets` at which the next early split is
+        due."""
         self._rotor = 0
         self._looked_at = 0
-        """Number of segments that `maintain` has found nothing to do for in its current round."""
+        """Index of the next segment that `maintain` checks for expired entries."""
         self._now = -1
         self._dead = b""
 
@@ -131,7 +132,7 @@ class Store:
             segment = segments[position >> shift]
             homes.append(segment)
             slots.append(segment.table.find(key, position))
-        # In loops as short as these, the processor waits for the memory of several entries at a time.
+        # Loops this short let the processor overlap the memory accesses of several entries.
         found = [
             home.table.packed(slot) if slot else None
             for home, slot in zip(homes, slots)  # noqa: B905  (with `strict` it is not compiled)
@@ -172,7 +173,7 @@ class Store:
         return None if packed is None or packed < self._dead_by(now) else packed
 
     def set(self, key: str, packed: bytes, cold: bool = False) -> None:
-        """Adds or replaces the entry, and evicts others to make room. With `cold`, a new key goes next.
+        """Adds or replaces the entry, evicting others if needed. With `cold`, a new key is the next victim.
 
         Raises EntryTooLarge if the entry would not fit in an empty store; nothing changes then. Raises
         Overloaded if this and other large entries need more evictions than one step may do. The entry is not
@@ -221,8 +222,10 @@ class Store:
             self._split(segment, _position(key))
 
     def rewrite(self, key: str, reformed: Callable[[bytes], bytes]) -> None:
-        """Replaces the entry, if there is one, by what the function returns for it: the same entry in another
-        form. That is neither a use nor a write. If the store is too full then, `maintain` evicts."""
+        """Replaces the key's entry, if any, by `reencode(entry)`, which must keep its times and tags.
+
+        Counts as neither an access nor a write. If the store then exceeds its limit, `maintain` evicts.
+        """
         segment = self._segments[hash(key) >> self._shift]
         if slot := segment.table.find(key, hash(key)):
             packed = reformed(segment.table.packed(slot))
@@ -245,11 +248,11 @@ class Store:
         return True
 
     def warm(self, key: str) -> None:
-        """Notes a use of the entry, which counts as no hit."""
+        """Marks the entry as used for the eviction policy, without counting a hit."""
         self._segments[hash(key) >> self._shift].get(key, hash(key))
 
     def part_of(self, key: str) -> str:  # noqa: ARG002
-        """The name in `parts` of the one that the key belongs to."""
+        """Returns the name of the key's partition: always "", as this store has only one."""
         return ""
 
     def has_room(self, key: str, size: int) -> bool:
@@ -259,7 +262,7 @@ class Store:
     def reserve(self, count: int) -> None:
         """Prepares for `count` entries in all, so that they need not be moved as the table grows.
 
-        Writes then split segments early: each of them a small one, or many of them a large one.
+        Later writes split segments early, while that is cheap, at a rate bounded by MOVED_PER_WRITE.
         """
         segments = ceil(min(count, self.limit // LEAST_ENTRY_BYTES) / MAX_ENTRIES)
         self._least_depth = max(self._least_depth, max(0, segments - 1).bit_length())
@@ -360,12 +363,12 @@ class Store:
             yield position, segment.items(segment.policy.hottest()[first:last])
 
     def ranked_keys(self) -> Iterator[list[str]]:
-        """Yields the keys of `walk` without their entries, which is a fraction of the work."""
+        """Yields the keys of each segment, roughly the hottest first. Much cheaper than `walk`."""
         for _, segment in self._segments_from(0):
             yield segment.keys(segment.policy.hottest())
 
     def counts(self, start: int = 0) -> Iterator[tuple[int, int]]:
-        """Yields the positions of `walk` with the number of entries, without looking at these."""
+        """Yields the end position and the number of entries of each segment from position `start` on."""
         for position, segment in self._segments_from(start):
             yield position, segment.count
 
@@ -382,7 +385,8 @@ class Store:
             yield from segment.keys()
 
     def _dead_by(self, now: int) -> bytes:
-        """Upper bound to compare packed entries with: exactly those that are dead at `now` are less."""
+        """Returns a bound such that `packed < bound` exactly if the entry may no longer be served at `now`.
+        """
         if now != self._now:
             self._now = now
             self._dead = dead_before(now + 1)
@@ -427,8 +431,7 @@ class Store:
             yield removed
 
     def _make_room(self, extra: int, segment: Segment, most: int, spare: int = 0) -> int:
-        """Evicts at most `most` entries until `extra` and `spare` bytes fit; returns how many more it could
-        have evicted.
+        """Evicts up to `budget` entries until `extra` plus `spare` bytes fit; returns the unused budget.
 
         Raises Overloaded if the store exceeds its limit by too much; see MAX_OVERDRAFT.
 
@@ -458,7 +461,7 @@ class Store:
         return left
 
     def _fuller(self, segment: Segment) -> Segment:
-        """The fuller one of `segment` and another one, which is selected in turn."""
+        """Returns the fuller of `segment` and a second segment that is chosen round-robin."""
         self._rotor = (self._rotor + 1) % len(self._segments)
         other = self._segments[self._rotor]
         return other if other.bytes << other.depth > segment.bytes << segment.depth else segment
@@ -482,14 +485,14 @@ def _position(key: str) -> int:
 
 
 _LARGE_BYTES = 100_000
-"""Larger than nearly all entries, but not so large that the allocator maps it separately."""
+"""An allocation size above that of nearly all entries, but below malloc's mmap threshold."""
 
 
 def sort_freed_memory() -> None:
-    """Has the allocator sort the memory that was freed since its last larger allocation.
+    """Makes malloc sort recently freed chunks into its bins now, so that a later request does not pay for it.
 
-    glibc's malloc postpones that until the next one, and needs microseconds for each piece. So after hundreds
-    of thousands of entries had expired on an idle node, the first requests waited for a second. Must be
-    called after each step of removals that allocates no more than a kilobyte at once.
+    glibc postpones this until the next large allocation, and needs microseconds per chunk: a second after
+    hundreds of thousands of entries have expired on an idle node. Call it after each step of removals that
+    allocates no more than a kilobyte at once.
     """
     bytes(_LARGE_BYTES)

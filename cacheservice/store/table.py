@@ -13,8 +13,8 @@ from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.store.slots import FIRST_SLOT, PAGE_SHIFT, PAGE_SLOTS, capacity_for
 
 SMALL_BYTES: Final = 512
-"""Maximum size of a packed entry that is kept in a page. A larger one stays an object of its own: that adds
-little to it, and neither a read nor a write of its neighbours has to copy it."""
+"""Maximum size of a packed entry that is stored inside a page. A larger entry stays a separate object, so
+that neither a read nor a write of its neighbours copies it."""
 LONGEST_KEY_BYTES: Final = 3 * MAX_KEY_BYTES
 """With keys up to this size, every offset in a page fits into an i16."""
 _WIDEST_CHARACTER_BYTES: Final = 4
@@ -28,7 +28,7 @@ _START: Final = 2
 """Offset of the key in its page. The packed entry follows it."""
 _KEY_SIZE: Final = 3
 _SIZE: Final = 4
-"""Size of the packed entry if it is in the page, otherwise the complement (~) of its place in `_large`."""
+"""Size of the packed entry if it is in the page, otherwise the complement (~) of its index in `_large`."""
 _FIELDS: Final = 5
 
 _HASH_MASK: Final = 0x7FFF
@@ -59,7 +59,7 @@ class Table:
         self._pages = _untracked_list()
         self._large = _untracked_list()
         self._vacant = vec[i16]()
-        """The places in `_large` whose entries were removed."""
+        """Free indexes in `_large`."""
 
     def find(self, key: str, key_hash: i64) -> int:
         """Returns the key's slot, or 0."""
@@ -77,7 +77,7 @@ class Table:
         return slot
 
     def holds(self, slot: int) -> bool:
-        """Whether a slot that has been used has an entry now."""
+        """Whether the slot, which must be below `end`, currently holds an entry."""
         return self._rows[slot * _FIELDS + _HASH] != _FREE
 
     def slots(self) -> list[int]:
@@ -162,7 +162,7 @@ class Table:
         return copy
 
     def _placed(self, slot: int, packed: bytes) -> bytes:
-        """Notes where the packed entry is; returns what of it belongs in the page: all or nothing."""
+        """Records the entry's location, and returns the bytes for its page: the entry if small, else b""."""
         if len(packed) <= SMALL_BYTES:
             self._rows[slot * _FIELDS + _SIZE] = len(packed)
             return packed
@@ -176,7 +176,8 @@ class Table:
         return b""
 
     def _vacate(self, slot: int) -> int:
-        """Lets go of the slot's packed entry if it is large; returns how many bytes of it are in the page."""
+        """Releases the slot's entry if it is a separate object; returns the size that it takes in the page.
+        """
         size: int = self._rows[slot * _FIELDS + _SIZE]
         if size > 0:
             return size
@@ -185,7 +186,7 @@ class Table:
         return 0
 
     def _splice(self, slot: int, start: int, end: int, new: bytes) -> None:
-        """Replaces a part of the page that belongs to the slot."""
+        """Replaces bytes `start` to `end` of the slot's page by `new`."""
         page = self._pages[slot >> PAGE_SHIFT]
         is_last = start == len(page)
         self._pages[slot >> PAGE_SHIFT] = page + new if is_last else page[:start] + new + page[end:]
@@ -231,7 +232,7 @@ class Table:
 
 
 def check_key(key: str) -> None:
-    """Raises EntryTooLarge if the key has more than LONGEST_KEY_BYTES, so that no table may be given it."""
+    """Raises EntryTooLarge if the key exceeds LONGEST_KEY_BYTES, the most that a table can store."""
     if len(key) > LONGEST_KEY_BYTES // _WIDEST_CHARACTER_BYTES and len(key.encode()) > LONGEST_KEY_BYTES:
         raise EntryTooLarge(
             f"a key of {len(key.encode()):,} bytes is too long for the store",
@@ -244,10 +245,10 @@ _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrac
 
 
 def _untracked_list() -> list[bytes]:
-    """Returns an empty list that the cyclic garbage collector does not look at.
+    """Returns an empty list that the cyclic garbage collector does not track.
 
-    A list of bytes cannot be part of a cycle. But a full collection would visit every item to find that out,
-    and stop the node for the longer the more it holds.
+    A list of bytes cannot be part of a cycle, but a full collection would visit every item, and pause the
+    node in proportion to the number of entries.
     """
     items: list[bytes] = []
     _untrack(items)

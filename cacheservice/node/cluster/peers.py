@@ -27,12 +27,12 @@ class ClusterView:
     dead: frozenset[str] = field(default_factory=frozenset)
     """Members that gossip considers dead."""
     membership_generations: Mapping[str, int] = field(default_factory=dict)
-    """A number for each node that owns keys or still has to hand them over.
+    """A generation number for each node that owns keys or still has to hand them over.
 
-    It changes whenever the node may have missed something: because it is new, has restarted or was away.
+    It changes whenever the node may have missed writes: it is new, has restarted, or had dropped out.
     """
     absences: Mapping[str, int] = field(default_factory=dict)
-    """For the same nodes, how often each has been away, by its own count."""
+    """How often each node that holds keys has dropped out of the cluster, by its own count."""
 
     def owners(self, key: str) -> tuple[str, ...]:
         """Returns the nodes that should hold `key`, the primary first."""
@@ -58,7 +58,7 @@ class ClusterView:
         return found
 
     def has_same_placement(self, other: ClusterView) -> bool:
-        """Whether both views assign the same keys to the same nodes, and none may have missed anything."""
+        """Whether both views assign keys to the same nodes, and none restarted or dropped out in between."""
         return (
             self.ring.epoch == other.ring.epoch
             and self.ring.replication_factor == other.ring.replication_factor
@@ -133,18 +133,18 @@ NOWHERE: frozenset[str] = frozenset()
 
 
 def timeout_for_size_ms(limit_ms: int, size: int) -> int:
-    """Returns how long to wait for the answer to a request of `size` bytes: a second more for each MiB.
+    """Returns the timeout for a request of `size` bytes: `limit_ms` plus a second for each MiB.
 
-    Large requests take turns. To send them to yet another node instead would only make all of them slower.
+    Large requests queue behind each other; failing over early would only slow all of them down.
     """
     return limit_ms + (size >> 20) * 1_000
 
 
 def attempt_ms(left_ms: int, limit_ms: int, size: int = 0, *, idempotent: bool = True) -> int:
-    """Returns the time for one attempt to send `size` bytes: at most half of what is left.
+    """Returns the timeout for one attempt to send `size` bytes to a peer, `left_ms` before the deadline.
 
-    So another owner can still be asked if the attempt fails. What must not be repeated gets all but the time
-    to tell the caller: to give up earlier would only leave its outcome unknown.
+    An idempotent request gets at most half, which leaves time to fail over. Any other gets up to nine tenths,
+    because giving up earlier would only leave its outcome unknown.
     """
     return max(1, min(timeout_for_size_ms(limit_ms, size), left_ms // 2 if idempotent else left_ms * 9 // 10))
 
@@ -158,16 +158,16 @@ class RequestBudget:
         self.hops_left = hops_left
 
     def attempt_ms(self, limit_ms: int, size: int = 0) -> int:
-        """Returns the time for one attempt; see the function of that name."""
+        """Returns the timeout for one attempt to send `size` bytes: at most half of the remaining time."""
         return attempt_ms(self.deadline - self.clock.now_ms(), limit_ms, size)
 
 
 MIN_FAILURE_WAIT_MS = 200
-"""Time below which a peer that did not answer may only have been busy, and does not count as failed."""
+"""A timeout shorter than this does not count as a failure of the peer, which may only have been busy."""
 
 
 class CircuitBreaker:
-    """Circuit breaker for peers: those that did not answer are asked last until they answer again.
+    """Circuit breaker for peers: an unresponsive peer is tried last until it responds again.
 
     Gossip needs seconds to suspect a node that hangs. Until then, only the calls in progress, and one more
     every `pause_ms`, wait for it in vain.
@@ -229,7 +229,7 @@ class Peers:
         self._breaker.succeeded(node_id)
 
     def failed(self, failure: PeerUnreachable, waited_ms: int) -> None:
-        """Records a call without an answer.
+        """Records that a peer did not respond, which opens its circuit breaker.
 
         A very short timeout says nothing about the peer, and is ignored.
         """
@@ -243,13 +243,15 @@ MAX_REMEMBERED = 16
 
 
 class SettledRings:
-    """The latest settled rings that this node has seen, and whether it still holds what it owned in them."""
+    """Remembers recent settled rings: rings whose owners had received all their entries.
+
+    A scan that follows one such ring lists each entry once, even while entries move.
+    """
 
     def __init__(self, view: ClusterView) -> None:
         self.latest = _settled(view)
         self._previous: dict[int, tuple[Ring, int]] = {}
-        """By epoch, the oldest first: the ring, and `dropped_unowned` at the last time that it was the
-        latest."""
+        """By epoch, the oldest first: the ring, and the count of dropped entries when it was superseded."""
 
     def note(self, view: ClusterView, dropped_unowned: int) -> None:
         """Records a new view, and how many entries this node has dropped so far because others own them."""

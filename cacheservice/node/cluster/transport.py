@@ -33,9 +33,9 @@ class Transport(Protocol):
         timeout_ms: int,
         alone: bool = False,
     ) -> Coroutine[Any, Any, list[Result]] | asyncio.Future[list[Result]]:
-        """Executes the operations on the node; returns the answers in the same order.
+        """Executes the operations on the node; returns the results in the same order.
 
-        Unless they are sent `alone`, answers may lack room because of other callers' values.
+        Unless `alone`, they may share a message, and its response size limit, with other callers' operations.
         """
         ...
 
@@ -49,25 +49,25 @@ class Transport(Protocol):
         ...
 
     async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
-        """Writes keys that the node owns.
+        """Writes keys on their primary.
 
-        Returns None if it is not sure of that; then nothing was written.
+        Returns None, and writes nothing, if the node is not certain to be their up-to-date primary.
         """
         ...
 
     def replicate(
         self, node_id: str, changes: Sequence[Change], *, timeout_ms: int
     ) -> Coroutine[Any, Any, list[int]] | asyncio.Future[list[int]]:
-        """Sends copies to a replica; returns the version of each key that it holds afterwards.
+        """Sends changes to a replica; returns the version of each key that it holds afterwards.
 
-        That is the version of the change, a higher one, or 0 if the node could not store the copy.
+        Each is the version of the change, a higher one, or 0 if the node could not store the entry.
         """
         ...
 
     async def fetch(
         self, node_id: str, keys: Sequence[str], versions: Sequence[int], *, timeout_ms: int
     ) -> list[Change]:
-        """Returns what the node holds of the keys, except where it knows nothing newer than `versions`."""
+        """Returns the node's entries and tombstones for the keys, where they are newer than `versions`."""
         ...
 
     async def held(self, node_id: str, keys: Sequence[str], *, are_used: bool, timeout_ms: int) -> list[int]:
@@ -88,10 +88,10 @@ class Transport(Protocol):
         sender_entries: int,
         timeout_ms: int,
     ) -> list[int]:
-        """Like `replicate`, for background transfers.
+        """Sends changes at low priority, for a handoff; returns the versions that the node holds afterwards.
 
-        With `if_room`, the node stores only what evicts nothing. `may_be_old` tells that other nodes may have
-        later versions, and `sender_entries` how many entries this node holds.
+        With `if_room`, the node stores only entries that evict nothing. `may_be_old` means that other nodes
+        may have later versions. `sender_entries` is the number of entries on this node.
         """
         ...
 
@@ -100,16 +100,17 @@ class Transport(Protocol):
         ...
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        """Removes what the fences cover; returns how many removed entries the node was the primary of."""
+        """Applies tag and prefix invalidations on the node; returns how many entries it removed as primary.
+        """
         ...
 
     async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:
-        """Returns the fences that the node remembers."""
+        """Returns the recent tag and prefix invalidations that the node remembers."""
         ...
 
     async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
-        """Tells the node that it has received everything from this one for the ring of that epoch.
+        """Notifies the node that this node's handoff to it is complete for the ring of that epoch.
 
-        `absences`: how often the node had been away when the handoff began.
+        `absences` is how often the receiver had dropped out of the cluster when the handoff began.
         """
         ...

@@ -1,4 +1,4 @@
-"""Checks values from outside, such as snapshots and other nodes, which may be damaged."""
+"""Validates encoded collections from untrusted sources."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cacheservice.node.collections.strings import PackedStrings, end_of
 
 
 def check(value: bytes) -> None:
-    """Raises InvalidArgument unless the value is one that the classes in this package write.
+    """Raises InvalidArgument unless `value` is a well-formed encoded collection.
 
     Raises CollectionTooLarge if it has too many elements.
     Reads all of it: 0.6 us for each member of a sorted set, less for the other kinds.
@@ -62,7 +62,7 @@ def _is_hash(value: bytes, fields: int, count: int) -> bool:
 
 
 def _are_names(names: list[bytes]) -> bool:
-    """Whether members or fields are UTF-8 of a valid length, in ascending order, and each there once."""
+    """Whether members or fields are UTF-8 of a valid length, unique, and in ascending order."""
     lengths = set(map(len, names))
     if 0 in lengths or max(lengths) > MAX_MEMBER_BYTES or not all(map(lt, names, names[1:])):
         return False

@@ -1,4 +1,4 @@
-"""Changes of a value: what stays is named by its place, so that replicas need not be sent all of it."""
+"""Edits of encoded collections. Unchanged bytes are referenced by offset, so replicas need only a delta."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from collections.abc import Sequence
 from typing import Final, TypeAlias, TypeVar
 
 Span: TypeAlias = tuple[int, int]
-"""Where some bytes start, and where they end."""
+"""Start and end offset of a byte range."""
 Part: TypeAlias = bytes | Span
 """A piece of a new value: new bytes, or a span of the old one."""
 
 SPAN_BYTES: Final = 12
-"""Upper estimate of what a span, and the new bytes behind it, take up in a message beside their contents."""
+"""Upper estimate of the wire overhead of one span and its insert, in bytes."""
 
 
 class Edit:
-    """A new value in parts. Without parts, the old one is to be removed."""
+    """A new value, as a list of literal bytes and ranges of the old value. No parts means deletion."""
 
     __slots__ = ("_old", "parts")
 
     def __init__(self, old: bytes, parts: list[Part]) -> None:
-        """The spans are places in `old`."""
+        """The spans in `parts` are byte ranges of `old`."""
         self._old = old
         self.parts = parts
 
@@ -30,14 +30,14 @@ class Edit:
         return sum([len(part) if isinstance(part, bytes) else part[1] - part[0] for part in self.parts])
 
     def value(self, *first: bytes) -> bytes:
-        """Returns `first` and the new value, of which each byte is copied once."""
+        """Builds the new value, prefixed by `first`, copying each byte once."""
         view = memoryview(self._old)
         rest = [part if isinstance(part, bytes) else view[part[0] : part[1]] for part in self.parts]
         return b"".join([*first, *rest])
 
 
 class Patch:
-    """Makes a new value of the one that a key had at the version `base`.
+    """A delta that turns a key's value at version `base` into its new value.
 
     It consists of the old value's `spans`, each with the new bytes that follow it.
     """
@@ -51,7 +51,7 @@ class Patch:
 
     @classmethod
     def of(cls, base: int, parts: Sequence[Part], start: int) -> Patch:
-        """Creates it from the parts of a new value, in which the old one starts at `start`."""
+        """Builds a patch from the parts of an edit. `start` is the offset of the old value in its entry."""
         spans: list[Span] = [(0, 0)]
         inserts: list[list[bytes]] = [[]]
         for part in parts:
@@ -73,7 +73,7 @@ class Patch:
         return SPAN_BYTES * len(self.spans) + sum(map(len, self.inserts))
 
     def applied(self, head: bytes, old: memoryview) -> bytes | None:
-        """Returns `head` and the new value. None if the old one is too short for the spans."""
+        """Returns `head` followed by the patched value; None if `old` is too short for the spans."""
         if max(self.spans, key=_end)[1] > len(old):
             return None
         parts: list[bytes | memoryview] = [head]
@@ -88,7 +88,7 @@ def _end(span: Span) -> int:
 
 
 Cut: TypeAlias = tuple[int, int, int]
-"""A start, a stop and a number: the rows from start to before stop give way to so many new ones.
+"""(start, stop, count): replaces the rows from start up to but excluding stop by `count` new rows.
 
 The cuts of a change are in ascending order and do not overlap. All columns of a collection get the same ones.
 """
@@ -97,7 +97,7 @@ NewRow = TypeVar("NewRow")
 
 
 def spliced(column: Span, width: int, cuts: list[Cut], new: bytes) -> list[Part]:
-    """Returns the parts of the changed column. Its rows, and those in `new`, have `width` bytes each."""
+    """Replaces row ranges of a column of `width`-byte rows by rows from `new`; returns the edit's parts."""
     first, end = column
     parts: list[Part] = []
     row = used = 0
@@ -111,7 +111,7 @@ def spliced(column: Span, width: int, cuts: list[Cut], new: bytes) -> list[Part]
 
 
 def merged(cuts: list[Cut]) -> list[Cut]:
-    """Returns cuts that do not overlap in ascending order, and those that touch as one."""
+    """Sorts non-overlapping row replacements, and merges adjacent ones."""
     if len(cuts) < 2:
         return cuts
     found: list[Cut] = []
@@ -127,19 +127,19 @@ def merged(cuts: list[Cut]) -> list[Cut]:
 
 
 def alters(cuts: list[Cut]) -> bool:
-    """Returns whether any row goes or comes."""
+    """Whether the cuts remove or insert any row."""
     return any(start < stop or added for start, stop, added in cuts)
 
 
 def growth(cuts: list[Cut]) -> int:
-    """Returns how many rows more a column has after the change."""
+    """Returns the number of rows that the cuts insert minus the number that they remove."""
     return sum([added - stop + start for start, stop, added in cuts])
 
 
 def keeping(cuts: list[Cut], new: list[NewRow], size: int, keep: int) -> tuple[list[Cut], list[NewRow]]:
-    """Returns the change of a column of `size` rows such that no more than `keep` remain: the last ones.
+    """Extends a change to a column of `size` rows so that only the last `keep` rows remain.
 
-    If `keep` is negative, the first -keep ones remain; if it is 0, all.
+    Returns the new cuts and rows to insert. A negative `keep` keeps the first -keep rows; 0 keeps all.
     """
     excess = size + growth(cuts) - abs(keep)
     if not keep or excess <= 0:
@@ -152,7 +152,7 @@ def keeping(cuts: list[Cut], new: list[NewRow], size: int, keep: int) -> tuple[l
 
 
 def _without_first(cuts: list[Cut], excess: int) -> tuple[list[Cut], int]:
-    """Removes the first `excess` rows that the change would leave; returns how many of these are new ones."""
+    """Extends the cuts to drop the first `excess` resulting rows; also returns how many of them were new."""
     row = dropped = 0
     for index, (start, stop, added) in enumerate(cuts):
         if excess <= start - row:
@@ -167,5 +167,5 @@ def _without_first(cuts: list[Cut], excess: int) -> tuple[list[Cut], int]:
 
 
 def _mirrored(cuts: list[Cut], size: int) -> list[Cut]:
-    """The cuts as seen from the last row."""
+    """Returns the equivalent cuts for a column of `size` rows in reverse order."""
     return [(size - stop, size - start, added) for start, stop, added in reversed(cuts)]

@@ -1,12 +1,12 @@
-"""How a collection begins, whatever its kind.
+"""The header that all encoded collections share.
 
     kind   uint8   SORTED_SET, HASH, LIST or SET
     form   uint8   FORM
     flags  uint16  which optional columns follow
     count  uint32  number of rows in each column; never 0, because nothing is stored of an empty collection
 
-The columns of the kind follow, one after the other. Equal contents have equal bytes, whatever led there, so
-that replicas can be compared.
+The columns of the kind follow, one after the other. The encoding is canonical: equal contents have equal
+bytes, so that replicas can be compared.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ SET: Final = 0xF8
 """No text in UTF-8 begins with one of these bytes."""
 
 FORM: Final = 1 if byteorder == "little" else 129
-"""Version of the form. Numbers are in the machine's byte order, so that columns are read where they lie."""
+"""Version of the encoding. Numbers use native byte order, so that columns can be read in place."""
 
 HEADER: Final = Struct("=BBHI")
 _NO_COLUMNS: Final = 2 * NO_STRINGS
-"""The columns of a collection without rows. No kind has more than two that take up space then."""
+"""The columns of an empty collection of any kind; at most two of them take up space."""
 
 _NAMES: Final[dict[int, str]] = {SORTED_SET: "sorted_set", HASH: "hash", LIST: "list", SET: "set"}
 
 
 def count_in(packed: bytes, start: int) -> int:
-    """Returns the number of rows of the collection that begins at `start`; 0 if nothing does."""
+    """Returns the number of elements of the collection at offset `start`; 0 if the data ends there."""
     return int(HEADER.unpack_from(packed, start)[3]) if start < len(packed) else 0
 
 
 def kind_at(packed: bytes, start: int) -> str:
-    """Returns what begins at `start`: sorted_set, hash, list or set, or value for anything else."""
+    """Returns the kind of the data at offset `start`: sorted_set, hash, list, set, or else value."""
     return _NAMES.get(packed[start], "value") if start < len(packed) else "value"
 
 
 def wrong_kind(found: str, wanted: str) -> WrongKind:
-    """Returns the error for a key that holds something of another kind than `wanted`; see `kind_at`."""
+    """Returns the error for a key that holds the data type `found` where `wanted` is required."""
     return WrongKind(f"the key holds {_words(found)}, not {_words(wanted)}", found=found)
 
 
@@ -55,10 +55,10 @@ def _words(name: str) -> str:
 
 
 def opened(packed: bytes, start: int, kind: int) -> tuple[bytes, int, int, int]:
-    """Opens the collection that begins at `start` in `packed`, an empty one if nothing does.
+    """Parses the header of the collection at offset `start`; it is empty if `packed` ends there.
 
-    Returns the bytes that contain its columns, where these begin, its flags and its count. Raises WrongKind
-    if it is of another kind or form, or no collection.
+    Returns the buffer with the columns, their offset, the flags and the row count. Raises WrongKind for
+    another kind, an unknown encoding version, or a plain value.
     """
     if start == len(packed):
         return _NO_COLUMNS, 0, 0, 0

@@ -30,10 +30,10 @@ ExpiringValue: TypeAlias = tuple[bytes, int]
 
 
 class PackedHash:
-    """A hash as it lies in the store. Fields are UTF-8 text of 1 to MAX_MEMBER_BYTES, values any bytes.
+    """A view of an encoded hash. Fields are UTF-8 text of 1 to MAX_MEMBER_BYTES, values any bytes.
 
-    It never changes: a write returns the edit that makes the next hash of it, or None if nothing changes.
-    Besides the costs below, in which n is the number of fields, that copies the hash once.
+    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the hash
+    once. In the methods' costs, n is the number of fields.
 
     Fields that have expired at `now` are absent, and the next write leaves them out. Times are in ms since
     1970, as from Clock.wall_ms, because a hash moves between nodes.
@@ -42,9 +42,9 @@ class PackedHash:
     __slots__ = ("_count", "_expires", "_fields", "_now", "_packed", "_values")
 
     def __init__(self, packed: bytes = b"", start: int = 0, *, now: int) -> None:
-        """Opens the hash that begins at `start` in `packed`, an empty one if nothing does. O(1).
+        """Opens the hash at offset `start`; it is empty if `packed` ends there. O(1).
 
-        Raises WrongKind if it is something else.
+        Raises WrongKind if the data is not a hash.
         """
         packed, columns, expiring, count = opened(packed, start, HASH)
         fields = columns + (TIME_BYTES * count if expiring else 0)
@@ -63,7 +63,7 @@ class PackedHash:
         return self._count - len(self._expired())
 
     def has_fields(self) -> bool:
-        """Whether `size` is above 0. Looks at the expired fields up to the first other one."""
+        """Whether at least one field has not expired. Stops at the first such field."""
         return self._count > 0 if self._expires is None else any(time > self._now for time in self._expires)
 
     def shortest_ttl_ms(self) -> int:
@@ -79,7 +79,7 @@ class PackedHash:
         return 0 if last == NEVER else min(max(1, last - self._now), _MAX_TTL_MS)
 
     def get(self, fields: Collection[bytes]) -> dict[bytes, ExpiringValue]:
-        """Returns those of the fields that are there. O(log n) for each."""
+        """Returns the value and expiry of each requested field that exists. O(log n) for each."""
         rows = zip(fields, self._fields.search(fields), strict=True)
         return {field: held for field, row in rows if (held := self._at(row)) is not None}
 
@@ -96,7 +96,7 @@ class PackedHash:
     ) -> tuple[Edit | None, int]:
         """Sets fields. Returns the edit, and how many fields are new.
 
-        If `if_absent`, the others stay as they are. O(log n) for each.
+        With `if_absent`, existing fields are not changed. O(log n) for each.
         """
         rows = self._find(fields)
         new = [field for field, row in rows.items() if self._at(row) is None]
@@ -124,11 +124,11 @@ class PackedHash:
         return self._changed(rows, dict.fromkeys(found)), len(found)
 
     def _find(self, fields: Collection[bytes]) -> dict[bytes, int]:
-        """Returns the row of each field as PackedStrings.search does."""
+        """Returns the row of each field, or the complement (~) of its insertion point if it is absent."""
         return dict(zip(fields, self._fields.search(fields), strict=True))
 
     def _at(self, row: int) -> ExpiringValue | None:
-        """Returns what the row holds, or None if it is negative or has expired."""
+        """Returns the value and expiry in the row; None if `row` is negative or the field has expired."""
         if row < 0:
             return None
         expires = NEVER if self._expires is None else self._expires[row]
@@ -142,7 +142,7 @@ class PackedHash:
     def _changed(
         self, rows: Mapping[bytes, int], written: Mapping[bytes, ExpiringValue | None]
     ) -> Edit | None:
-        """Sets fields, or removes those that are None. `rows` is what `_find` returned for them."""
+        """Returns the edit that sets the `written` fields, where None removes one. `rows` is from `_find`."""
         cuts: list[Cut] = []
         new: list[tuple[bytes, bytes, int]] = []
         for field, held in written.items():
@@ -172,7 +172,7 @@ class PackedHash:
         return Edit(self._packed, parts)
 
     def _spliced_expires(self, cuts: list[Cut], new: list[int]) -> bytes:
-        """Returns the new column of times, empty if no field expires."""
+        """Returns the column of expiry times after the cuts; empty if no field expires."""
         if self._expires is None and set(new) <= {NEVER}:
             return b""
         old = _NEVER_PACKED * self._count if self._expires is None else self._expires.tobytes()

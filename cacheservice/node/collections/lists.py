@@ -15,18 +15,18 @@ from cacheservice.node.collections.strings import PackedStrings
 
 
 class PackedList:
-    """A list as it lies in the store. Elements are any bytes.
+    """A view of an encoded list. Elements are any bytes.
 
-    It never changes: a write returns the edit that makes the next list of it, or None if nothing changes.
-    That copies the list once, which is all that a write costs.
+    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the list
+    once, which is the only cost of a write.
     """
 
     __slots__ = ("_elements", "_packed", "size")
 
     def __init__(self, packed: bytes = b"", start: int = 0) -> None:
-        """Opens the list that begins at `start` in `packed`, an empty one if nothing does. O(1).
+        """Opens the list at offset `start`; it is empty if `packed` ends there. O(1).
 
-        Raises WrongKind if it is something else.
+        Raises WrongKind if the data is not a list.
         """
         packed, columns, _, size = opened(packed, start, LIST)
         self.size = size
@@ -56,12 +56,12 @@ class PackedList:
         return self._changed([(0, 0, len(elements))], list(elements[::-1]), -keep)
 
     def pop_back(self, count: int = 1) -> tuple[Edit | None, list[bytes]]:
-        """Removes the last `count` elements. Returns the edit and these, the last one first."""
+        """Removes the last `count` elements. Returns the edit and the removed elements, the last first."""
         start = max(0, self.size - count)
         return self._changed([(start, self.size, 0)], [], 0), self.elements(start)[::-1]
 
     def pop_front(self, count: int = 1) -> tuple[Edit | None, list[bytes]]:
-        """Removes the first `count` elements. Returns the edit and these."""
+        """Removes the first `count` elements. Returns the edit and the removed elements."""
         stop = min(self.size, count)
         return self._changed([(0, stop, 0)], [], 0), self.elements(0, stop)
 

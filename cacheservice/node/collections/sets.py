@@ -17,18 +17,18 @@ from cacheservice.node.collections.strings import PackedStrings
 
 
 class PackedSet:
-    """A set as it lies in the store. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES.
+    """A view of an encoded set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES.
 
-    It never changes: a write returns the edit that makes the next set of it, or None if nothing changes.
-    Besides the costs below, in which n is the number of members, that copies the set once.
+    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the set
+    once. In the methods' costs, n is the number of members.
     """
 
     __slots__ = ("_members", "_packed", "size")
 
     def __init__(self, packed: bytes = b"", start: int = 0) -> None:
-        """Opens the set that begins at `start` in `packed`, an empty one if nothing does. O(1).
+        """Opens the set at offset `start`; it is empty if `packed` ends there. O(1).
 
-        Raises WrongKind if it is something else.
+        Raises WrongKind if the data is not a set.
         """
         packed, columns, _, size = opened(packed, start, SET)
         self.size = size
@@ -42,7 +42,7 @@ class PackedSet:
     def page(self, limit: int | None = None, after: bytes = b"") -> list[bytes]:
         """Returns up to `limit` members, ascending by their bytes, beginning after the member `after`.
 
-        O(log n + members returned). Whoever pages through a set gets all that were in it all the time.
+        O(log n + members returned). Paging returns every member that stays in the set throughout.
         """
         [row] = self._members.search([after])
         start = ~row if row < 0 else row + 1
@@ -85,7 +85,7 @@ def union(sets: Iterable[PackedSet]) -> list[bytes]:
 
 
 def intersection(sets: Collection[PackedSet]) -> list[bytes]:
-    """Returns the members that are in all the sets, at least one, ascending by their bytes.
+    """Returns the members common to one or more sets, ascending by their bytes.
 
     O(log n) in each set for each member of the smallest one.
     """

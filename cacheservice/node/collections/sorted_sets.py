@@ -24,26 +24,26 @@ from cacheservice.node.collections.strings import MANY, PackedStrings
 
 SCORE_BYTES: Final = 8
 _MAX_WHOLE: Final = 2.0**64
-"""Whole scores below this are counts, ids or times, whose sums must be exact."""
+"""Integer scores below this are counts, ids or times, whose sums must be exact."""
 
 Scored: TypeAlias = tuple[list[bytes], list[float]]
 """Members, and the score of each."""
 
 
 class AddRule(IntEnum):
-    """Which members get the score that a caller has for them."""
+    """Condition under which `add` writes a member's score."""
 
     ALWAYS = 0
     IF_ABSENT = 1
     IF_PRESENT = 2
     IF_GREATER = 3
-    """Those whose score is lower, and those that are absent."""
+    """If the new score is greater than the current one, or the member is absent."""
     IF_LESS = 4
-    """Those whose score is higher, and those that are absent."""
+    """If the new score is less than the current one, or the member is absent."""
 
 
 class ScoreRange(NamedTuple):
-    """Scores from `low` to `high`, with or without these two."""
+    """An interval of scores from `low` to `high`; each bound is inclusive by default."""
 
     low: float = -inf
     high: float = inf
@@ -52,21 +52,21 @@ class ScoreRange(NamedTuple):
 
 
 class PackedSortedSet:
-    """A sorted set as it lies in the store. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES; no score is NaN.
+    """A view of an encoded sorted set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES; no score is NaN.
 
-    It never changes: a write returns the edit that makes the next set of it, or None if nothing changes.
-    Besides the costs below, that copies the set once.
+    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the set
+    once.
 
-    In the costs, n is the number of members. To find one takes O(n), but little of it: a search for its
-    fingerprint, which stops at one in 256 other members. That is 1 us among 1,000, and 15 us among 20,000.
+    In the methods' costs, n is the number of members. A member lookup is O(n) with a small constant, as it
+    scans one-byte fingerprints: 1 us among 1,000 members, and 15 us among 20,000.
     """
 
     __slots__ = ("_fingerprints", "_members", "_packed", "_scores", "size")
 
     def __init__(self, packed: bytes = b"", start: int = 0) -> None:
-        """Opens the set that begins at `start` in `packed`, an empty one if nothing does. O(1).
+        """Opens the sorted set at offset `start`; it is empty if `packed` ends there. O(1).
 
-        Raises WrongKind if it is something else.
+        Raises WrongKind if the data is not a sorted set.
         """
         packed, scores, _, size = opened(packed, start, SORTED_SET)
         fingerprints = scores + SCORE_BYTES * size
@@ -77,12 +77,12 @@ class PackedSortedSet:
         self._members = PackedStrings(packed, fingerprints + size, size)
 
     def scores_of(self, members: Collection[bytes]) -> list[float | None]:
-        """Returns the score of each member, None if it is absent. Cost: to find each."""
+        """Returns the score of each member, None if it is absent. One lookup per member."""
         scores = self._scores
         return [None if row < 0 else scores[row] for row in self._find(members)]
 
     def ranks_of(self, members: Collection[bytes], *, descending: bool = False) -> list[int | None]:
-        """Returns the rank of each member, None if it is absent. Cost: to find each.
+        """Returns the rank of each member, None if it is absent. One lookup per member.
 
         Rank 0 has the lowest score or, if `descending`, the highest.
         """
@@ -101,7 +101,7 @@ class PackedSortedSet:
     def by_score(
         self, scores: ScoreRange, offset: int = 0, limit: int | None = None, *, descending: bool = False
     ) -> Scored:
-        """Returns up to `limit` members with such scores, without the first `offset` ones.
+        """Returns up to `limit` members in the score range, skipping the first `offset`.
 
         O(log n + members returned).
         """
@@ -110,16 +110,16 @@ class PackedSortedSet:
         return self._read((rows[::-1] if descending else rows)[offset:stop])
 
     def count(self, scores: ScoreRange) -> int:
-        """Returns the number of members with such scores. O(log n)."""
+        """Returns the number of members in the score range. O(log n)."""
         return len(self._between(scores))
 
     def add(
         self, scores: Mapping[bytes, float], rule: AddRule = AddRule.ALWAYS, *, keep: int = 0
     ) -> tuple[Edit | None, int, int]:
-        """Gives members scores. Returns the edit, and how many members are new, and how many moved.
+        """Sets the scores of members. Returns the edit, and the numbers of added and of updated members.
 
-        If `keep` is not 0, only so many members remain: those with the highest scores or, if it is negative,
-        the lowest. Cost: to find each, and O(log n) for its new place.
+        A positive `keep` trims the set to that many highest scores, a negative one to the lowest. Each member
+        costs one lookup, and O(log n) to find its new rank.
         """
         new: list[tuple[float, bytes]] = []
         cuts: list[Cut] = []
@@ -146,19 +146,19 @@ class PackedSortedSet:
         return self.add(scores, keep=keep)[0], list(scores.values())
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
-        """Removes these members. Returns the edit, and how many there were. Cost: to find each."""
+        """Removes the members. Returns the edit, and how many existed. One lookup per member."""
         rows = {row for row in self._find(members) if row >= 0}
         return self._changed(merged([(row, row + 1, 0) for row in rows]), []), len(rows)
 
     def remove_ranks(
         self, start: int = 0, stop: int | None = None, *, descending: bool = False
     ) -> tuple[Edit | None, int]:
-        """Removes the members that `by_rank` returns. Returns the edit, and their number. O(1)."""
+        """Removes the members with ranks in [start, stop). Returns the edit and the number removed. O(1)."""
         rows = self._ranks(start, stop, descending)
         return self._without(rows[::-1] if descending else rows)
 
     def remove_scores(self, scores: ScoreRange) -> tuple[Edit | None, int]:
-        """Removes members with such scores. Returns the edit, and their number. O(log n)."""
+        """Removes the members in the score range. Returns the edit and the number removed. O(log n)."""
         return self._without(self._between(scores))
 
     def _without(self, rows: range) -> tuple[Edit | None, int]:
@@ -214,7 +214,7 @@ class PackedSortedSet:
         return range(start, stop)
 
     def _read(self, rows: range, scored: bool = True) -> Scored:
-        """Returns these rows, whose step is 1 or -1."""
+        """Returns the members in `rows` (step 1 or -1) and, if `scored`, their scores."""
         start, stop, is_falling = rows.start, rows.stop, rows.step < 0
         if is_falling:
             start, stop = stop + 1, start + 1
@@ -227,7 +227,7 @@ class PackedSortedSet:
 
 
 def _sum(score: float, delta: float) -> float:
-    """Adds two scores. Fractions are rounded as in all floating-point arithmetic; whole numbers are not."""
+    """Adds two scores. Raises if the sum is NaN, overflows, or is an integer sum that would be rounded."""
     total = score + delta
     if isnan(total):
         raise FailedPrecondition("the sum of an infinite score and its opposite is not a number")

@@ -1,10 +1,10 @@
-"""The value of an entry that is a collection: the ids of its last writes, and the collection behind them.
+"""The stored value of a collection entry: the request ids of recent writes, then the encoded collection.
 
     count  uint16
     ids    (uint64, uint32) * count  XXH3 of each, and when it was noted, in seconds since 1970, oldest first
 
-A write whose answer was lost can so be repeated, on whichever node holds the collection by then. The ids stay
-for their time even if the collection becomes empty.
+The ids make it safe to retry a write whose response was lost, on any node that holds the collection. They are
+kept for ID_SECONDS even if the collection becomes empty.
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from cacheservice.store import Entry
 MAX_IDS: Final = 1_000
 """Number of writes whose ids are remembered with a collection."""
 ID_SECONDS: Final = 60
-"""Time for which an id is remembered."""
+"""How long the request id of a write is remembered."""
 
 _COUNT: Final = Struct("=H")
 _DIGEST: Final = Struct("=Q")
 _TIME: Final = Struct("=I")
 _ID_BYTES: Final = _DIGEST.size + _TIME.size
 MAX_IDS_BYTES: Final = _COUNT.size + _ID_BYTES * MAX_IDS
-"""Maximum size of all of them. They do not count towards that of the collection."""
+"""Maximum size of a collection's request ids, which do not count towards its size limit."""
 NO_IDS: Final = _COUNT.pack(0)
-"""What a value begins with if there are none."""
+"""Prefix of a stored collection without request ids."""
 
 
 def start_of(packed: bytes, value_start: int) -> int:
-    """Returns where the collection begins in an entry's value; the end if it is empty."""
+    """Returns the offset of the encoded collection, after the request ids; len(packed) if it is empty."""
     if value_start == len(packed):
         return value_start
     return value_start + _COUNT.size + _ID_BYTES * int(_COUNT.unpack_from(packed, value_start)[0])
 
 
 def find_id(packed: bytes, start: int, end: int, digest: int) -> int:
-    """Returns where an id with this digest begins from `start` to before `end`, or -1."""
+    """Returns the offset in [start, end) of the request id with this digest, or -1."""
     wanted = _DIGEST.pack(digest)
     place = packed.find(wanted, start, end)
     while place >= 0 and (place - start) % _ID_BYTES:
-        # The bytes are there by chance, in two ids side by side.
+        # A false match that is not aligned with an id.
         place = packed.find(wanted, place + 1, end)
     return place
 
@@ -57,9 +57,9 @@ def _has_rows(packed: bytes, start: int, now: int) -> bool:
 
 
 class StoredCollection:
-    """What a key holds, for operations on collections: one that is packed in `packed` from `start` on.
+    """A key's entry as collection operations see it: the collection at `packed[start:]`, and metadata.
 
-    If nothing begins there, or a hash whose fields have all expired, the key has no collection.
+    The key has no collection if that slice is empty, or is a hash whose fields have all expired.
     """
 
     __slots__ = (
@@ -92,14 +92,14 @@ class StoredCollection:
         self._ids = min(value_start + _COUNT.size, self.start)
 
     def has_done(self, request_id: bytes) -> bool:
-        """Whether a write with that id is among the last ones."""
+        """Whether a write with this request id was applied recently, so that a retry must be skipped."""
         if not request_id:
             return False
         place = find_id(self.packed, self._ids, self.start, xxh3_64_intdigest(request_id))
         return place >= 0 and self._is_recent(place)
 
     def ids_with(self, request_id: bytes) -> list[Part]:
-        """Returns the ids after a write, which may have none, as parts of the new value; [] for none."""
+        """Returns the unexpired request ids plus `request_id`, if given, as parts of an edit; [] for none."""
         start, end = self._ids, self.start
         while start < end and not self._is_recent(start):
             start += _ID_BYTES
@@ -116,13 +116,17 @@ class StoredCollection:
 
 
 _NO_OWN_EXPIRY: Final = 2**48 - 1
-"""In `load_ms`: only the fields expire. Replicas accept durations up to 2**48 ms."""
+"""Value of `load_ms` for a hash in which only fields expire. Replicas accept durations up to 2**48 ms."""
 
 
 def expire_with_fields(entry: Entry, packed: bytes, start: int, now: int, wall_ms: int) -> bool:
-    """Brings the entry's expiry forward to that of its last field. Returns whether it did.
+    """Makes the entry of a hash expire with its last field, if that is earlier. Returns whether it did.
 
     `entry.expires` must be the collection's own expiry. The collection begins at `start` in `packed`.
+
+    This way the store, replicas and snapshots need no rule for fields. A later write may add a field that
+    lives longer, so the hash's own expiry must survive: the difference is kept in `load_ms`, which
+    collections do not otherwise use, and which travels with the entry.
     """
     entry.load_ms = 0
     if start == len(packed) or packed[start] != HASH:

@@ -27,7 +27,7 @@ _ONES: Final = int.from_bytes((1).to_bytes(_OFFSET_BYTES, byteorder) * _LANES, b
 """A column of ones as a single number. n times this number adds n to each offset of a column at once."""
 
 MANY: Final = 64
-"""From so many strings on, it takes less time to find them if all are unpacked first."""
+"""For this many lookups or more, it is faster to unpack all strings first."""
 NO_STRINGS: Final = bytes(_WIDTH.size + _OFFSET_BYTES)
 """An empty sequence."""
 
@@ -46,7 +46,7 @@ class PackedStrings:
         self._offsets: memoryview[int] | None = None
         if width:
             self.end = data + width * count
-            """Where they end in the buffer."""
+            """Offset in the buffer after the last string."""
         else:
             offsets = memoryview(buffer)[data : data + _OFFSET_BYTES * (count + 1)].cast("I")
             data += _OFFSET_BYTES * (count + 1)
@@ -55,7 +55,7 @@ class PackedStrings:
         self._data = data
 
     def __getitem__(self, row: int) -> bytes:
-        """O(1). The row must be one from 0 to before the count."""
+        """Returns the string in `row`; 0 <= row < count. O(1)."""
         offsets, start = self._offsets, self._data
         if offsets is None:
             start += self._width * row
@@ -71,9 +71,9 @@ class PackedStrings:
         return [buffer[data + ends[row] : data + ends[row + 1]] for row in range(stop - start)]
 
     def place(self, string: bytes, low: int, high: int) -> int:
-        """Returns the row before which the string belongs among those from `low` to before `high`.
+        """Returns the insertion point of `string` within rows [low, high), like bisect_left.
 
-        These must be in ascending order. O(log(high - low)).
+        The rows must be in ascending order. O(log(high - low)).
         """
         while low < high:
             middle = (low + high) // 2
@@ -84,7 +84,7 @@ class PackedStrings:
         return low
 
     def search(self, strings: Collection[bytes]) -> list[int]:
-        """Returns the row of each string or, if it is absent, ~row for the one before which it belongs.
+        """Returns the row of each string, or the complement (~) of its insertion point if it is absent.
 
         All rows must be in ascending order. O(log count) for each string.
         """
@@ -98,7 +98,7 @@ class PackedStrings:
         return [row if row < count and self[row] == string else ~row for string, row in pairs]
 
     def spliced(self, cuts: list[Cut], new: list[bytes]) -> list[Part]:
-        """Returns the parts of the strings after the change, which must leave at least one.
+        """Replaces row ranges by the `new` strings; returns the edit's parts. At least one must remain.
 
         If the lengths differ, it takes 8 ns for each string behind the first cut, to move its offset.
         """
@@ -124,7 +124,7 @@ class PackedStrings:
         width = _common_width(offsets)
         if width:
             return [_WIDTH.pack(width), *parts]
-        # Those before the first cut are the same as before.
+        # The offsets before the first cut are unchanged.
         same = _OFFSET_BYTES * (cuts[0][0] + 1) if self._count and self._offsets is not None else 0
         start = data - _OFFSET_BYTES * (self._count + 1)
         return [_WIDTH.pack(0), (start, start + same), offsets[same:], *parts]
@@ -136,7 +136,7 @@ class PackedStrings:
 
 
 def end_of(buffer: bytes, start: int, count: int) -> int:
-    """Returns where packed strings from outside end, or 0 if they are damaged. `count` is at least 1.
+    """Validates `count` (at least 1) untrusted packed strings; returns their end offset, or 0 if malformed.
 
     PackedStrings can then be created from them. O(1), but O(count) if their lengths differ.
     """
@@ -168,7 +168,7 @@ def _plus(offsets: memoryview[int], number: int) -> bytes | memoryview[int]:
 
 
 def _common_width(column: bytes) -> int:
-    """Returns the length of every string, or 0 if they differ or all are empty."""
+    """Returns the length that all strings in an offset column share; 0 if they differ or all are empty."""
     offsets = memoryview(column).cast("I")
     width, end = offsets[1], offsets[-1]
     if not width or width * (len(offsets) - 1) != end:

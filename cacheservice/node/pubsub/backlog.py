@@ -1,4 +1,4 @@
-"""What subscribers are told, and the queues in which it waits for them."""
+"""Deliveries to subscribers (messages, gaps and heartbeats), and the bounded queues that hold them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MESSAGE_OVERHEAD: Final = 200
 
 
 class MessagePosition(NamedTuple):
-    """A place in the messages of a topic."""
+    """A position in a topic's sequence of messages."""
 
     epoch: int
     """Identifies the numbering. Each node that numbers a topic's messages has one of its own."""
@@ -27,7 +27,7 @@ NO_POSITION: Final = MessagePosition(0, 0)
 
 
 class Delivery(NamedTuple):
-    """A message; a gap, if `lost` is given; or, with neither, that all is told up to the position."""
+    """An item for a subscriber: a message (`value`), a gap (`lost`), or with neither a heartbeat."""
 
     topic: str
     position: MessagePosition
@@ -37,7 +37,7 @@ class Delivery(NamedTuple):
 
 
 def lost_since(last: MessagePosition, now: MessagePosition) -> int | None:
-    """Returns what `Delivery.lost` is for somebody who was told everything up to `last`."""
+    """Returns the number of messages between the positions `last` and `now`: None if none, 0 if unknown."""
     if last == NO_POSITION:
         return None
     if last.epoch != now.epoch:
@@ -46,13 +46,13 @@ def lost_since(last: MessagePosition, now: MessagePosition) -> int | None:
 
 
 class WaitingBytes:
-    """The memory that the queues of a node share."""
+    """The memory budget that all delivery queues of a node share."""
 
     def __init__(self, budgets: Budgets, limit: int = MAX_WAITING_BYTES) -> None:
         self.budgets = budgets
         self.budget = budgets.add("topic messages", limit)
         self.dropped = 0
-        """Number of messages dropped so far because there was too little."""
+        """Number of messages dropped so far for lack of memory."""
 
 
 class DeliveryQueue:
@@ -71,7 +71,7 @@ class DeliveryQueue:
         self._waiting: deque[Delivery] = deque()
         self._size = 0
         self._lost: dict[str, Delivery] = {}
-        """By topic, what became of the deliveries that were dropped. It is told first."""
+        """By topic, the gap that replaces its dropped deliveries. Gaps are delivered first."""
 
     def add(self, delivery: Delivery) -> None:
         self._waiting.append(delivery)
@@ -81,9 +81,9 @@ class DeliveryQueue:
         self._on_news()
 
     def take(self, most_bytes: int, most: int = 1_000) -> list[Delivery]:
-        """Removes and returns the next deliveries, of about `most_bytes`; none if nothing waits.
+        """Removes and returns the next deliveries: up to `max_count`, of about `max_bytes` in total.
 
-        There are at most `most`, and a gap for each topic of which some were dropped.
+        They are preceded by a gap for each topic that has dropped messages.
         """
         taken = list(self._lost.values())
         self._lost.clear()
@@ -122,7 +122,7 @@ class DeliveryQueue:
 class SessionQueue:
     """The deliveries that wait for another node, in a queue for each account of their topics.
 
-    The queues take turns, so a flood of one application's messages neither drops nor delays another's.
+    The queues are served round-robin, so one application's flood neither drops nor delays another's messages.
     """
 
     def __init__(self, on_news: Callable[[], object], memory: WaitingBytes) -> None:
@@ -130,7 +130,7 @@ class SessionQueue:
         self._memory = memory
         self._accounts = memory.budgets.accounts
         self._queues: dict[str, DeliveryQueue] = {}
-        """By account; the one whose turn is next comes first."""
+        """Queues by account, in round-robin order."""
 
     def add(self, delivery: Delivery) -> None:
         if not self._queues:
@@ -143,7 +143,7 @@ class SessionQueue:
         queue.add(delivery)
 
     def take(self, most_bytes: int, most: int) -> list[Delivery]:
-        """Same as `DeliveryQueue.take` of the next queue that is not empty."""
+        """Removes and returns deliveries from the next non-empty queue, within the given limits."""
         for account in list(self._queues):
             queue = self._queues.pop(account)
             taken = queue.take(most_bytes, most)

@@ -25,9 +25,9 @@ from cacheservice.node.pubsub.transport import Interest, TopicTransport
 MAX_TOPICS = 10_000
 """Number of topics whose numbering is remembered although nobody has subscribed to them."""
 SESSION_MS = 10_000
-"""Time after which a session ends that was not renewed."""
+"""A session that is not renewed for this long ends."""
 DELIVERIES_AT_A_TIME = 100
-"""Maximum number in a message, because a node passes them on to all its subscribers in one turn."""
+"""Maximum deliveries per request, because the receiver fans them out in one event loop iteration."""
 DELIVERY_MS = 5_000
 """Time that a node has to accept deliveries."""
 RETRY_SECONDS = 0.25
@@ -37,7 +37,7 @@ Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
 
 class Session:
-    """What a node has subscribed to, until it does not answer or begins another session."""
+    """One node's subscriptions here. The session ends when the node stops responding or opens a new one."""
 
     def __init__(self, node_id: str, number: int, memory: WaitingBytes, now: int) -> None:
         self.node_id = node_id
@@ -50,14 +50,14 @@ class Session:
 
 
 class Numbering:
-    """The messages of a topic, as this node has numbered them."""
+    """The sequence counter that this node keeps for a topic, and the sessions subscribed to the topic."""
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
         self.sequence = 0
         self.sessions: dict[Session, None] = {}
         self.told = 0
-        """The last number of which the primary knows, while that is another node."""
+        """The last sequence number reported to the primary, while the primary is another node."""
 
     @property
     def position(self) -> MessagePosition:
@@ -65,10 +65,10 @@ class Numbering:
 
 
 class TopicPrimary:
-    """This node's topics. Every owner of a topic accepts messages, so that the next one can stand in.
+    """Assigns sequence numbers to published messages, and sends them to the subscribed nodes.
 
-    Subscribers are with the primary, if they can reach it. Whoever else has accepted messages tells it so
-    (see `hand_back`), and it tells those who may have missed them.
+    Nodes subscribe at a topic's primary if they can reach it. For failover, replicas accept messages too, and
+    report that to the primary (see `hand_back`), which notifies its subscribers of the gap.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class TopicPrimary:
         deliver_here: Deliver,
         spawn: Spawn,
     ) -> None:
-        """`deliver_here` is for this node's own subscribers; `spawn` runs what works in the background."""
+        """`deliver_here` delivers to this node's own subscribers; `spawn` starts a background task."""
         self._peers = peers
         self._transport = transport
         self._clock = clock
@@ -91,7 +91,7 @@ class TopicPrimary:
         self._min_members = min_members
         self._deliver_here = deliver_here
         self._topics: dict[str, Numbering] = {}
-        """The one that was used last is last."""
+        """Sequence state by topic, the least recently used first."""
         self._sessions: dict[str, Session] = {}
         self._strays: dict[str, None] = {}
         """Topics with messages of which their primary does not know yet."""
@@ -101,7 +101,7 @@ class TopicPrimary:
         """Number of messages numbered so far."""
 
     def start(self) -> None:
-        """Must be called first, and whenever the background work starts anew."""
+        """Ends old sessions and starts the background task. Call it first, and whenever the tasks restart."""
         for session in list(self._sessions.values()):
             self._end(session)
         self._spawn(self._keep_handing_back())
@@ -132,7 +132,10 @@ class TopicPrimary:
     def subscribe(
         self, node_id: str, number: int, interests: Sequence[Interest], *, is_new: bool
     ) -> list[str] | None:
-        """See TopicTransport."""
+        """Opens (`is_new`), updates or renews a node's subscription session.
+
+        Returns the topics that this node does not own, or None if the session is unknown.
+        """
         session = self._sessions.get(node_id)
         if is_new:
             if session is not None:
@@ -156,9 +159,10 @@ class TopicPrimary:
         return refused
 
     def hand_back(self, positions: Sequence[tuple[str, MessagePosition]]) -> None:
-        """Tells the subscribers of a gap, except those that had the last message there.
+        """Handles a report that another node has published messages of these topics, up to the positions.
 
-        Raises WrongOwner if this node does not own one of the topics.
+        Subscribers are notified of a gap, unless they had reached the position. Raises WrongOwner if this
+        node does not own one of the topics.
         """
         for topic, _ in positions:
             if not self._owns(topic):
@@ -194,7 +198,7 @@ class TopicPrimary:
         return numbering
 
     def _forget_oldest(self) -> None:
-        """Forgets up to two topics, so that their number falls again after many had subscribers."""
+        """Forgets up to two least recently used topics without subscribers, so that the table can shrink."""
         for topic in list(islice(self._topics, 2)):
             numbering = self._topics.pop(topic)
             if numbering.sessions:

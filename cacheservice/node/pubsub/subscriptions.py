@@ -1,4 +1,4 @@
-"""This node's subscribers. For all of them it has one subscription to each topic, at the topic's owner."""
+"""Manages this node's subscribers, which share one upstream subscription per topic at its primary."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ SubscribeThere = Callable[..., Awaitable[list[str] | None]]
 class Subscriber:
     """One caller's subscription to a topic, which fills its `queue`.
 
-    The first delivery says from which position on it is told of messages: a gap if some were lost since the
-    last one in `seen`, else neither message nor gap.
+    The first delivery carries the starting position. It is a gap if messages were lost since the last
+    position in `seen`, and otherwise a heartbeat.
     """
 
     def __init__(self, topic: str, seen: Sequence[MessagePosition], queue: DeliveryQueue) -> None:
@@ -44,7 +44,7 @@ class Subscriber:
         self._last = seen[-1] if seen else NO_POSITION
 
     def begin(self, now: MessagePosition) -> None:
-        """Must be called with the position from which on the caller will be told everything."""
+        """Queues the first delivery. `now` is the position after which the subscriber gets every message."""
         self._has_begun = True
         lost = lost_since(self._last, now)
         if lost is None and now.epoch == self._last.epoch:
@@ -53,7 +53,7 @@ class Subscriber:
 
     def tell(self, delivery: Delivery) -> None:
         now = delivery.position
-        # Another node may have told the caller more than this one had heard when it came here.
+        # A caller that reconnected from another node may be ahead of this one; skip duplicates.
         known = self._seen.get(now.epoch, 0)
         if not self._has_begun:
             self.begin(now)
@@ -71,25 +71,25 @@ class Feed:
         self.subscribers: dict[Subscriber, None] = {}
         self.link: Link | None = None
         self.position = NO_POSITION
-        """The last that this node was told."""
+        """Position of the last delivery that this node received."""
         self.begins = True
-        """Whether the owner has to say what was lost since."""
+        """Whether the next request must ask the owner for a starting position, and for any gap."""
         self.is_live = False
-        """Whether the owner has said so."""
+        """Whether the owner has confirmed the subscription with a starting position."""
 
 
 class Link:
-    """The subscriptions at one owner, which together are a session."""
+    """This node's session with one topic owner, which carries all its subscriptions there."""
 
     def __init__(self, owner: str, session: int) -> None:
         self.owner = owner
         self.session = session
         self.feeds: dict[str, Feed] = {}
         self.changed: dict[str, None] = {}
-        """Topics of which the owner does not know the latest."""
+        """Topics whose subscription changes have not been sent to the owner yet."""
         self.has_changed = asyncio.Event()
         self.is_up = False
-        """Whether the owner has answered the last time."""
+        """Whether the owner responded to the last request."""
 
     def change(self, topic: str) -> None:
         self.changed[topic] = None
@@ -97,7 +97,7 @@ class Link:
 
 
 class Subscriptions:
-    """Keeps each topic with subscribers subscribed, at the primary that can be reached."""
+    """Subscribes to each topic that has local subscribers, at its first reachable owner."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class Subscriptions:
         spawn: Callable[..., object],
         first_session: int,
     ) -> None:
-        """`subscribe` is that of TopicTransport, for this node too."""
+        """`subscribe` works like TopicTransport.subscribe, but also accepts this node's own id."""
         self._peers = peers
         self._clock = clock
         self._memory = memory
@@ -123,7 +123,7 @@ class Subscriptions:
         """Number of subscribers."""
 
     def start(self) -> None:
-        """Must be called before the first `add`, and whenever the background work starts anew."""
+        """Subscribes to all topics anew. Call it before the first `add`, and whenever the tasks restart."""
         self._links.clear()
         for feed in self._feeds.values():
             feed.link = None
@@ -166,13 +166,13 @@ class Subscriptions:
             self._unlink(feed)
 
     def take(self, session: int, deliveries: Sequence[Delivery]) -> bool:
-        """Passes on what an owner tells. Returns False if it is not, or no longer, subscribed there."""
+        """Passes an owner's deliveries to the local subscribers. Returns False if the session is unknown."""
         link = next((link for link in self._links.values() if link.session == session), None)
         if link is None:
             return False
         for delivery in deliveries:
             feed = link.feeds.get(delivery.topic)
-            # A message that was on its way before is among those of which the owner says that they are lost.
+            # Messages that arrive before the confirmation are included in the gap that the owner reports.
             if feed is not None and (feed.is_live or delivery.value is None):
                 feed.position = delivery.position
                 feed.is_live = True
@@ -185,7 +185,7 @@ class Subscriptions:
             self._place(feed)
 
     def _place(self, feed: Feed) -> None:
-        """Moves the topic to its primary that can be reached."""
+        """Moves the topic's subscription to its first reachable owner."""
         owners = self._peers.view.owners(feed.topic)
         if not owners:
             return
@@ -278,7 +278,7 @@ class Subscriptions:
         link.changed.clear()
 
     def _try_again(self, link: Link, refused: Sequence[str]) -> None:
-        """Subscribes again to topics that the node says it does not own: its ring may be another one."""
+        """Retries the subscriptions that a node refused as not its own; the two rings may differ briefly."""
         for topic in refused:
             feed = link.feeds.get(topic)
             if feed is not None:

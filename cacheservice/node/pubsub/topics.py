@@ -1,4 +1,4 @@
-"""Publishes messages and subscribes to them, on whichever node their topic is numbered."""
+"""Publish/subscribe for one node: routes messages and subscriptions to the primary of their topic."""
 
 from __future__ import annotations
 
@@ -33,9 +33,8 @@ class Topics:
     A topic is numbered by its primary on the ring, or by the next one while that does not answer. A node
     with subscribers of a topic subscribes there once for all of them.
 
-    A message reaches each subscriber at most once, because nothing is sent again. Subscribers are told of a
-    gap whenever the owner changes, or could not tell them something. See `TopicPrimary` for messages that
-    another node has numbered meanwhile.
+    Delivery is at most once, because nothing is resent. Subscribers are notified of a gap whenever the owner
+    changes or a delivery fails. See `TopicPrimary` for messages that a replica has accepted meanwhile.
     """
 
     def __init__(
@@ -65,7 +64,7 @@ class Topics:
         )
 
     async def run(self) -> None:
-        """Does the work in the background; never returns. If it fails, it can be called again."""
+        """Runs the delivery and subscription tasks; never returns. If it fails, it can be called again."""
         try:
             async with asyncio.TaskGroup() as self._tasks:
                 self.owner.start()
@@ -75,14 +74,14 @@ class Topics:
             self._tasks = None
 
     def ring_changed(self) -> None:
-        """Must be called after each change of the view."""
+        """Moves subscriptions to the topics' new owners. Must be called after each change of the view."""
         before, self._ring = self._ring, self._peers.view.ring
         if self._tasks is not None and self._ring is not before:
             self.owner.ring_changed()
             self.subscriptions.ring_changed()
 
     async def publish(self, topic: str, value: bytes, timeout_ms: int) -> int:
-        """Sends a message to all subscribers. Returns the number of those that it is on its way to.
+        """Publishes a message. Returns the number of subscribers that it was queued for.
 
         Raises OutcomeUnknown if the owner did not answer, so that subscribers may or may not get it.
         """
@@ -132,7 +131,7 @@ class Topics:
                 self.subscriptions.remove(subscriber)
 
     def _owner(self, topic: str, unreachable: set[str]) -> str:
-        """Returns the primary that may answer."""
+        """Returns the topic's first owner outside `unreachable`, preferring healthy nodes."""
         owners = [owner for owner in self._peers.view.owners(topic) if owner not in unreachable]
         if not owners:
             raise NoOwnerReachable(f"no node that owns the topic {format_key(topic)} could be reached")
@@ -151,7 +150,8 @@ class Topics:
         )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Does the work in the background; or not at all before `run`, which begins all of it anew."""
+        """Starts `work` as a background task. Discards it unless `run` is active, which restarts all tasks.
+        """
         if self._tasks is None:
             work.close()
         else:

@@ -1,4 +1,4 @@
-"""Interface for what nodes tell each other of topics, implemented by gRPC and by a simulated network."""
+"""Interface for publish/subscribe calls between nodes, implemented by gRPC and by a simulated network."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 
 
 class Interest(NamedTuple):
-    """What a node wants to be told of a topic."""
+    """One node's subscription to a topic, as sent to the topic's owner."""
 
     topic: str
     subscribers: int
-    """Number of the node's own subscribers. With 0, it wants nothing more."""
+    """Number of subscribers on the node; 0 unsubscribes."""
     begins: bool
-    """Whether it may have missed messages since `position`. It is then told whether it has."""
+    """Whether the subscription is new, so that the owner must report any gap since `position`."""
     position: MessagePosition
-    """The last that it was told; NO_POSITION if nothing."""
+    """Position of the last delivery that the node received, or NO_POSITION."""
 
 
 class TopicTransport(Protocol):
-    """All methods raise PeerUnreachable if the node does not answer within `timeout_ms`."""
+    """Publish/subscribe requests to other nodes. All raise PeerUnreachable after `timeout_ms`."""
 
     async def publish(self, node_id: str, topic: str, value: bytes, *, timeout_ms: int) -> int:
-        """Has the node number and send a message. Returns the number of subscribers.
+        """Publishes a message on the node that owns its topic. Returns the number of subscribers.
 
         Raises WrongOwner if the node does not own the topic.
         """
@@ -33,7 +33,7 @@ class TopicTransport(Protocol):
     async def subscribe(
         self, node_id: str, session: int, interests: Sequence[Interest], *, is_new: bool, timeout_ms: int
     ) -> list[str] | None:
-        """Begins a session or changes its interests. An open one has to be renewed by this.
+        """Opens (`is_new`) or updates a subscription session on the node. Each call also renews it.
 
         Returns the topics that the node does not own, or None if it does not know the session.
         """
@@ -42,11 +42,11 @@ class TopicTransport(Protocol):
     async def deliver(
         self, node_id: str, session: int, deliveries: Sequence[Delivery], *, timeout_ms: int
     ) -> bool:
-        """Tells a node what it has subscribed to. Returns False if it does not have that session."""
+        """Sends deliveries to a subscribed node. Returns False if it does not know the session."""
         ...
 
     async def hand_back(
         self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
     ) -> None:
-        """Tells the primary of topics that others have numbered messages, up to the positions."""
+        """Notifies the topics' primary that this node has published in its place, up to the positions."""
         ...

@@ -24,18 +24,18 @@ from cacheservice.node.shard.shard import Shard
 
 KEYS_LOOKED_AT = 512
 KEYS_TOGETHER = 8_192
-"""Maximum number of entries, and maximum size in bytes, after which the handoff waits for all answers.
+"""Maximum number of entries in a round of the handoff, after which it waits for all responses.
 
-It then looks whether the ring has changed, and records its progress.
+It then checks whether the ring has changed, and records its progress.
 """
 BYTES_TOGETHER = 16 << 20
 QUARTERS = 4
 """Number of parts in which the entries are sent, the hottest part first.
 
-So they arrive roughly in the order of their value: what is read first, and evicted last, comes first.
+So the entries that are most likely to be read arrive first.
 """
 HOT = 2
-"""Number of these parts that may evict colder entries from a new owner that is full."""
+"""Number of quarters, from the hottest, whose entries may evict colder ones from a full new owner."""
 TIMEOUT_MS = 2_000
 RETRY_SECONDS = 0.5
 PAUSE_SECONDS = 0.4
@@ -82,7 +82,7 @@ class Handoff:
         transfer: Transfer,
         tell_fences: Callable[[str], Awaitable[bool]],
     ) -> None:
-        """`tell_fences` sends a node the fences that it lacks, and returns whether it has answered."""
+        """`send_fences` sends a node the invalidations that it lacks, and returns whether it responded."""
         self._tell_fences = tell_fences
         self.dropped_unowned = 0
         """Number of entries dropped because other nodes own them now, and have them."""
@@ -99,18 +99,18 @@ class Handoff:
         self._transfer = transfer
         self._view: ClusterView | None = None
         self._level_with: ClusterView | None = None
-        """The last view whose owners all had what this node holds."""
+        """The last view for which the handoff was completed."""
         self._progress = HandoffProgress()
         self._new_owners: NewOwners | None = None
-        """Those of the last pass. The next one can often use what they have looked up."""
+        """The receivers computed for the last pass; the next pass can often reuse their cache."""
         self._passes_done = 0
         self._has_begun = False
         self._asks_first = False
-        """Whether the new owners may have many of the entries, as the ring changed during a handoff."""
+        """Whether to compare versions first: after an interrupted handoff, owners have many entries."""
         self._told: set[str] = set()
         self._may_have_strays = True
         self._has_just_searched = False
-        """Whether the next search for strays has to wait for LET_GO_PAUSE_SECONDS."""
+        """Whether the next search for unowned entries has to wait for DROP_PAUSE_SECONDS."""
         self._starts_over = False
         self._wake = asyncio.Event()
         self._complete = asyncio.Event()
@@ -122,12 +122,12 @@ class Handoff:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the current owners have everything that this node holds, and have been told so."""
+        """Whether the current owners have all entries of this node, and have been notified of that."""
         return self._complete.is_set()
 
     @property
     def is_in_sync(self) -> bool:
-        """Whether, in addition, no owner lacks a change for which a hint was dropped."""
+        """Whether the handoff is complete, and no owner lacks a change whose hint was dropped."""
         return self.is_complete and not self._starts_over
 
     def view_changed(self, view: ClusterView) -> None:
@@ -144,12 +144,12 @@ class Handoff:
         self._wake.set()
 
     def unowned_entry_stored(self) -> None:
-        """Must be called when this node has stored an entry that it does not own."""
+        """Schedules a cleanup. Must be called when this node has stored an entry that it does not own."""
         self._may_have_strays = True
         self._wake.set()
 
     def start_over(self) -> None:
-        """Must be called when another owner may lack a change, because a hint was dropped."""
+        """Schedules a full comparison with the other owners, for example because a hint was dropped."""
         self._starts_over = True
         self._wake.set()
 
@@ -261,7 +261,7 @@ class Handoff:
                 is_done = await self._drop_unowned(view)
             finally:
                 self._may_have_strays |= not is_done
-                # Not here: a change of the ring must not wait for it.
+                # A timer instead of a sleep, so that a ring change is handled without delay.
                 asyncio.get_running_loop().call_later(LET_GO_PAUSE_SECONDS, self._may_search)
 
     def _may_search(self) -> None:
@@ -276,7 +276,7 @@ class Handoff:
         return is_calm and self._warmup.is_complete and self._node_id in view.membership_generations
 
     async def _sweep(self, view: ClusterView, which: _Pass) -> bool:
-        """Hands over everything that still has to be; returns False if the view has changed meanwhile."""
+        """Runs one pass over the ranges not yet handed over; returns False if the view changes meanwhile."""
         for start, end, before in self._progress.remaining(view):
             self._has_begun = True
             if which.as_first and before is None:
@@ -300,7 +300,7 @@ class Handoff:
     async def _batches(
         self, new_owners: NewOwners, which: _Pass, start: int, end: int
     ) -> AsyncGenerator[tuple[ByNode, int]]:
-        """Yields what to send together, and the position up to which the store has then been handed over."""
+        """Yields each round's changes by receiving node, and the store position that the round reaches."""
         by_node: ByNode = {}
         if which is _PASSES[-1]:
             await self._place(new_owners, self._shard.removals(), by_node)
@@ -315,7 +315,7 @@ class Handoff:
         yield by_node, end
 
     def _keys_together(self) -> int:
-        """Number of entries of average size to hand over before the next look at the ring."""
+        """Returns how many entries to hand over per round, given their average size."""
         store = self._shard.store
         average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
         return min(KEYS_TOGETHER, BYTES_TOGETHER // (average or 1))
@@ -327,9 +327,9 @@ class Handoff:
             await asyncio.sleep(0)
 
     async def _hand_over(self, by_node: ByNode, which: _Pass, *, asks_first: bool) -> None:
-        """Sends the entries to these nodes; with `asks_first`, only what they lack.
+        """Sends each node its changes; with `compares_first`, only the changes that it lacks.
 
-        Raises PeerUnreachable if one does not answer, but only in the last pass, where it matters.
+        Raises PeerUnreachable if a node does not respond, but only in the last pass, which must be complete.
         """
         if which is _PASSES[-1]:
             giving = [self._transfer.anti_entropy(*item) for item in by_node.items()]

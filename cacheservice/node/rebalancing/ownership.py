@@ -1,4 +1,4 @@
-"""Whether a node may answer for a key: whether it owns the key and is up to date."""
+"""Decides whether a node may serve a key: it must own the key and be up to date."""
 
 from __future__ import annotations
 
@@ -27,14 +27,13 @@ class Warmup:
     def __init__(self, node_id: str, view: ClusterView) -> None:
         self._node_id = node_id
         self._told: dict[str, tuple[int, int]] = {}
-        """By node: the ring epoch of its last completed handoff, and how often this node had been away."""
+        """By peer: the ring epoch of its last completed handoff, and this node's absence count then."""
         self._stay: int | None = None
         self._absences = 0
         self._rings: list[Ring] = []
-        """All rings since this node was last certain of everything that it owned, the oldest first; empty if
-        it is certain of nothing."""
+        """All rings since this node was last up to date, oldest first; empty if any key may be outdated."""
         self._doubtful: set[str] = set()
-        """Keys whose versions here came from nodes that had not owned them all the time."""
+        """Keys received from nodes that may have missed writes of them."""
         self._view = view
         self.is_complete = False
         self.needs_read_repair = False
@@ -42,7 +41,7 @@ class Warmup:
         self.is_restoring = False
         """Whether this node restores entries while it serves, or has yet to compare them with the others'.
 
-        Counts from the next change of the view.
+        Takes effect with the next change of the view.
         """
         self.view_changed(view)
 
@@ -54,7 +53,7 @@ class Warmup:
             self._stay = stay
             self._absences = view.absences.get(self._node_id, 0)
         elif self._rings and self._rings[-1].epoch != view.ring.epoch:
-            # After too many changes, the node is certain of nothing.
+            # After too many ring changes, any key may be outdated.
             self._rings = [*self._rings, view.ring] if len(self._rings) < MAX_RINGS else []
         self._view = view
         self._judge()
@@ -62,7 +61,7 @@ class Warmup:
     def handed_over(self, node_id: str, ring_epoch: int, absences: int) -> None:
         """Records that the node has handed over everything that it held for the ring of that epoch.
 
-        `absences`: how often this node had been away, as the other one knew when its handoff began.
+        `absences` is how often this node had dropped out of the cluster, as known when the handoff began.
         """
         self._told.pop(node_id, None)
         self._told[node_id] = (ring_epoch, absences)
@@ -79,7 +78,7 @@ class Warmup:
         return self._has_owned(keys, self._rings[:-1] or self._rings)
 
     def _has_owned(self, keys: Collection[str], rings: Collection[Ring]) -> bool:
-        """Whether this node owns all the keys in all the rings, and there is no doubt about its versions."""
+        """Whether this node owns all the keys in all the rings, and none of them needs read repair."""
         return (
             bool(rings)
             and not self.needs_read_repair
@@ -88,7 +87,7 @@ class Warmup:
         )
 
     def mark_unverified(self, keys: Collection[str]) -> None:
-        """Records that other nodes may have later versions of the keys than those that came here."""
+        """Records that other nodes may have later versions of the keys than this node has received."""
         if not self.is_complete:
             self._doubtful.update(keys)
             if len(self._doubtful) > MAX_UNVERIFIED_KEYS:
@@ -96,13 +95,13 @@ class Warmup:
                 self._rings = []
 
     def end_read_repair(self) -> None:
-        """Ends `needs_read_repair`. If the warm-up is not complete, the node is still certain of nothing."""
+        """Clears `needs_read_repair`. Until the warm-up is complete, any key may still be outdated."""
         self.needs_read_repair = False
         if not self.is_complete:
             self._rings = []
 
     def finish_restore(self) -> None:
-        """Ends `is_restoring`."""
+        """Records that the restored entries have been compared with other nodes, so the warm-up can end."""
         self.is_restoring = False
         self._judge()
 
@@ -128,9 +127,9 @@ STILL_MS = 1_000
 It may then have missed writes for which other nodes have hints.
 """
 READ_REPAIR_AFTER_PAUSE_MS = 5_000
-"""Time after such a pause during which it consults other holders, while they send it what it missed."""
+"""How long a node uses read repair after a suspension, while other nodes send it the writes it missed."""
 REFUSE_MS = 500
-"""Time after such a pause during which it refuses writes.
+"""How long a node refuses writes after a suspension.
 
 Requests that it reads then were sent while it was suspended, and their callers have long since turned to
 another owner.
@@ -138,9 +137,9 @@ another owner.
 
 
 class Ownership:
-    """Decides which keys this node may answer for.
+    """Decides which keys this node may serve without consulting other nodes.
 
-    That depends on the ring, on what other nodes have handed over, and on whether the process was suspended.
+    That depends on the ring, on completed handoffs, and on whether the process was suspended.
     """
 
     def __init__(

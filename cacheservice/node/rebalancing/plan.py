@@ -1,4 +1,4 @@
-"""Decides which other nodes have to receive an entry after a ring change."""
+"""Plans a handoff: which nodes receive each entry, in which batches, and which ranges are done."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ ByNode = dict[str, list[Change]]
 
 
 class NewOwners:
-    """The owners of this node's entries in `view`, compared with those in `before`.
+    """Computes which nodes must receive this node's entries when the cluster goes from `before` to `view`.
 
-    `before` is the view by whose owners the entries are held; None if it is not known who has them.
+    `before` is None if it is not known which nodes hold the entries.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class NewOwners:
         # Few combinations of present and former owners occur, so each is evaluated only once.
         self._known: dict[tuple[tuple[str, ...], tuple[str, ...]], list[str]] = {}
         self._by_slot: list[list[str] | None] = [None] * SLOTS
-        """For the slots of the hash space in which all keys go to the same nodes."""
+        """Cached receivers of each hash slot whose keys all go to the same nodes."""
 
     def is_for(self, view: ClusterView, before: ClusterView | None, *, as_first: bool) -> bool:
         return view is self._view and before is self._before and as_first == self._as_first
@@ -100,7 +100,7 @@ class NewOwners:
 
 
 END = 1 << 96
-"""Position after the last one of any store."""
+"""A scan position beyond the end of any store."""
 MAX_PARTS = 16
 
 _Part = tuple[int, int, ClusterView | None]
@@ -108,7 +108,7 @@ _Part = tuple[int, int, ClusterView | None]
 
 
 class HandoffProgress:
-    """For each part of the store, the view whose owners have everything in it; None if it is not known.
+    """Tracks for each range of the store the view for which it has been handed over; None if unknown.
 
     If the ring changes during a handoff, the parts before and after the current position have different
     views. Beyond MAX_PARTS, the two smallest neighbours count as not handed over at all.

@@ -1,4 +1,4 @@
-"""Makes room in a full store for entries that no other node holds."""
+"""Drops redundant replicas from a full store, to make room for entries that no other node holds."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PART = 4
 So all segments contribute equally.
 """
 MOST_SEGMENTS = 8
-"""Maximum number of segments that are searched for one entry."""
+"""Maximum number of segments that are searched to make room for one entry."""
 LOOKED_AT_PER_ENTRY = 16
 """Maximum number of entries that are looked at for each entry that needs room, on average.
 
@@ -27,7 +27,7 @@ few were left in every segment, searches would pause, and entries would be lost 
 
 
 class SpareReplicas:
-    """Drops copies of entries that their primary has, too, the coldest first.
+    """Drops spare replicas, the coldest first: entries that their primary, another node, also holds.
 
     While a node is away, the others cannot hold every entry twice. The only copy of an entry that is read is
     worth more than the second copy of another, because reads go to the primary.
@@ -38,21 +38,21 @@ class SpareReplicas:
         self._shard = shard
         self._is_spare = is_spare
         self._positions: dict[str, int] = {}
-        """By part of the store: where the next search starts."""
+        """By store partition: the position where the next search starts."""
         self._pauses: dict[str, int] = {}
-        """By part of the store: number of entries for which not to search, because spare copies are rare."""
+        """By store partition: number of `make_room` calls to skip, because spare replicas are rare."""
         self._is_moving = False
         self._running_out: set[str] = set()
-        """Parts of the store; see RARE."""
+        """Store partitions that have almost no spare replicas left; see RARE."""
 
     def view_changed(self, *, is_moving: bool) -> None:
-        """Forgets earlier searches, as other copies may be spare now. `is_moving`: a node joins or leaves."""
+        """Resets the search state after a view change. `is_moving` is true while a node joins or leaves."""
         self._is_moving = is_moving
         self._pauses.clear()
         self._running_out.clear()
 
     def are_refused(self, key: str) -> bool:
-        """Whether the room in the key's part of the store is kept for what this node is primary of."""
+        """Whether the key's partition refuses replicas, to keep room for this node's primary entries."""
         return self._shard.store.part_of(key) in self._running_out
 
     def make_room(self, key: str, size: int) -> None:
@@ -73,7 +73,7 @@ class SpareReplicas:
         self._pauses[namespace] = max(0, looked_at // LOOKED_AT_PER_ENTRY - (self.dropped - before))
 
     def _drop_some(self, namespace: str) -> int:
-        """Drops spare copies from the next segment of that part of the store, and returns its size."""
+        """Drops spare replicas from the partition's next segment; returns the number of entries examined."""
         part = self._shard.store.parts[namespace]
         position, found = next(part.walk(self._positions.get(namespace, 0)), (0, []))
         self._positions[namespace] = position

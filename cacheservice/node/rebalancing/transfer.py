@@ -33,7 +33,7 @@ class Transfer:
         bytes_per_second: int,
         has_latest: Callable[[Sequence[str]], bool],
     ) -> None:
-        """`has_latest` tells whether no other node can have later versions of these keys than this one."""
+        """`has_latest(keys)` returns whether this node certainly has the latest versions of the keys."""
         self._has_latest = has_latest
         self.accepted = 0
         """Number of entries and tombstones that other nodes have accepted."""
@@ -63,9 +63,10 @@ class Transfer:
         if_room: bool = True,
         are_used: bool = False,
     ) -> list[str]:
-        """Anti-entropy: compares versions, sends newer entries, and with `takes` also fetches newer ones.
+        """Compares versions with the node, and sends it newer entries; with `pulls`, also fetches newer ones.
 
-        `if_room` and the result are as for `send`, `are_used` as for Transport.held.
+        Returns the keys that the node did not accept. With `if_room`, it accepts only entries that evict
+        nothing. With `are_used`, it marks the keys as recently used.
         """
         refused: list[str] = []
         slices = (
@@ -129,7 +130,7 @@ class Transfer:
                     refused += [change.key for change, held in zip(some, versions, strict=True) if not held]
 
     def _by_certainty(self, batch: list[Change]) -> list[tuple[list[Change], bool]]:
-        """Parts the changes by whether other nodes may have later versions."""
+        """Splits the batch into (changes, may_be_old) groups, by whether peers may have later versions."""
         if self._has_latest([change.key for change in batch]):
             return [(batch, False)]
         latest: list[Change] = []
@@ -164,7 +165,11 @@ PAUSE_SECONDS = 1.0
 
 
 class HotReplicas:
-    """Updates the replicas after enough evictions. `run` must run in the background all the time."""
+    """Keeps replicas from evicting the entries that are read often on their primary.
+
+    Reads go to the primary, so a full replica would evict hot entries as early as any others, and they would
+    be lost if the primary died. `run` must run in the background all the time.
+    """
 
     def __init__(self, shard: Shard, peers: Peers, transfer: Transfer) -> None:
         self._shard = shard
@@ -187,7 +192,7 @@ class HotReplicas:
                 continue
 
     async def tell(self) -> None:
-        """Tells the replicas which entries are hot, and sends them those that they lack.
+        """Marks this primary's hot entries as used on their replicas, and resends any evicted there.
 
         Raises PeerUnreachable if a replica does not answer.
         """
@@ -215,7 +220,10 @@ Item = TypeVar("Item")
 
 
 async def prefetched(items: AsyncGenerator[Item]) -> AsyncGenerator[Item]:
-    """Yields the items. Must be closed, as with contextlib.aclosing, unless all of them are taken."""
+    """Yields the items, producing the next one in the background while the caller handles the current one.
+
+    Must be closed, as with contextlib.aclosing, unless it is exhausted.
+    """
     coming = asyncio.ensure_future(anext(items, None))
     try:
         while (item := await coming) is not None:

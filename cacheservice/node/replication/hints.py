@@ -14,9 +14,9 @@ MAX_HINTS = 20_000
 class Hints:
     """Keys of missed writes for each node, the oldest first; at most `limit` in total.
 
-    A hint is only a key: the node later receives what this node holds by then. Beyond the limit, the oldest
+    A hint is only a key: the node later receives the key's state at that time. Beyond the limit, the oldest
     hint of the node that has the most is dropped, and counted in `dropped`. `take_gap` reports this, so that
-    the node can be brought up to date in another way.
+    anti-entropy can bring the node up to date.
     """
 
     def __init__(self, limit: int = MAX_HINTS) -> None:
@@ -54,7 +54,7 @@ class Hints:
         return taken
 
     def retain(self, node_ids: Collection[str]) -> None:
-        """Forgets the hints for all other nodes."""
+        """Forgets the hints for all nodes except `node_ids`."""
         self._keys = {node_id: keys for node_id, keys in self._keys.items() if node_id in node_ids}
         self._gaps &= set(node_ids)
         self._count = sum(map(len, self._keys.values()))

@@ -1,8 +1,8 @@
 """Invalidates entries by tag or prefix on all nodes, even while entries move between them.
 
 An invalidation becomes a fence: a version above every write acknowledged before. Each node records it,
-removes what it holds up to that version, and accepts nothing older that was still in flight. Nodes that
-cannot be reached get the fence later; nodes that are new or were away get all fences.
+removes its matching entries up to that version, and rejects older ones that were still in flight. Unreachable
+nodes get the fence later; nodes that join or rejoin get all fences.
 """
 
 from __future__ import annotations
@@ -68,15 +68,14 @@ class Invalidations:
         self._own: dict[int, Fence] = {}
         """Fences that were made or restored here, by number, until all nodes have them."""
         self._others_return_until = 0
-        """Until when other nodes may return with entries of earlier times."""
+        """Until this time, other nodes may rejoin with old entries from their snapshots."""
         self._told: dict[str, tuple[int, int]] = {}
-        """By node: its number in `ClusterView.membership_generations`, and the last of these fences that it
-        has."""
+        """By node: its membership generation, and the number of the last fence in `_own` that it has."""
 
     def expect_returns(self) -> None:
-        """Must be called when this node starts, if nodes keep files.
+        """Notes that other nodes may soon rejoin with old entries from their snapshots.
 
-        Others may then return with theirs, even if this one has none.
+        Must be called at startup if persistence is enabled, even if this node has no files.
         """
         self._others_return_until = self._clock.now_ms() + TOMBSTONE_MS
 
@@ -87,7 +86,7 @@ class Invalidations:
         self._shard.fence(fence)
 
     async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
-        """Removes what was written before, on all nodes. Entries written meanwhile may or may not survive.
+        """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
 
         Returns within `timeout_ms`, even if some nodes do not answer.
         """
@@ -116,7 +115,7 @@ class Invalidations:
         return InvalidationResult((here or 0) + sum(filter(None, there)), tuple(unreachable))
 
     async def take(self, fences: Iterable[Fence]) -> int:
-        """Records the fences and removes what they cover.
+        """Applies tag and prefix invalidations from another node.
 
         Returns how many of the removed entries this node is the primary of.
         """
@@ -132,12 +131,12 @@ class Invalidations:
         return removed
 
     def _fate(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
-        """Tells whether the fence that was recorded just now gets to the disk; see Journal.fate."""
+        """Waits for the fence to be journaled; the result is the disk error, if any. None if not required."""
         journal = self._shard.journal
         return None if journal is None else journal.wait_for_fence(fence, timeout_ms)
 
     def _remove(self, fence: Fence) -> asyncio.Future[int]:
-        """Removes what the fence covers, even if the caller is cancelled.
+        """Removes the entries that the fence invalidates, even if the caller is cancelled.
 
         The fence is already recorded, so nobody would remove the entries later.
         """
@@ -148,7 +147,7 @@ class Invalidations:
 
     async def _sweep(self, fence: Fence) -> int:
         view = self._peers.view
-        # A node that returns lacks what it missed until the handoff is complete.
+        # A node that rejoins lacks the writes that it missed until the handoff is complete.
         is_calm = self._handoff.is_in_sync and not (
             view.suspects
             or view.before is not None
@@ -170,7 +169,7 @@ class Invalidations:
             self._shard.changes.invalidated(fence)
 
     async def learn(self, timeout_ms: int) -> bool:
-        """Fetches the fences of another node; returns False if none answers.
+        """Fetches and applies another node's recent invalidations; returns False if none responds.
 
         Each node has them all, unless it has just entered the ring itself.
         """

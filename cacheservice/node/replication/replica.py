@@ -1,4 +1,4 @@
-"""Stores what other nodes replicate or hand over to this one."""
+"""Stores the entries that other nodes replicate or hand over to this one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cacheservice.node.shard.shard import Shard
 LARGEST_OVERHEAD = 2_048
 """Upper estimate for an entry's key, tags and bookkeeping, in bytes; most take much less.
 
-With that much room for each, all entries are accepted.
+A batch with this much free space per entry is accepted without checking each entry.
 """
 
 
@@ -45,11 +45,10 @@ class Replica:
     def apply_replicated(
         self, changes: Sequence[Change], sender: str, ring_epoch: int, timeout_ms: int
     ) -> MaybeDeferred[list[int]]:
-        """Stores what another node wrote; returns the version of each key afterwards, like `Shard.merge`.
+        """Stores another node's writes; returns the version of each key afterwards, like `Shard.merge`.
 
-        If that node has a different ring, owners that it does not know get hints for changes that are new
-        here. The sender waits for `timeout_ms`. A copy that has to be on the disk, and is not there by then,
-        counts as not stored.
+        If the sender has a different ring, the other owners get hints for changes that are new here. A change
+        that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
         journal = self._shard.journal
         self._look_for_strays(changes)
@@ -90,11 +89,11 @@ class Replica:
         sender_entries: int,
         timeout_ms: int,
     ) -> MaybeDeferred[list[int]]:
-        """Stores what another node handed over; returns versions like `apply_replicated`.
+        """Stores entries from another node's handoff; returns each key's version afterwards, 0 if refused.
 
-        With `if_room`, or if this node is not the primary of a key, the entry replaces spare copies at
-        most, and evicts nothing else. `may_be_old` tells that other nodes may have later versions. This
-        node prepares to hold as many entries as the sender.
+        With `if_room`, or if this node is not the key's primary, an entry evicts only spare replicas.
+        `may_be_old` means that other nodes may have later versions. The store prepares for `sender_entries`
+        entries.
         """
         self._shard.store.reserve(sender_entries)
         versions = self.restore(changes, if_room=if_room, may_be_old=may_be_old)
@@ -103,19 +102,16 @@ class Replica:
     def _once_on_disk(
         self, keys: Sequence[str], versions: list[int], timeout_ms: int
     ) -> MaybeDeferred[list[int]]:
-        """Returns what this node holds of the keys when it is on the disk, as far as they have a journal.
-
-        Whoever asks may drop these entries then.
-        """
+        """Defers `versions` until the journaled keys are durable, as the sender may then drop its entries."""
         journal = self._shard.journal
         if journal is None or not journal.request_sync(keys):
             return versions
         return journal.wait_durable(versions, timeout_ms, partial(_without_unsafe, journal, keys))
 
     def replay(self, changes: Sequence[Change]) -> list[int]:
-        """Stores what was in this node's journal; returns versions like `apply_replicated`.
+        """Applies changes from this node's journal; returns the version of each key afterwards.
 
-        Unlike `restore`, it makes room if necessary, because an earlier value must not stay.
+        Unlike `restore`, it evicts if necessary, because an older value must not survive.
         """
         self._warmup.mark_unverified([change.key for change in changes])
         return self._shard.merge_many(changes)
@@ -123,7 +119,10 @@ class Replica:
     def restore(
         self, changes: Sequence[Change], *, if_room: bool = True, may_be_old: bool = True
     ) -> list[int]:
-        """Stores what was in a snapshot, as if another node had handed it over; see `accept_handoff`."""
+        """Stores entries from a snapshot or handoff; returns each key's version afterwards, 0 if refused.
+
+        See `accept_handoff` for `if_room` and `may_be_old`.
+        """
         if may_be_old:
             self._warmup.mark_unverified([change.key for change in changes])
         self._look_for_strays(changes)
@@ -132,7 +131,7 @@ class Replica:
         return self._shard.merge_many(changes, cold=if_room)
 
     def restore_if_room(self, changes: Sequence[Change]) -> list[int]:
-        """Like `restore`, for a node that serves: new keys take only the room that is free."""
+        """Stores snapshot entries while the node serves; new keys take only free memory. Returns versions."""
         shard = self._shard
         if self._has_room(changes):
             return shard.merge_many(changes, cold=True)
@@ -141,7 +140,7 @@ class Replica:
         ]
 
     def _has_room(self, changes: Sequence[Change]) -> bool:
-        """Whether it is certain that all of them fit."""
+        """Whether all the changes certainly fit into the store without evictions."""
         store = self._shard.store
         size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes)
         return len(store.parts) == 1 and store.has_room("", size)
@@ -170,6 +169,6 @@ class Replica:
 
 
 def _without_unsafe(journal: Journal, keys: Sequence[str], versions: list[int], failure: str) -> list[int]:
-    """Returns 0 for entries that should be on the disk, and are not."""
+    """Replaces by 0 the versions of the entries that had to be durable, after a failed journal sync."""
     unsafe = journal.errors(keys, failure)
     return [0 if row in unsafe else version for row, version in enumerate(versions)]

@@ -35,7 +35,7 @@ def rows_of(
 
 @dataclass(slots=True, init=False)
 class Reads:
-    """Results of reads."""
+    """Results of a batch of reads, as one list per field."""
 
     outcomes: list[int]
     """GetOutcome of each key."""
@@ -52,9 +52,9 @@ class Reads:
     hot: tuple[int, ...]
     """Positions of the hot keys, from 0."""
     hot_ms: int
-    """Time for which they all count as hot; see GetResult."""
+    """How long the keys in `hot` count as hot, in milliseconds."""
     compressed: dict[int, Dictionary] | None
-    """Dictionaries of the values that are compressed, by position; only if they were requested as held."""
+    """Dictionary of each compressed value, by position; only for reads with `keep_compressed`."""
 
     def __init__(
         self,
@@ -89,13 +89,13 @@ class Reads:
         return cls([0] * size, [b""] * size, *times)
 
     def has_values_only(self) -> bool:
-        """Whether there is nothing to tell but outcomes and values."""
+        """Whether all columns other than outcomes and values are empty."""
         if self.versions or self.ttl_ms or self.from_replica:
             return False
         return not (len(self.errors) or len(self.leases) or len(self.load_failures) or len(self.hot))
 
     def put(self, rows: Sequence[int], part: Reads) -> None:
-        """Copies the results of `part`, which has the same columns and nothing compressed, to these rows."""
+        """Copies the results of a sub-batch to positions `rows`. `part` must have no compressed values."""
         _put(self.outcomes, rows, part.outcomes)
         _put(self.values, rows, part.values)
         if self.versions is not None and part.versions is not None:
@@ -129,7 +129,7 @@ class Reads:
         )
 
     def leave_out(self, rows: Iterable[int]) -> None:
-        """Replaces these values with errors, because they do not fit into the answer."""
+        """Replaces the values at these positions with errors, because they do not fit into the response."""
         for row in rows:
             self.outcomes[row] = 0
             self.values[row] = b""
@@ -140,7 +140,7 @@ class Reads:
             self.errors[row] = too_large()
 
     def fit(self, max_bytes: int) -> Reads:
-        """Replaces the values that do not fit into one answer with errors."""
+        """Replaces the values that do not fit into a response of `max_bytes` with errors."""
         sizes = list(map(len, self.values))
         if sum(sizes) + ROW_BYTES * len(sizes) > max_bytes:
             self.leave_out(overflowing_positions(sizes, max_bytes))
@@ -166,7 +166,7 @@ class Reads:
 
 @dataclass(slots=True, init=False)
 class Writes:
-    """Results of plain writes."""
+    """Results of a batch of unconditional writes, as one list per field."""
 
     versions: list[int]
     replicas: list[int]
@@ -183,7 +183,7 @@ class Writes:
         return cls([0] * size, [0] * size)
 
     def put(self, rows: Sequence[int], part: Writes) -> None:
-        """Copies the results of `part` to these rows."""
+        """Copies the results of a sub-batch to positions `rows`."""
         _put(self.versions, rows, part.versions)
         _put(self.replicas, rows, part.replicas)
         self.errors.update((rows[row], error) for row, error in part.errors.items())

@@ -1,8 +1,8 @@
-"""Compresses the values of namespaces whose values resemble each other, each with a dictionary of its own.
+"""Dictionary compression of stored values, with one automatically trained dictionary per namespace.
 
-An entry that leaves the store compressed takes its dictionary along (CompressedEntry), so it can be read
-wherever it arrives. Nodes need not agree on dictionaries, but they come to: each adopts one that outranks its
-own, and then stores what others have compressed as it is.
+An entry that leaves the store compressed carries its dictionary (CompressedEntry), so any node can read it.
+Nodes need not agree on dictionaries, but they converge: each adopts one that outranks its own, and can then
+store replicated values without recompressing them.
 """
 
 from __future__ import annotations
@@ -31,34 +31,34 @@ from cacheservice.store import (
 )
 
 SAMPLE_BYTES: Final = 1024 * 1024
-"""Number of bytes of values from which a dictionary is learned."""
+"""Total size of the sample values on which a dictionary is trained."""
 MOST_SAMPLED: Final = 4
-"""Maximum size of the samples of all namespaces, relative to that. Then the one with the most is learned
-from."""
+"""Limit for the samples of all namespaces, in multiples of SAMPLE_BYTES. When it is reached, the namespace
+with the most samples is trained."""
 MAX_NAMESPACES: Final = 32
 """Maximum number of namespaces without settings of their own that have a dictionary of their own."""
 OTHERS: Final = "*"
-"""Stands for all other namespaces, which share one."""
+"""Name under which the namespaces beyond MAX_NAMESPACES share one dictionary."""
 WORSE: Final = 1.2
-"""Factor by which values must have become larger than they were to be learned from sooner."""
+"""Factor by which the compression ratio must worsen to bring the next training forward."""
 RARER: Final = 8
-"""Factor by which the samples of a namespace become rarer each time that it has been learned from."""
+"""Factor by which a namespace's sampling rate drops after each training."""
 MOST_RARE: Final = 512
 LEAST_PAUSE: Final = 1_200
-"""Number of calls of `maintain`, a minute's, after which earlier dictionaries are searched for again."""
+"""Minimum number of `maintain` calls (a minute's worth) between sweeps for unused dictionaries."""
 ENTRIES_PER_PAUSE: Final = 100
-"""The pause is one call longer for so many entries, so that large stores spend no more time on searching."""
+"""The pause between sweeps grows by one call per this many entries, which bounds their share of time."""
 PRESSED_AT_A_TIME: Final = 64 * 1024
-"""Size in bytes of the entries that are compressed in one step of the search, of about a millisecond."""
+"""Bytes of entries that one step of a sweep recompresses, in about a millisecond."""
 LEAST_EFFORT: Final = 400
-"""Number of bytes that each entry counts for there beside its own."""
+"""Fixed cost of recompressing an entry, expressed in bytes of RECOMPRESS_BYTES_PER_STEP."""
 _BEFORE_ALL: Final = -1
-"""A time at which no entry is dead. Those that are still need their dictionary until they are removed."""
+"""A time at which no entry has expired. Expired entries need their dictionary until they are removed."""
 
 TrainingJob = Callable[[], bytes | None]
-"""Learns a dictionary, which takes some 50 ms, and returns its data; None if it would save too little."""
+"""Trains a dictionary in about 50 ms, and returns its data; None if it would save too little."""
 TrainingRunner = Callable[[TrainingJob, Callable[[bytes | None], None]], None]
-"""Calls the first function, in another thread if it may, and the second one with its result."""
+"""Runs a training job, possibly in another thread, and passes its result to the callback."""
 
 
 def train_inline(job: TrainingJob, then: Callable[[bytes | None], None]) -> None:
@@ -66,12 +66,12 @@ def train_inline(job: TrainingJob, then: Callable[[bytes | None], None]) -> None
 
 
 def size_of(held: bytes) -> int:
-    """Returns the size of an entry of the store as it was written."""
+    """Returns the uncompressed size of a stored entry in bytes."""
     return len(held) + growth(held) if is_compressed(held) else len(held)
 
 
 def prefix_of(dictionary: Dictionary) -> str:
-    """Returns what the keys of all values begin with that the dictionary may have excerpts of."""
+    """Returns the key prefix of all values whose content may appear in the dictionary."""
     return "" if dictionary.namespace in ("", OTHERS) else f"{dictionary.namespace}:"
 
 
@@ -82,7 +82,7 @@ def _may_be_pressed(held: bytes) -> bool:
 
 
 class Similar:
-    """The values of a namespace: their dictionary if it is worth one, and samples for the next."""
+    """Training state of one namespace: its current dictionary, if any, and the samples for the next one."""
 
     __slots__ = (
         "after",
@@ -101,27 +101,27 @@ class Similar:
         self.name = name
         self.dictionary: Dictionary | None = None
         self.rank = 0, 0
-        """That of its latest dictionary, even if that was given up."""
+        """Rank of the namespace's latest dictionary, even if that is no longer in use."""
         self.samples = Samples()
         self.skip = 0
         """Number of bytes to be written before the next sample."""
         self.one_in = 1
-        """Number of written bytes that each byte of the samples stands for."""
+        """Inverse sampling rate: written bytes per sampled byte."""
         self.is_training = False
         self.before = 0
-        """Size of the values written in this window."""
+        """Uncompressed size of the values written in the current measurement window."""
         self.after = 0
-        """What the store holds of them."""
+        """Stored size of the values written in the current measurement window."""
         self.usual = 0.0
-        """Ratio of the two in an earlier window, with which later ones are compared; 0 if there was none."""
+        """Compression ratio of an earlier window, with which later ones are compared; 0 if there is none."""
 
 
 class Compression:
-    """Compresses entries for the store, and expands what it holds.
+    """Compresses entries on their way into the store, and decompresses them on their way out.
 
-    All values of a namespace are sampled, ever more rarely. Whenever there are enough samples, a dictionary
-    is learned, and used if it saves enough. So values that do not shrink, because they are compressed or
-    encrypted already, cost nothing but a few samples, and values that change with time get a new dictionary.
+    The values of each namespace are sampled at a falling rate. Whenever there are enough samples, a
+    dictionary is trained, and used if it saves enough. So incompressible values cost only a few samples, and
+    values that change over time get a new dictionary.
     """
 
     def __init__(
@@ -132,12 +132,12 @@ class Compression:
         sample_bytes: int = SAMPLE_BYTES,
         rarer: int = RARER,
     ) -> None:
-        """`sample_bytes` is the size of the samples from which a dictionary is learned. Each time, samples
-        become `rarer` by that factor."""
+        """A dictionary is trained on `sample_bytes` of values; each training divides the sampling rate by
+        `backoff`."""
         self.is_on = namespaces.any_compressed
         """Whether any namespace is compressed. If not, nothing else here needs to be called."""
         self.max_bytes_saved = MAX_COMPRESSIBLE_BYTES if self.is_on else 0
-        """No entry grows by more bytes when it is expanded."""
+        """Upper bound of the bytes by which an entry grows when it is decompressed."""
         self._store = store
         self._namespaces = namespaces
         self._run_training = run_training
@@ -152,12 +152,12 @@ class Compression:
         self._sampled = 0
         self._most_sampled = MOST_SAMPLED * sample_bytes
         self._dictionaries: dict[int, Dictionary] = {}
-        """By number: those in use, and earlier ones that entries may need."""
+        """Dictionaries by number: the current ones, and retired ones that entries may still need."""
         self._search: Iterator[bool] = iter(())
         self._wants_search = False
-        """Whether another search is to follow this one."""
+        """Whether a new sweep must start once the current one has ended."""
         self._paused = 0
-        """Number of calls of `maintain` since the last search."""
+        """Number of `maintain` calls since the last sweep."""
 
     @property
     def dictionaries(self) -> int:
@@ -166,7 +166,7 @@ class Compression:
 
     @property
     def is_training_first(self) -> bool:
-        """Whether a namespace is about to get a dictionary. What is written before takes more memory."""
+        """Whether a namespace without a dictionary is in training. Until it ends, writes take more memory."""
         return any(
             similar is not None and similar.is_training and similar.dictionary is None
             for similar in self._similar.values()
@@ -177,12 +177,12 @@ class Compression:
         return [some.dictionary for some in self._similar.values() if some and some.dictionary]
 
     def dictionary_for(self, namespace: str) -> Dictionary | None:
-        """Returns the one of these that is the namespace's own."""
+        """Returns the namespace's current dictionary, or None."""
         similar = self._similar.get(namespace)
         return None if similar is None else similar.dictionary
 
     def adopt(self, dictionary: Dictionary) -> None:
-        """Uses a dictionary of another node or process from now on, if it outranks its namespace's."""
+        """Switches a namespace to a dictionary from a peer or snapshot, if it outranks the current one."""
         similar = self._similar_in(dictionary.namespace)
         if similar is None or similar.name != dictionary.namespace or dictionary.rank <= similar.rank:
             return
@@ -190,9 +190,9 @@ class Compression:
             self._sample_later(similar, max(similar.one_in, self._rarer))
 
     def compress(self, key: str, packed: Packed, sent: CompressedEntry | None = None) -> bytes:
-        """Returns what the store is to hold: the entry with its value compressed, if that is worth it.
+        """Returns the entry to store: with its value compressed if that saves enough, else unchanged.
 
-        `sent` is the same entry as another node has compressed it.
+        `sent` is the entry as another node compressed it; it is reused if the dictionaries match.
         """
         similar = self._similar_in(namespace_of(key)) if _may_be_pressed(packed) else None
         if similar is None:
@@ -214,19 +214,19 @@ class Compression:
         return held
 
     def decompress(self, held: bytes) -> Packed:
-        """Returns an entry of the store as it was written."""
+        """Returns a stored entry with its original, uncompressed value."""
         if not is_compressed(held):
             return Packed(held)
         return self._dictionaries[number_in(held)].decompress(held)
 
     def decompress_all(self, found: list[bytes | None]) -> list[Packed | None]:
-        """Calls `decompress` for each entry."""
+        """Decompresses each stored entry; None stays None."""
         if not self.is_on:
             return cast("list[Packed | None]", found)
         return [None if held is None else self.decompress(held) for held in found]
 
     def dictionaries_of(self, found: Sequence[bytes | None]) -> dict[int, Dictionary]:
-        """Returns the dictionary of each compressed one of these entries, by its position."""
+        """Returns the dictionary of each compressed entry in `found`, by position."""
         return {
             row: self._dictionaries[number_in(held)]
             for row, held in enumerate(found)
@@ -234,26 +234,26 @@ class Compression:
         }
 
     def attach_dictionary(self, held: bytes) -> Packed | CompressedEntry:
-        """Returns the entry, to be expanded only if somebody reads it."""
+        """Pairs a compressed entry with its dictionary, for lazy decompression. Returns others unchanged."""
         if not is_compressed(held):
             return Packed(held)
         return CompressedEntry(held, self._dictionaries[number_in(held)])
 
     def attach_dictionaries(self, found: list[bytes]) -> list[Packed | CompressedEntry]:
-        """Same as `attach_dictionary` for each entry."""
+        """Pairs each compressed entry with its dictionary, for lazy decompression."""
         if not self.is_on:
             return cast("list[Packed | CompressedEntry]", found)
         return [self.attach_dictionary(held) for held in found]
 
     def sizes(self, found: Sequence[bytes | None]) -> list[int]:
-        """Returns the sizes of entries of the store as they were written; 0 where there is none."""
+        """Returns the uncompressed size of each stored entry in bytes; 0 for None."""
         return [0 if held is None else size_of(held) for held in found]
 
     def maintain(self) -> bool:
-        """Does one step of the search through all entries; returns False if there is none.
+        """Runs one step of the background sweep over all entries; returns False if no sweep is due.
 
-        It compresses entries that have missed their dictionary, and drops dictionaries that no entry needs.
-        One follows each new dictionary, and others follow from time to time while there are earlier ones.
+        A sweep compresses entries that predate their dictionary, and drops unused dictionaries. One follows
+        each new dictionary, and more follow periodically while retired dictionaries remain.
         """
         if next(self._search, False):
             return True
@@ -288,19 +288,20 @@ class Compression:
         self._run_training(job, partial(self._has_learned, similar, similar.rank))
 
     def _has_learned(self, similar: Similar, rank: tuple[int, int], data: bytes | None) -> None:
-        """`rank` is that of the time when the learning began."""
+        """Installs a newly trained dictionary, unless the namespace's rank has changed from `rank` meanwhile.
+        """
         one_in = min(similar.one_in * self._rarer, MOST_RARE)
         similar.is_training = False
         is_refused = data is not None and rank == similar.rank and not self._use(similar, data, rank[0] + 1)
         if is_refused and self._earlier():
-            # The search will make room for the next attempt.
+            # The sweep will free a dictionary number for the next attempt.
             one_in = max(similar.one_in, self._rarer)
         self._sample_later(similar, one_in)
 
     def _use(self, similar: Similar, data: bytes, generation: int) -> bool:
         """Gives the namespace a new dictionary; returns False if there are too many.
 
-        The last numbers are for namespaces that have none.
+        The last free dictionary numbers are reserved for namespaces without a dictionary.
         """
         if len(self._dictionaries) >= MAX_DICTIONARIES or (similar.dictionary and self._are_numbers_short()):
             self._wants_search |= bool(self._earlier())
@@ -314,7 +315,8 @@ class Compression:
         return True
 
     def _compare(self, similar: Similar) -> None:
-        """Compares what the dictionary saves now with what it saved before."""
+        """Ends a measurement window: retires the dictionary or retrains sooner if compression has worsened.
+        """
         share = similar.after / similar.before
         similar.before = similar.after = 0
         if share > 1 - MIN_SAVING:
@@ -323,13 +325,15 @@ class Compression:
         if similar.usual and share <= similar.usual * WORSE:
             return
         if similar.usual and not similar.is_training:
-            # The values are no longer those that were sampled.
+            # The values have drifted away from the training samples.
             self._sample_later(similar, max(similar.one_in // self._rarer, self._rarer))
         similar.usual = share
 
     def _sample_later(self, similar: Similar, one_in: int) -> None:
-        """Forgets the samples. The next are taken from the end of the bytes that they stand for, so that they
-        are recent, and take no memory for most of the time."""
+        """Discards the samples, and schedules new ones at a rate of one in `one_in` written bytes.
+
+        They are taken at the end of the interval, so they are recent and mostly take no memory.
+        """
         self._sampled -= similar.samples.size
         similar.samples, similar.one_in = Samples(), one_in
         similar.skip = (one_in - self._rarer) * self._sample_bytes
@@ -339,13 +343,14 @@ class Compression:
         return self._dictionaries.keys() - {each.number for each in self.in_use()}
 
     def _are_numbers_short(self) -> bool:
-        """Whether earlier dictionaries have more numbers than are free."""
+        """Whether retired dictionaries occupy more dictionary numbers than are free."""
         return len(self._earlier()) > MAX_DICTIONARIES - len(self._dictionaries)
 
     def _revise(self, has_news: bool) -> Iterator[bool]:
-        """The search of `maintain`. It may miss new entries, which never need an earlier dictionary.
+        """Recompresses entries where needed, in steps, and then drops the dictionaries that no entry uses.
 
-        Unless it `has_news`, entries that are not compressed have been tried with the same dictionaries.
+        Uncompressed entries are skipped unless `has_new_dictionary`. Entries written during the sweep may be
+        missed, but never use a retired dictionary.
         """
         unused, needs_numbers = self._earlier(), self._are_numbers_short()
         for part in self._store.parts.values():
@@ -368,10 +373,10 @@ class Compression:
             del self._dictionaries[number]
 
     def _is_to_be_pressed(self, key: str, held: bytes, needs_numbers: bool) -> bool:
-        """Whether the entry should have the dictionary of its namespace, and has not: it was written before
-        there was one, or with one that was learned at the same time on another node.
+        """Whether the entry should be recompressed with the current dictionary of its namespace.
 
-        One of an earlier generation fits the entry better, so that is taken from it only for its number.
+        True if it is uncompressed, or uses another node's dictionary of the same generation. An older
+        dictionary fits its entries better, so it is replaced only if `needs_numbers`.
         """
         if not is_compressed(held):
             return _may_be_pressed(held) and self._dictionary_of(key) is not None

@@ -13,7 +13,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 
 WATCHER_BYTES = 16 * 1024
-"""The least that a watcher is charged."""
+"""Minimum number of bytes that a watcher is charged to its memory budget."""
 MAX_WATCHER_BYTES = 1_000 * WATCHER_BYTES
 STREAM_BYTES = 5 * 1024
 """Approximate size of one of a watcher's streams, its own or one to another node, without the prefixes."""
@@ -24,7 +24,7 @@ MAX_BACKLOG_BYTES = 32 << 20
 NOTIFICATION_BYTES = 350
 """Approximate size of a message without its key."""
 PLACE_BYTES = 8
-"""Size of a message's place in one queue."""
+"""Size of one queue's reference to a message, in bytes."""
 MAX_BACKLOG = 10_000
 """Maximum number of messages that are queued for one watcher."""
 
@@ -45,15 +45,15 @@ class Lost(NamedTuple):
 
 
 class Notification(NamedTuple):
-    """A message to a watcher."""
+    """A message to a watcher: a change, a gap or a heartbeat."""
 
     node_id: str
-    """The node on which it happened."""
+    """The node on which the event happened."""
     at_ms: int
-    """Time on that node: everything that happened there before it was reported in earlier messages."""
+    """Time on the sending node; all its earlier events were reported in earlier messages."""
     ring_epoch: int
     event: ChangeEvent | Lost | None
-    """None if nothing happened: the message shows that the node is alive."""
+    """None for a heartbeat."""
 
 
 class BacklogAccount:
@@ -63,7 +63,7 @@ class BacklogAccount:
         self._budget = budget
         self._account = account
         self._places: dict[int, int] = {}
-        """Number of places in queues, by the identity of the message."""
+        """Number of queues that hold each message, by the message's identity."""
 
     def room(self) -> int:
         return self._budget.room(self._account)
@@ -80,8 +80,8 @@ class BacklogAccount:
 class Backlog:
     """Queue of messages for one watcher. Call `clear` at the end.
 
-    Beyond `size` messages, or if it is larger than the room that its account has left, the oldest are
-    dropped, and the watcher is told so.
+    Beyond `size` messages, or the free memory of its account, the oldest are dropped, and the watcher is
+    notified of the gap.
     """
 
     def __init__(
@@ -162,7 +162,7 @@ class Events:
         self._budget = shard.budgets.add("watchers", MAX_WATCHER_BYTES)
         self._backlogs = shard.budgets.add("watch events", MAX_BACKLOG_BYTES)
         self._queued: dict[str, BacklogAccount] = {}
-        """By account."""
+        """Memory accounting of the queued messages, by account name."""
 
     def backlog(self, on_news: Callable[[], object], account: str = UNRESTRICTED) -> Backlog:
         """Returns a new queue, whose messages are charged to the account."""
@@ -199,7 +199,7 @@ class Events:
                 self._shard.changes.listeners.remove(self)
 
     def alive(self) -> Notification:
-        """Returns a message that nothing else has happened until now."""
+        """Returns a heartbeat, which confirms that all events up to now have been reported."""
         return self._news(None)
 
     def invalidated(self, fence: Fence) -> None:

@@ -77,7 +77,7 @@ class Journal:
             self._account(mode, 0)
 
     def let_go(self, key: str, version: int) -> None:
-        """Records that the entry is no longer here, if its namespace has a journal."""
+        """Records that an entry was dropped after a handoff, if its namespace has a journal."""
         if self._namespaces.of(key).journal:
             self._pending.entries.pop(key, None)
             self._pending.let_go[key] = version

@@ -24,7 +24,7 @@ MAX_LEASE_BYTES = 32 << 20
 """Maximum size of all leases. Beyond it, the oldest of the largest account are dropped, and their tokens no
 longer store anything."""
 MAX_FAILURE_BYTES = 4 << 20
-"""Maximum size of the failed loads that are remembered, and also of the delayed ones."""
+"""Memory limit in bytes for the table of failed loads, and separately for that of rate-limited loads."""
 LEASE_BYTES = 450
 """Approximate size of a lease, a failed load or a delayed load, without key and error."""
 TOKEN_BYTES = 80
@@ -44,7 +44,7 @@ random() is at most 1 - 2**-53, so the logarithm of the remainder is at least -3
 MAX_EARLIER_TOKENS = 4
 """Maximum number of expired tokens per key that may still store a value; the latest ones count."""
 LATE_MS = 600_000
-"""Time after the end of a lease that nobody has requested since, during which its token may store a value."""
+"""How long the token of an expired lease may still store a value, if nobody requests the lease again."""
 DROPPED_AT_A_TIME = 500
 """Maximum number of leases that one call of `maintain` drops."""
 
@@ -95,18 +95,18 @@ class Leases:
     def __init__(self, clock: Clock, random: Random, budgets: Budgets | None = None) -> None:
         self.stats = LeaseStats()
         self.may_exist = False
-        """Whether `settle` can have anything to do. Only it resets this."""
+        """False if there are no leases or failed loads, so that writes can skip `settle`."""
         self.is_primary: Callable[[str], bool] = lambda _: True
-        """Whether callers ask this node first for the lease of a key. The node sets it."""
+        """Returns whether this node is the primary of a key. Set by the node."""
         self._clock = clock
         self._random = random
         budgets = budgets or Budgets()
         self._table: BudgetedTable[str, _Held] = BudgetedTable(budgets, "leases", MAX_LEASE_BYTES)
         self._held = self._table.rows
-        """In the order in which they were last granted or renewed."""
+        """Leases by key, in the order in which they were last granted or renewed."""
         self._failed: BudgetedTable[str, _Failed] = BudgetedTable(budgets, "failed loads", MAX_FAILURE_BYTES)
         self._delayed: BudgetedTable[str, None] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
-        """Keys that wait for their turn, so that each counts once."""
+        """Keys whose load is delayed by the rate limit, so that each is counted once."""
 
     @property
     def held(self) -> int:
@@ -167,7 +167,7 @@ class Leases:
     def maintain(self) -> bool:
         """Drops some leases that expired LATE_MS ago or earlier; returns whether there may be more.
 
-        One can stay longer behind a lease that was granted before it for a longer time.
+        Leases are checked in the order of granting, so a long lease can delay the removal of later ones.
         """
         long_ago = self._clock.now_ms() - LATE_MS
         for _ in range(DROPPED_AT_A_TIME):
@@ -259,28 +259,28 @@ def version_in(token: bytes) -> int:
 
 
 SLACK_MS: Final = 50
-"""How much earlier than its turn a load may begin. Callers who wait ask now and then. Without this, the time
-until the next one asks would be lost each time."""
+"""Burst tolerance of the load rate limit. Waiting callers poll, so without it the time until the next poll
+would be lost for each load."""
 _SECOND_MS: Final = 1_000
 _LONG_AGO: Final = -1e18
 
 
 class LoadLimit:
-    """Spreads the loads of a namespace evenly (GCRA, the generic cell rate algorithm of ITU-T I.371).
+    """Rate limiter for the loads of a namespace (GCRA, the generic cell rate algorithm of ITU-T I.371).
 
-    In no second do more of them begin than are allowed, and in the long run a twentieth less.
+    The limit holds for every one-second window; the sustained rate is 5 % below it.
     """
 
     def __init__(self, most: float) -> None:
-        """`most` is the number of loads a second on all nodes together."""
+        """`rate` is the maximum number of loads per second on all nodes together."""
         self._most = most
         self._pause_ms = 0.0
         self._last = _LONG_AGO
-        """When the turn of the last load was, which may have begun a little earlier."""
+        """Scheduled time of the last load, which may have begun up to SLACK_MS earlier."""
         self.give_share(1)
 
     def give_share(self, share: float) -> None:
-        """Sets which part of the loads this node may allow, from 0 to 1."""
+        """Sets this node's fraction of the cluster-wide load rate, from 0 to 1."""
         most = self._most * share
         if most >= 1:
             self._pause_ms = (_SECOND_MS + SLACK_MS) / int(most)
@@ -288,8 +288,7 @@ class LoadLimit:
             self._pause_ms = _SECOND_MS / most if most else math.inf
 
     def wait_ms(self, now: int) -> int:
-        """Returns 0 if a load may begin, and counts it; otherwise the time until the next one may, up to a
-        second."""
+        """Admits a load and returns 0, or returns the milliseconds until one is admitted, at most 1,000."""
         turn = self._last + self._pause_ms
         if now < turn - SLACK_MS:
             return math.ceil(min(turn - SLACK_MS - now, _SECOND_MS))
@@ -298,7 +297,7 @@ class LoadLimit:
 
 
 class LoadLimits:
-    """The limits of this node, by namespace. Those without settings of their own have a common one."""
+    """This node's load rate limiters by namespace. Namespaces without settings share one."""
 
     def __init__(self, namespaces: Namespaces) -> None:
         self._default = _limit(namespaces.default.max_loads_per_second)
@@ -308,7 +307,7 @@ class LoadLimits:
         self._all = [limit for limit in (self._default, *self._by_name.values()) if limit is not None]
 
     def ring_changed(self, ring: Ring, node_id: str) -> None:
-        """Gives this node its share: that of the keys that it owns."""
+        """Scales each rate limit to the share of the hash space that this node is the primary of."""
         if self._all:
             share = ring.shares().get(node_id, 0.0)
             for limit in self._all:

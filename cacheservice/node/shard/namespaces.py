@@ -1,4 +1,4 @@
-"""Policies for time to live, loading and replication: one per namespace, whoever writes."""
+"""Per-namespace policies for time to live, loading, replication, journaling and compression."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import IntEnum
 
 
 class JournalMode(IntEnum):
-    """When a write is on the disks of the nodes that hold it."""
+    """When a write becomes durable on the nodes that hold it."""
 
     NONE = 0
     """With the next snapshot."""
@@ -20,7 +20,7 @@ class JournalMode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class NamespacePolicy:
-    """Policy for the keys of a namespace. 0 means none."""
+    """Policy for the keys of a namespace. A duration or limit of 0 is disabled."""
 
     default_ttl_ms: int = 0
     """Time to live of an entry that is written without one."""
@@ -88,7 +88,7 @@ class Namespaces:
 
     @property
     def leave_terms_to_writers(self) -> bool:
-        """Whether entries of all keys expire, and are served as stale, just as their writers say."""
+        """Whether no policy changes the time to live or the stale periods that a write specifies."""
         return not any(
             policy.default_ttl_ms
             or policy.max_ttl_ms
@@ -104,6 +104,6 @@ class Namespaces:
 
     def of(self, key: str) -> NamespacePolicy:
         """Returns the policy for `key`; its namespace is the part before the first ":"."""
-        # As `namespace_of`, without a call for each key.
+        # `namespace_of`, inlined for speed.
         namespace, colon, _ = key.partition(":")
         return self.by_name.get(namespace, self.default) if colon else self.default

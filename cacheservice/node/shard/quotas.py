@@ -1,4 +1,4 @@
-"""Evicts entries of applications that hold more memory than they may."""
+"""Evicts entries of applications that exceed their memory quota."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from cacheservice.store.entry import cost_in_bytes
 
 PAUSE_SECONDS = 0.05
 COUNTS_ONE_IN = 50
-"""The entries of an application are counted in at most one fiftieth of the time, unless that is urgent."""
+"""Unless urgent, the pause after measuring an application's usage is this many times the time it took."""
 URGENT_SHARE = 0.125
-"""It is urgent if the application may have exceeded its quota by this part of the whole store."""
+"""Measuring is urgent if an application may have exceeded its quota by this fraction of the store."""
 
 
 class Quota(NamedTuple):
-    """How much the entries with these prefixes may take on a node, with keys and overhead."""
+    """An application's memory limit per node for the entries with its key prefixes, including overhead."""
 
     application: str
     prefixes: tuple[str, ...]
@@ -27,10 +27,10 @@ class Quota(NamedTuple):
 
 
 class _Due(NamedTuple):
-    """When entries have to be counted again."""
+    """When an application's memory usage must be measured again."""
 
     written: int
-    """The quota cannot be exceeded until so many bytes have been written to the store."""
+    """Total bytes written to the store up to which the quota cannot be exceeded."""
     at_ms: int
 
 
@@ -47,7 +47,7 @@ class Quotas:
         quotas: Callable[[], Sequence[Quota]],
         evicted: Counter[str],
     ) -> None:
-        """`quotas` returns the present ones. Evictions are counted in `evicted`, by application."""
+        """`quotas` returns the current quotas. Evictions are counted in `evicted`, by application."""
         self._parts = list(store.parts.values())
         self._urgent_bytes = URGENT_SHARE * store.max_bytes
         self._clock = clock
@@ -81,7 +81,7 @@ class Quotas:
             self._due[quota] = _Due(written + quota.max_bytes - held, now + (now - began) * COUNTS_ONE_IN)
 
     def _evict(self, quota: Quota, held: int) -> Iterator[int]:
-        """Evicts the same part of the application's bytes from each segment, and yields their number."""
+        """Evicts an equal fraction of the application's bytes from each segment; yields the bytes freed."""
         seen = freed = 0
         for part, entries in self._entries(quota):
             before = freed

@@ -20,7 +20,7 @@ from cacheservice.node.operations import (
 MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
 """Default maximum size of an answer, in bytes."""
 ROW_BYTES: Final = 256
-"""Maximum size of a key's part of an answer, without the value, and of an error in its place."""
+"""Upper bound of the bytes that one key adds to a response, excluding its value but including any error."""
 
 
 def overflowing_positions(sizes: Sequence[int], max_bytes: int) -> list[int]:
@@ -51,7 +51,7 @@ def is_pop(operation: Operation) -> bool:
 
 
 def result_bytes(operation: Operation, answer: Result) -> int:
-    """Returns the approximate size of the values or elements in the answer to the operation."""
+    """Returns the approximate size in bytes of the values or elements in an operation's result."""
     if isinstance(answer, GetResult):
         return len(answer.value)
     if isinstance(answer, CollectionRead):
@@ -104,7 +104,7 @@ def fit_results(operations: Sequence[Operation], answers: list[Result], max_byte
     if sum(sizes) + ROW_BYTES * len(sizes) > max_bytes:
         reads = [row for row, answer in enumerate(answers) if isinstance(answer, (GetResult, CollectionRead))]
         read_sizes = [sizes[row] for row in reads]
-        # The answers to writes come first, as a single value.
+        # The results of writes come first, counted as a single value.
         room = max_bytes - ROW_BYTES * (len(answers) - len(reads) - 1)
         for position in overflowing_positions([sum(sizes) - sum(read_sizes), *read_sizes], room):
             answers[reads[position - 1]] = too_large()

@@ -1,4 +1,4 @@
-"""Texts with data, packed as bytes: in snapshots and journals, and where many of them are kept."""
+"""Binary encoding of (key, value) rows, used by snapshots, journals and read statistics."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from struct import Struct, pack, unpack_from
 from typing import Final
 
 SnapshotRow = tuple[str, bytes]
-"""A text and its data."""
+"""A key and its binary value."""
 
 _SIZES: Final = Struct("<II")
 
 
 def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
-    """Returns the number of rows, the size of all texts, the length of each text in characters and of each
-    data in bytes, then the texts and the data.
+    """Encodes (key, value) rows as one block.
 
-    All texts are encoded as one, which takes less time.
+    Layout: the row count, the total size of the keys, each key's length in characters, each value's length in
+    bytes, the keys, the values. The keys are encoded as a single UTF-8 string, which is faster.
     """
     texts: list[str] = []
     parts: list[bytes] = []
@@ -30,7 +30,7 @@ def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
 
 
 def unpack_rows(block: bytes) -> list[SnapshotRow]:
-    """Returns the rows that `pack_rows` was given."""
+    """Decodes a block made by `pack_rows` into (key, value) rows."""
     sizes: tuple[int, ...] = _SIZES.unpack_from(block)
     count, size = sizes
     lengths: tuple[int, ...] = unpack_from(f"<{2 * count}I", block, _SIZES.size)

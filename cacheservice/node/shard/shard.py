@@ -102,13 +102,16 @@ from cacheservice.store import (
 )
 
 MAX_COLLECTION_BYTES: Final = 1024 * 1024
-"""Default maximum size of a collection."""
+"""Default maximum size of a collection, in bytes."""
 _LEFT_OUT = pack(Entry(b"", 0, 0))
 _HIT = int(GetOutcome.HIT)
 
 
 class Shard:
-    """The entries of this node, as their owner. Each operation is a single step, which waits for nothing."""
+    """The entries of this node: applies operations as a primary, and merges changes as a replica.
+
+    Every method is synchronous, and so atomic on the event loop.
+    """
 
     def __init__(
         self,
@@ -125,7 +128,7 @@ class Shard:
         """`max_response_bytes` limits the size of the values in one answer."""
         self.store = store
         self.compression = compression or Compression(store, namespaces)
-        """Expands what is read from the store. Version, times and tags can be read without it."""
+        """Decompresses stored entries. Version, times and tags can be read without it."""
         self.budgets = budgets or Budgets()
         self.fences = Fences(clock, self.budgets)
         self.leases = Leases(clock, random, self.budgets)
@@ -186,8 +189,7 @@ class Shard:
     ) -> Reads:
         """Reads the keys like `get` and returns columns, with as many values as fit into one answer.
 
-        With `keep_compressed`, compressed values stay so. They still count with the size that they were
-        written with.
+        With `keep_compressed`, values are returned as stored, but still count with their uncompressed size.
         """
         now = self._clock.now_ms()
         held = self.store.get_many(keys, now)
@@ -225,7 +227,7 @@ class Shard:
             elif granted:
                 reads.leases[row] = granted
         if rows := self._traffic.sampled(len(keys), now):
-            # Whoever gets a lease loads the value in spite of what was found.
+            # A caller that gets a lease loads the value anyway, so its hit saves no time.
             saved_ms = [
                 0 if (packed := found[row]) is None or row in reads.leases else load_ms_of(packed)
                 for row in rows
@@ -236,7 +238,7 @@ class Shard:
             reads.versions = versions_of(found)
             reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
         if self._hot.keys and (hot := self._hot.among(keys, now)):
-            # For a missing key, the other owners would have to ask the first one each time.
+            # Missing keys are not reported as hot: replicas would have to ask the primary for each read.
             reads.hot = tuple(row for row, key in enumerate(keys) if key in hot and found[row] is not None)
             reads.hot_ms = HOT_MS if reads.hot else 0
         if keep_compressed:
@@ -255,7 +257,7 @@ class Shard:
         return self._traffic.by_caller
 
     def hot_keys(self, limit: int) -> list[tuple[str, float]]:
-        """Returns the keys with the most operations, and how many of them a second."""
+        """Returns up to `limit` keys with the most operations, each with its operations per second."""
         now = self._clock.now_ms()
         self._traffic.settle(now)
         return self._hot.top(limit, now)
@@ -307,7 +309,7 @@ class Shard:
         return versions, errors, changes
 
     def apply(self, operation: Operation) -> tuple[Success, Change | None]:
-        """Executes the operation as the owner of the key; the change, if any, is for the replicas.
+        """Executes the operation as the key's primary; returns its result, and any change to replicate.
 
         Raises EntryTooLarge, CollectionTooLarge, WrongKind, NotACounter or CounterOverflow, and then has
         changed nothing.
@@ -346,8 +348,11 @@ class Shard:
     def _judge(
         self, key: str, packed: bytes | None, now: int, *, wanted: int
     ) -> tuple[GetOutcome, bytes | None, Lease | LoadFailure | None]:
-        """Returns what a reader of this entry gets: the outcome, the entry if it is usable, and the lease or
-        the reason why nobody gets one. For `wanted`, see Get.lease."""
+        """Classifies a read of `packed`, and grants a lease if one is `wanted` (see Get.lease) and due.
+
+        Returns the outcome, the entry if it may be served, and the lease or the failure that prevents
+        loading.
+        """
         outcome = _outcome_of(packed, now)
         lease = self._lease(key, packed, outcome, now, wanted) if wanted else None
         if packed is not None and outcome is GetOutcome.MISS:
@@ -427,7 +432,7 @@ class Shard:
         return SetResult(True, entry.version), self._write(key, entry, value)
 
     def _why_not(self, operation: Set, held: int) -> NotStored | None:
-        """Returns why the value must not be stored beside an entry of version `held` (0: none)."""
+        """Returns why the write's condition or lease fails at the `stored` version (0: absent), or None."""
         if (
             (operation.if_absent and held)
             or (operation.if_present and not held)
@@ -521,13 +526,13 @@ class Shard:
         return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
 
     def _write(self, key: str, entry: Entry, value: Value = b"") -> Change:
-        """Stores the entry; returns the change for the replicas. `value` is that of an entry without one."""
+        """Stores the entry, and returns the change to replicate. Passing `value` separately saves a copy."""
         return Change(key, entry.version, self.put(key, entry.version, Packed(pack(entry) + value)))
 
     def _terms(
         self, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0
     ) -> tuple[int, int, int]:
-        """Returns when an entry expires, and for how long it is stale and kept, by the namespace's policy."""
+        """Applies the namespace's policy to a write; returns (expiry time, stale_ms, stale_if_error_ms)."""
         if not self._leaves_terms_to_writers:
             policy = self.namespaces.of(key)
             ttl_ms = policy.ttl_ms(ttl_ms, self._random.random())
@@ -594,7 +599,7 @@ class Shard:
         return version
 
     def changes_in(self, found: Sequence[tuple[str, bytes]]) -> list[Change]:
-        """Returns what replicas need to hold these packed entries; leaves out dead ones."""
+        """Converts stored (key, entry) pairs to changes for replication, skipping expired entries."""
         dead = dead_before(self._clock.now_ms() + 1)
         held = [packed for _, packed in found]
         versions = versions_of(held)
@@ -606,12 +611,12 @@ class Shard:
         ]
 
     def removals(self) -> list[Change]:
-        """Returns what replicas need to hold the same tombstones."""
+        """Returns all tombstones as changes for replication."""
         versions = [(key, self.tombstones.version(key)) for key in self.tombstones.keys()]  # noqa: SIM118
         return [Change(key, version, None) for key, version in versions if version]
 
     def change(self, key: str) -> Change | None:
-        """Returns what a replica needs to hold the same for `key`; None if nothing is known about it."""
+        """Returns the key's entry or tombstone as a change for replication; None if there is neither."""
         packed = self.store.peek(key, self._clock.now_ms())
         if packed is not None:
             return Change(key, version_of(packed), self.compression.attach_dictionary(packed))
@@ -620,7 +625,7 @@ class Shard:
 
     @property
     def latest_version(self) -> int:
-        """No write, removal or invalidation that this node has seen has a higher version."""
+        """Upper bound of the versions of all writes, deletions and invalidations that this node has seen."""
         return self._versions.latest
 
     def next_version(self) -> int:
@@ -643,11 +648,11 @@ class Shard:
         return is_new
 
     def version(self, key: str) -> int:
-        """Returns the known version of the key, which may have been removed; 0 if nothing is known."""
+        """Returns the version of the key's entry or tombstone; 0 if there is neither."""
         return self._held_version(key) or self.tombstones.version(key)
 
     def versions(self, keys: Sequence[str]) -> list[int]:
-        """Calls `version` for each key; returns the results in the same order."""
+        """Returns the version of each key's entry or tombstone; 0 where there is neither."""
         now = self._clock.now_ms()
         peek = self.store.peek
         held = versions_of([peek(key, now) for key in keys])
@@ -667,9 +672,9 @@ class Shard:
         return self._held_version(key) == version and self.store.drop(key)
 
     def drop_unowned(self, key: str, version: int) -> bool:
-        """Like `drop`, for an entry that this node does not own any longer.
+        """Drops an entry that this node no longer owns, if it still has `version`; returns whether it did.
 
-        Whatever happens to it from now on is not reported here, so it must not come back from the journal.
+        The drop is journaled: this node will miss later writes of the key, so a restart must not restore it.
         """
         is_dropped = self.drop(key, version)
         if is_dropped and self.journal is not None:
@@ -677,7 +682,7 @@ class Shard:
         return is_dropped
 
     def accept_handoff(self, change: Change, *, if_room: bool, cold: bool = False) -> int:
-        """Like `merge`, but with `if_room` it returns 0 for an entry that would evict another one."""
+        """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting."""
         packed = change.packed if if_room else None
         if packed is not None and not self.store.has_room(change.key, len(packed)):
             return 0
@@ -710,9 +715,9 @@ class Shard:
     def put(
         self, key: str, version: int, packed: Packed, cold: bool = False, sent: CompressedEntry | None = None
     ) -> Packed | CompressedEntry:
-        """Stores an entry with a new version, and returns it as it is held.
+        """Stores an entry with a new version, and returns it as stored, possibly compressed.
 
-        For `sent`, see Compression.compress. Raises EntryTooLarge, and then has changed nothing.
+        `sent` is the entry as another node compressed it. Raises EntryTooLarge, and then has changed nothing.
         """
         compression = self.compression
         held = compression.compress(key, packed, sent) if compression.is_on else packed
@@ -730,7 +735,7 @@ class Shard:
         return packed if held is packed else compression.attach_dictionary(held)
 
     def remove(self, key: str, version: int) -> None:
-        """Removes the entry, if there is one, at a new version."""
+        """Deletes the key's entry, if any, and records a tombstone with `version`."""
         self.store.delete(key)
         self.add_tombstone(key, version)
         self.changes.key_changed(key, version)
@@ -749,7 +754,7 @@ class Shard:
         return version_of(packed) if packed is not None else 0
 
     def _wins(self, version: int, packed: Packed | None, current: bytes) -> bool:
-        """Whether a change replaces the entry that is held."""
+        """Whether a change supersedes the `current` entry: by version, then deletion first, then by value."""
         held = version_of(current)
         if version != held:
             return version > held
@@ -757,7 +762,7 @@ class Shard:
 
 
 class Collections:
-    """Each operation is a single step, which waits for nothing."""
+    """Executes reads and writes of sorted sets, hashes, lists and sets on a shard, each atomically."""
 
     def __init__(
         self,
@@ -767,7 +772,7 @@ class Collections:
         max_bytes: int,
         expires: Callable[[str, int, int], int],
     ) -> None:
-        """`expires` tells when a key that is written now expires, given its time to live and the time."""
+        """`expires(key, ttl_ms, now)` returns the expiry time of a write under the namespace's policy."""
         self._shard = shard
         self._clock = clock
         self._random = random
@@ -775,7 +780,7 @@ class Collections:
         self._expires = expires
 
     def read(self, operation: ReadCollection) -> CollectionRead:
-        """Raises WrongKind if a key holds something else."""
+        """Executes a read of one or more collections. Raises WrongKind if a key holds another data type."""
         now = self._clock.now_ms()
         store = self._shard.store
         held = [self._held(store.get(operation.key, now), now)]
@@ -787,8 +792,10 @@ class Collections:
         return answer
 
     def write(self, operation: WriteCollection) -> tuple[CollectionWritten, Change | None]:
-        """Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed
-        nothing."""
+        """Executes a write to a collection; returns its result, and the change to replicate, if any.
+
+        Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed nothing.
+        """
         now = self._clock.now_ms()
         if operation.renews and not operation.ttl_ms and not self._expires(operation.key, 0, now):
             bound = "above 0 to renew a time to live, unless the namespace has a default"
@@ -799,7 +806,7 @@ class Collections:
         if skipped is CollectionOutcome.CONFLICT and not held.version:
             written = self._written(operation.show(held), skipped, held)
             if packed is not None and is_absent(packed):
-                # It was loaded and found empty, which it may be no longer.
+                # The negative entry says that the origin has no elements, which may no longer be true.
                 return written, self._remove(operation.key)
             return written, self._missed(operation, held, now)
         if skipped is not None:
@@ -824,7 +831,7 @@ class Collections:
         return CollectionWritten(response, CollectionOutcome.DONE, 0, 0), self._remove(operation.key)
 
     def no_plain_value(self, packed: Packed) -> WrongKind | None:
-        """Returns the error for an operation on plain values on this collection; None if it is empty."""
+        """Returns the error for using this collection as a plain value; None if it is empty."""
         now = self._clock.now_ms()
         held = self._held(packed, now)
         if not held.version:
@@ -835,7 +842,7 @@ class Collections:
         return error
 
     def _why_not(self, operation: WriteCollection, held: StoredCollection) -> CollectionOutcome | None:
-        """Returns why the write must not take place, or None."""
+        """Returns why the write is skipped (a duplicate, a failed condition or a void lease), or None."""
         if held.has_done(operation.request_id):
             return CollectionOutcome.ALREADY_DONE
         is_other = operation.if_version is not None and operation.if_version != held.version
@@ -851,7 +858,7 @@ class Collections:
         """Handles a write that changed nothing because there is no collection.
 
         A load in progress may have read the origin before the write, so the key gets a version above that of
-        the lease. Watchers are told in any case: near caches may have copies of what was evicted.
+        the lease. Watchers are always notified: near caches may still hold an evicted collection.
         """
         if self._voids_load(operation):
             ids = held.ids_with(b"")
@@ -861,14 +868,14 @@ class Collections:
         return None
 
     def _voids_load(self, operation: WriteCollection) -> bool:
-        """Whether somebody else may be loading what the write has not found."""
+        """Whether a write to a missing collection must void a load that another caller may have begun."""
         if operation.lease_token:
             return False
         leases = self._shard.leases
         if leases.is_held(operation.key):
             return True
-        # A replica does not know the leases of the owner that it stands in for, and that one may be alive.
-        # But a caller whose version did not match will try again, and must not lose the owner's collection.
+        # After a failover, a replica does not know the leases of the primary, which may be alive. But a
+        # caller whose version did not match will retry, and must not lose the primary's collection.
         return operation.if_version is None and not leases.is_primary(operation.key)
 
     def _remove(self, key: str) -> Change:
@@ -893,7 +900,7 @@ class Collections:
             head = pack(entry)
             packed = Packed(edit.value(head))
         if not size:
-            # Ids alone: a miss for everybody, that is kept for as long as they count.
+            # Only request ids remain: the entry reads as a miss, and is kept until they expire.
             head = pack(Entry(b"", version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True))
             packed = Packed(edit.value(head))
         self._shard.put(key, version, packed)
@@ -914,9 +921,9 @@ class Collections:
         return Entry(b"", version, now, expires, tags=tags, collection=True)
 
     def _as_it_is(self, key: str) -> Change | None:
-        """Returns what makes sure that the replicas hold the same as this node.
+        """Returns a change that replicates the key's current state, for a write that changed nothing.
 
-        A write that changes nothing may be a repeated one, which has not reached them yet.
+        Such a write may be the retry of one that has not reached the replicas yet.
         """
         change = self._shard.change(key)
         if change is not None and change.packed is not None:
@@ -927,7 +934,7 @@ class Collections:
     def _written(
         self, response: object, outcome: CollectionOutcome, held: StoredCollection
     ) -> CollectionWritten:
-        """Returns the answer to a write that has left the collection as it was."""
+        """Builds the result of a write that left the collection unchanged."""
         return CollectionWritten(
             response, outcome, held.version, count_in(held.packed, held.start) if held.version else 0
         )
@@ -962,7 +969,7 @@ def _unchanged_ms(held: StoredCollection) -> int:
 
 
 def _patched(patch: Patch, head: bytes, current: bytes) -> Packed | None:
-    """Returns the new entry, of which `head` lacks the value; None if the patch is for another one."""
+    """Applies a patch to the `current` entry, under the new header `head`; None if its base differs."""
     if version_of(current) != patch.base or not is_collection(current):
         return None
     patched = patch.applied(head, memoryview(current)[value_start(current) :])

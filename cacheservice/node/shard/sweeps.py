@@ -20,7 +20,7 @@ MAX_NAMESPACES = 10_000
 OTHERS = "*"
 MANY_ENTRIES = 100_000
 COUNTS_ONE_IN = 100
-"""With MANY_ENTRIES, they are counted in at most one hundredth of the time, however often somebody asks."""
+"""From MANY_ENTRIES on, usage figures are cached for this many times the time it took to count them."""
 FRAMING_BYTES = 128
 SEGMENTS_PER_PAGE = 32
 """Maximum number of segments that are searched for one page of a scan, some hundred thousand keys.
@@ -31,7 +31,7 @@ It takes effect if few keys start with the prefix.
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Limits of a page. The first entry is included whatever its size."""
+    """Size limits of one page of a scan. The first entry is included whatever its size."""
 
     entries: int
     size: int
@@ -41,23 +41,23 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Some of the entries that a scan finds, and the position where the next page starts; None at the end."""
+    """One page of a scan, and the position where the next page starts; None at the end."""
 
     entries: list[tuple[str, Entry, int]]
-    """Keys and entries, with what each value takes in the store, in bytes."""
+    """Key, entry, and stored size of the value in bytes."""
     next_position: int | None
     now: int
     """Time of the scan, as of Clock.now_ms."""
 
 
 class NamespaceSize(NamedTuple):
-    """What the entries of a namespace take on this node."""
+    """Memory usage of one namespace on this node."""
 
     entries: int
     size: int
-    """Their size in bytes, with keys and overhead."""
+    """Size of the entries in bytes, with keys and overhead."""
     saved: int
-    """How many bytes more they would take if no values were compressed."""
+    """Bytes saved by compression."""
 
 
 class Sweeps:
@@ -71,7 +71,7 @@ class Sweeps:
         self._counts_at = 0
 
     async def remove(self, fence: Fence, counts: Callable[[str, int], bool]) -> int:
-        """Removes what the fence covers; returns for how many keys `counts`, given key and version, is True.
+        """Removes the entries that the fence invalidates; returns how many satisfy `counts(key, version)`.
 
         By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """
@@ -112,7 +112,7 @@ class Sweeps:
         return Page(entries, None, now)
 
     async def usage(self, limit: int) -> dict[str, NamespaceSize]:
-        """Returns what the `limit` largest namespaces take.
+        """Returns the memory usage of the `limit` largest namespaces.
 
         "" stands for keys without a namespace. Beyond MAX_NAMESPACES, the remaining ones are combined as
         OTHERS. With MANY_ENTRIES, the numbers can be some seconds old.
@@ -147,7 +147,7 @@ class Sweeps:
     async def largest_by_namespace(self, limit: int) -> dict[str, int]:
         """Returns the size in bytes of the largest value, for the `limit` namespaces where that is largest.
 
-        They are named as in `usage`. Unlike that, it looks at every entry: a sample would miss a single one.
+        Namespaces are named as in `usage`. Every entry is examined, because sampling would miss an outlier.
         """
         largest: dict[str, int] = {}
         for sizes in self._value_sizes():
@@ -159,7 +159,7 @@ class Sweeps:
         return dict(nlargest(limit, largest.items(), key=lambda item: item[1]))
 
     def _value_sizes(self) -> Iterator[list[tuple[int, str]]]:
-        """Yields the sizes of the living values as they were written, with their keys, a segment a step."""
+        """Yields (uncompressed value size, key) of the unexpired entries, one segment per step."""
         now = dead_before(self._clock.now_ms() + 1)
         size: Callable[[bytes], int] = size_of if self._compression.is_on else len
         for _, found in self._store.walk():

@@ -1,4 +1,4 @@
-"""What was removed, so that an older copy that arrives late does not restore it.
+"""Remembers deletions and invalidations, so that a delayed older write cannot resurrect an entry.
 
 A tombstone stands for a single key, a fence for all entries with a tag or prefix.
 """
@@ -13,28 +13,28 @@ from cacheservice.clock import Clock
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 
 TOMBSTONE_MS = 600_000
-"""Time for which a removal is remembered; longer than any copy can be in flight."""
+"""How long a deletion is remembered; longer than any replicated write can be in flight."""
 MAX_TOMBSTONE_BYTES = 32 << 20
 """Maximum size of all tombstones; beyond it, the oldest of the largest account are dropped."""
 TOMBSTONE_BYTES = 400
 """Approximate size of a tombstone without its key."""
 MAX_KEPT_BYTES = 32 << 20
-"""Maximum size of what `Tombstones.retain` remembers."""
+"""Memory limit for the versions that are retained during a restore; see `Tombstones.retain`."""
 KEPT_BYTES = 100
-"""Approximate size of that for one key, without the key."""
+"""Approximate size of one retained version, without its key."""
 
 _NOTHING = (0, 0)
 
 
 class Tombstones:
-    """The tombstones of the last ten minutes.
+    """The keys deleted in the last ten minutes, with the version of each deletion.
 
-    While entries may still come from snapshots, more is kept; see `retain`.
+    While a snapshot is being restored, more is remembered; see `retain`.
     """
 
     def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
         self.may_exist = False
-        """Whether there can be any.
+        """False if there are certainly no tombstones.
 
         Checking the table itself costs more than looking up a key in the store.
         """
@@ -46,7 +46,7 @@ class Tombstones:
         self._expires_at = 0
         """No tombstone expires before this time."""
         self.is_retaining = False
-        """Whether `retain` was called, and `release` not yet."""
+        """True between `retain` and `release`."""
         self._kept: dict[str, int] = {}
         """By key: the version up to which entries are out of date."""
         self._kept_bytes = 0
@@ -57,7 +57,7 @@ class Tombstones:
         return len(self._found.rows)
 
     def keys(self) -> list[str]:
-        """Returns the keys, in no particular order; also those of expired tombstones."""
+        """Returns the keys of all tombstones, possibly including expired ones, in no particular order."""
         return list(dict.__iter__(self._found.rows))  # Ten times as fast as in order.
 
     def add(self, key: str, version: int) -> None:
@@ -89,23 +89,26 @@ class Tombstones:
                 self._found.remove(key)
 
     def retain(self, since: int) -> None:
-        """From now on no new tombstone is forgotten, and each write above version `since` leaves one for the
-        entries before it: its own may be evicted or expire before those are read from a snapshot."""
+        """Starts protecting against outdated entries from a snapshot that is being restored.
+
+        Until `release`, new tombstones do not expire, and each write above version `since` marks the key's
+        older versions as outdated: the new entry may be evicted or expire before the old one is read.
+        """
         self.is_retaining = True
         self._since = since
 
     def release(self) -> None:
-        """Ends `retain`."""
+        """Discards the versions that were retained for a restore, and stops retaining new ones."""
         self.is_retaining = False
         self._kept, self._kept_bytes = {}, 0
 
     @property
     def has_retained_all(self) -> bool:
-        """Whether nothing was forgotten since `retain`."""
+        """Whether every deletion and write since `retain` is remembered, within the memory limit."""
         return self.is_retaining and self._kept_bytes <= MAX_KEPT_BYTES
 
     def written(self, key: str, version: int) -> None:
-        """Must be called for each write while it `is_retaining`, whether that is stored or not."""
+        """Marks the key's older versions as outdated. During a restore, call it even for rejected writes."""
         if version > self._since:
             self.mark_outdated(key, version - 1)
 
@@ -140,16 +143,16 @@ class Fence(NamedTuple):
 
 
 class Fences:
-    """The fences of the last ten minutes, the highest for each pattern."""
+    """The tag and prefix invalidations of the last ten minutes, with the highest version for each pattern."""
 
     def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
         self.forgotten = 0
         """Highest version of the fences that were dropped; see `forgotten_for`."""
         self._forgotten: dict[tuple[FenceKind, str], int] = {}
-        """The same by kind, and by the prefix in the access file that their patterns start with."""
+        """Highest version of the dropped fences, by kind and by their application's key prefix."""
         self._budgets = budgets or Budgets()
         self.keeps_all = False
-        """Whether none may be dropped, because a node restores entries that it had removed before."""
+        """Whether fences must not be dropped, because a restore in progress may bring invalidated entries."""
         self._clock = clock
         self._table: BudgetedTable[tuple[FenceKind, str], tuple[int, int]] = BudgetedTable(
             self._budgets, "fences", MAX_FENCE_BYTES
@@ -198,9 +201,9 @@ class Fences:
         return highest
 
     def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
-        """Returns the version up to which a dropped fence may have covered such an entry, or 0.
+        """Returns the highest version of a dropped fence that may have covered this key or its tags, or 0.
 
-        So the fences that one application has lost put no doubt on the entries of another.
+        This is tracked per application, so one application's dropped fences do not affect another's entries.
         """
         highest = 0
         for (kind, prefix), version in self._forgotten.items():

@@ -1,4 +1,4 @@
-"""Decodes the requests of CollectionService. The operations make the responses, where the key is held."""
+"""Decodes CollectionService requests into operations, which build their responses on the key's owner."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _MISSING: Final = (GetOutcome.MISS, GetOutcome.ABSENT)
 
 
 class MemberValues:
-    """See ValueJoin."""
+    """Joins the members of a sorted set's range with the values stored under `prefix + member`."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -57,13 +57,13 @@ class MemberValues:
 MAX_COMBINED_SETS: Final = 100
 MAX_REQUEST_ID_BYTES: Final = 64
 ROW_BYTES: Final = 12
-"""Approximate size of a row of a response beside its texts."""
+"""Approximate overhead of one element in a response, in bytes."""
 
 _Write: TypeAlias = Callable[[StoredCollection], tuple[Edit | None, Any]]
 
 
 def operation(request: pb.CollectionOperation) -> ReadCollection | WriteCollection:
-    """Decodes one of a batch of operations."""
+    """Decodes one collection operation of a batch."""
     kind = request.WhichOneof("operation")
     if kind is None:
         raise InvalidArgument.of("operation", "present", "none")
@@ -71,17 +71,17 @@ def operation(request: pb.CollectionOperation) -> ReadCollection | WriteCollecti
 
 
 def decode(request: Any) -> ReadCollection | WriteCollection:
-    """Decodes the request of any rpc of the service."""
+    """Decodes and validates any CollectionService request."""
     return _DECODERS[type(request)](request)
 
 
 def fill_operation(operation: pb.CollectionOperation, request: Any) -> None:
-    """Puts the request of any rpc of the service into an empty message."""
+    """Copies any CollectionService request into the matching field of an empty batch operation."""
     getattr(operation, _FIELDS[type(request)]).CopyFrom(request)
 
 
 def fill_result(result: pb.CollectionResult, answer: CollectionRead | CollectionWritten) -> None:
-    """Puts the response of any rpc of the service into an empty message."""
+    """Encodes the result of a collection operation into an empty batch result."""
     copy = getattr(result, _FIELDS[type(answer.response)])
     copy.CopyFrom(answer.response)
     _complete(copy, answer)
@@ -101,7 +101,7 @@ def result_from_proto(result: pb.CollectionResult) -> CollectionRead | Collectio
 
 
 def response(answer: CollectionRead | CollectionWritten, ring_epoch: int = 0) -> Any:
-    """Returns the complete response. Must be called only once for an answer."""
+    """Builds the response to a collection operation. Call it only once per result, which it modifies."""
     _complete(answer.response, answer)
     if ring_epoch:
         answer.response.ring_epoch = ring_epoch
@@ -440,7 +440,11 @@ def _read(request: Any, read: Callable[[StoredCollection], tuple[Any, int]]) -> 
 def _write(
     request: Any, write: _Write, *, idempotent: bool, show: Callable[[StoredCollection], Any] | None = None
 ) -> WriteCollection:
-    """`idempotent`: whether the write is idempotent if it has neither conditions nor a request_id."""
+    """Builds a collection write, with the request's conditions, time to live and tags.
+
+    A request id makes any write idempotent. Without one, a version condition or lease makes it
+    non-idempotent.
+    """
     kind = _RESPONSES[type(request)]
     show = show or (lambda _: kind())
     if not request.HasField("terms"):
@@ -499,12 +503,12 @@ def _score_range(scores: pb.ScoreRange) -> ScoreRange:
 
 
 def _ranks(ranks: pb.RankRange) -> tuple[int, int | None]:
-    """Returns the first rank, and the one behind the last."""
+    """Converts a rank range to slice bounds (start, stop); stop is None for an open range."""
     return ranks.first, ranks.first + ranks.count if ranks.count else None
 
 
 def _keep(request: pb.SortedSetAddRequest | pb.SortedSetIncrementRequest) -> int:
-    """Returns how many members remain, as PackedSortedSet.add has it."""
+    """Returns the number of members to keep: positive for the highest, negative for the lowest, 0 for all."""
     if request.keep_highest and request.keep_lowest:
         raise InvalidArgument.of("keep_lowest", "0 where keep_highest is not", str(request.keep_lowest))
     return request.keep_highest or -request.keep_lowest

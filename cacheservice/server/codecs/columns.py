@@ -173,7 +173,7 @@ def deletions(results: Sequence[Result]) -> pb.ExchangeResponse:
 
 
 def results(answers: Iterable[Result]) -> pb.ExchangeResponse:
-    """Encodes the answers to operations of any kind."""
+    """Encodes the results of a batch of mixed operations."""
     response = pb.ExchangeResponse()
     response.operations.SetInParent()
     errors: Errors = {}
@@ -235,7 +235,7 @@ def writes_of(rows: Sequence[WrittenRow]) -> Writes:
 
 
 def listed(column: Sequence[Cell]) -> list[Cell]:
-    """Same as list() of a column, in three quarters of the time."""
+    """Converts a repeated protobuf field to a list, in three quarters of the time of list()."""
     return cast("list[Cell]", column[:])
 
 

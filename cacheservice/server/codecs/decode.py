@@ -67,7 +67,7 @@ def get(request: pb.GetRequest) -> Get:
 
 
 def wanted_lease(request: pb.GetRequest | pb.BatchGetRequest) -> int:
-    """Returns what the caller wants the lease for, as Get has it."""
+    """Returns the kind of lease that a read requests: TO_LOAD, TO_COPY, or 0 for none."""
     if not request.HasField("lease"):
         return 0
     return TO_COPY if request.lease.spares_origin else TO_LOAD
@@ -82,7 +82,7 @@ def lease_wait_ms(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) -
 
 
 def is_nearest(read_preference: int) -> bool:
-    """Whether any owner may answer, instead of the first one only."""
+    """Whether the read preference allows a replica to serve the read. Raises InvalidArgument if unknown."""
     if not read_preference:
         return False
     if read_preference not in _READ_PREFERENCES:
@@ -203,7 +203,7 @@ class Decoded:
                 )
 
     def with_refusals(self, answers: Sequence[Result]) -> list[Result]:
-        """Merges the answers to `operations` with the errors of invalid elements, in the batch's order."""
+        """Merges the results of the valid operations with the errors of invalid ones, in batch order."""
         if not self._refused:
             return list(answers)
         done = iter(answers)
@@ -214,7 +214,7 @@ class Decoded:
 
 
 def replica(entry: peer_pb2.ReplicaEntry, bounds: Bounds) -> None:
-    """Checks a copy from another node. It must satisfy the limits of the write that created it."""
+    """Validates a replicated entry against the same limits as a client's write."""
     key_(entry.key)
     is_collection = entry.HasField("collection")
     sent = entry.collection if is_collection else entry
@@ -230,7 +230,7 @@ def replica(entry: peer_pb2.ReplicaEntry, bounds: Bounds) -> None:
 
 
 def _patch(patch: peer_pb2.ValuePatch) -> None:
-    """Checks that each span has an end and an insert. Whether the old value has them turns out with it."""
+    """Checks that each span of a patch has an end and an insert. Offsets are checked when it is applied."""
     size = len(patch.starts)
     if not size or not size == len(patch.ends) == len(patch.inserts):
         raise InvalidArgument.of("patch.ends", f"as many as starts, {size}, at least 1", str(len(patch.ends)))
@@ -324,7 +324,7 @@ def keys_limit(request: admin_pb2.HotKeysRequest | admin_pb2.BigKeysRequest) -> 
 
 
 def hour(request: admin_pb2.HotKeysRequest) -> int:
-    """Returns the hour whose keys to list; 0 for the present load."""
+    """Returns the hour whose hot keys are requested: 1 for the latest, and so on; 0 for the current load."""
     if request.hour > HOURS:
         raise InvalidArgument.of("hour", f"at most {HOURS}", str(request.hour))
     return request.hour

@@ -34,7 +34,7 @@ _RESULTS = tag(pb.BatchGetResponse.RESULTS_FIELD_NUMBER)
 
 
 SerializedParts: TypeAlias = list[bytes | memoryview]
-"""A serialised response in parts, some of which are views of values. So these are not copied."""
+"""A serialised response in parts; large values are memoryviews, which avoids copying them."""
 
 
 def get(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse:
@@ -45,14 +45,14 @@ def get(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse:
 
 
 def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | SerializedParts:
-    """Same as `get`, but in parts if the value is a view."""
+    """Encodes a GetResponse; as serialised parts if the value is a memoryview, to avoid copying it."""
     if isinstance(result.value, bytes):
         return get(result, ring_epoch)
     return [_up_to_value(result, ring_epoch), result.value]
 
 
 def get_result_in_parts(result: GetResult) -> SerializedParts:
-    """Returns an element of BatchGetResponse.results whose value is a view."""
+    """Serialises one element of BatchGetResponse.results in parts, without copying the value."""
     size = len(result.value)
     others = _up_to_value(result)
     response = _RESPONSE + varint(len(others) + size) + others
@@ -66,7 +66,7 @@ def _up_to_value(result: GetResult, ring_epoch: int = 0) -> bytes:
 
 
 def fill_get(response: pb.GetResponse, result: GetResult) -> None:
-    """Sets the fields of a new response, in its place: adding it to a larger one later would copy it."""
+    """Fills an empty GetResponse in place, because adding a finished message to a batch would copy it."""
     response.outcome = int(result.outcome)  # type: ignore[assignment]
     value = result.value
     response.value = value if isinstance(value, bytes) else bytes(value)
@@ -112,7 +112,7 @@ def set_(result: SetResult, ring_epoch: int = 0) -> pb.SetResponse:
 
 
 def fill_set(response: pb.SetResponse, result: SetResult) -> None:
-    """See `fill_get`."""
+    """Fills an empty SetResponse in place."""
     response.outcome = pb.SET_OUTCOME_STORED if result.stored else pb.SET_OUTCOME_NOT_STORED
     response.version = result.version
     response.replicas = result.replicas
@@ -127,7 +127,7 @@ def delete(result: DeleteResult, ring_epoch: int = 0) -> pb.DeleteResponse:
 
 
 def fill_delete(response: pb.DeleteResponse, result: DeleteResult) -> None:
-    """See `fill_get`."""
+    """Fills an empty DeleteResponse in place."""
     response.outcome = result.outcome.value  # type: ignore[assignment]
     response.version = result.version
 
@@ -147,7 +147,7 @@ def increment(result: IncrementResult, ring_epoch: int = 0) -> pb.IncrementRespo
 
 
 def fill_operation_result(result: peer_pb2.OperationResult | pb.KeyResult, answer: Success) -> None:
-    """See `fill_get`."""
+    """Encodes the result of any successful operation into an empty batch result, in place."""
     if isinstance(answer, (CollectionRead, CollectionWritten)):
         collections.fill_result(result.collection, answer)
         return

@@ -135,7 +135,7 @@ def _rumour_to_proto(rumour: gossip.Rumour) -> peer_pb2.Rumour:
 
 
 def _rumours(rumours: Iterable[peer_pb2.Rumour]) -> Iterable[gossip.Rumour]:
-    """Skips members that this version cannot decode, so that states added in later versions do no harm."""
+    """Decodes rumours, skipping invalid members, so that states added in later versions do no harm."""
     for rumour in rumours:
         if _is_sound(rumour.member):
             accusers = [name for name in rumour.accusers[:_MAX_ACCUSERS] if len(name) <= _MAX_NAME]

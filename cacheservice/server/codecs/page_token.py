@@ -1,4 +1,4 @@
-"""Page tokens of a scan of one node, which tell where the next page begins.
+"""Page tokens for scanning one node, which encode the position of the next page.
 
 Positions are based on hashes that differ between processes, so each token contains a mark of its process.
 """

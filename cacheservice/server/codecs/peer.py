@@ -42,7 +42,7 @@ _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
 
 
 def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
-    """Puts the operation into an empty message, in its place: adding it to a larger one would copy it."""
+    """Encodes the operation into an empty message in place, which saves protobuf a copy."""
     match operation:
         case Get():
             get = message.get

@@ -1,4 +1,4 @@
-"""Encodes and decodes copies of entries that nodes send to each other.
+"""Encodes and decodes the batches of replicated entries that nodes send to each other.
 
 Plain entries are sent as columns, because one message object per entry would cost more than all the rest.
 Entries that are stale or have optional fields are sent as one message each.
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 def size_of(copies: peer_pb2.Copies) -> int:
-    """Number of copies in the message."""
+    """Returns the number of entries and tombstones in a replication batch."""
     return len(copies.keys) + len(copies.others)
 
 
@@ -190,15 +190,20 @@ def _from_other(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
 
 
 class ReplicaCompressor:
-    """The sender's side of one stream."""
+    """Sends replicated values in their stored, compressed form, and each dictionary once per stream.
+
+    It runs before `fill`, which treats a compressed value like any other.
+    """
 
     def __init__(self) -> None:
         self._sent: dict[int, int] = {}
         """The ids of the dictionaries that the receiver has, by number."""
 
     def compress(self, changes: Sequence[Change], message: pb.CompressedValues) -> list[Change]:
-        """Returns the changes with compressed values where they have one, and tells that in the message,
-        which must be the next one to be sent. It gets the data of one dictionary at most."""
+        """Returns the changes with compressed values where available, and lists their positions in `message`.
+
+        `message` must be the next one sent on the stream. It carries at most one new dictionary.
+        """
         sent = list(changes)
         used: dict[int, int] = {}
         positions: list[int] = []
@@ -232,21 +237,20 @@ def _described(dictionary: Dictionary, number: int, is_new: bool) -> pb.Dictiona
 
 
 class ReplicaDecompressor:
-    """The receiver's side of one stream. Streams share the dictionaries that are in `known`."""
+    """Decompresses the replicated values of one incoming stream. Streams share the `known` dictionaries."""
 
     def __init__(
         self, known: MutableMapping[tuple[int, str, int], Dictionary], max_value_bytes: int, max_bytes: int
     ) -> None:
-        """`max_bytes` limits the size of a request's values after they are expanded."""
+        """`max_bytes` limits the total decompressed size of a request's values."""
         self._known = known
         self._max_value_bytes = max_value_bytes
         self._max_bytes = max_bytes
         self._received: dict[int, Dictionary] = {}
-        """By number."""
+        """The dictionaries received on this stream, by the sender's number."""
 
     def decompress(self, changes: list[Change | None], message: pb.CompressedValues) -> None:
-        """Replaces the changes that the message names by those that were written, and by None if that cannot
-        be done, or gives too large a value.
+        """Decompresses the changes listed in `message` in place; a corrupt or oversized one becomes None.
 
         Raises InvalidArgument if the message violates a limit, and Unavailable if a request with a dictionary
         was refused before it got here. After any error, the sender sends its dictionaries again.

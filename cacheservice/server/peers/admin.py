@@ -1,4 +1,4 @@
-"""Calls the AdminService of other members, for those who reach only this node."""
+"""Relays AdminService calls to other members, for clients that can reach only this node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def admin_of(channels: PeerChannels, member: Member) -> Any:
 async def relay(
     gossip: Gossip, channels: PeerChannels, request: pb.RelayRequest, seconds: float
 ) -> pb.RelayResponse:
-    """Returns the answer of the member that the request names, or raises its error."""
+    """Forwards an admin request to the member that it names; returns the response or raises the error."""
     field = request.WhichOneof("request")
     if field is None:
         raise InvalidArgument.of("request", f"one of {', '.join(_METHODS)}", "none")

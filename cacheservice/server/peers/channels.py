@@ -27,7 +27,7 @@ REFUSAL_SECONDS = 0.1
 
 
 OpenStream = Callable[[Callable[[bytes], None], Callable[[], None]], Awaitable[ClientCall]]
-"""Opens a stream. Its arguments are called with each message, and when the stream can take more."""
+"""Opens a stream. Takes two callbacks: for each received message, and for when the stream is writable."""
 
 
 class PeerStream:
@@ -40,11 +40,11 @@ class PeerStream:
         self._task: asyncio.Task[None] | None = None
 
     def _start(self) -> None:
-        # The stream outlasts the call that opens it, whose trace must not appear in what it logs.
+        # The stream outlives the call that opens it, so its logs must not inherit that call's trace.
         self._task = asyncio.create_task(self._run(), context=Context())
 
     async def finish(self, seconds: float) -> None:
-        """Closes the stream once all requests are answered, or after `seconds`."""
+        """Closes the stream once all requests have completed, or after `seconds`."""
         if asked := self._requests.asked:
             await asyncio.wait([request.answer for request in asked], timeout=seconds)
         await self.close()
@@ -107,7 +107,7 @@ class PeerStreams(dict[tuple[str, str, str], PeerStream]):
 
 
 class PeerChannels:
-    """Connections open at first use, and `retain` closes those that are not needed any more."""
+    """Pool of connections to other nodes. They open at first use; `retain` closes unneeded ones."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class PeerChannels:
         buffers: MemoryBudget | None = None,
         is_node: Callable[[tuple[str, ...], str | None], bool] = lambda _names, _node_id: True,
     ) -> None:
-        """`is_node` tells whether a certificate with these names is that of a node, or for None of any."""
+        """`is_node(names, node_id)` checks a certificate's names against a node; for None, against any."""
         self.is_node = is_node
         self._connector = partial(
             node_connector,
@@ -132,12 +132,12 @@ class PeerChannels:
         self._closing: set[asyncio.Task[None]] = set()
 
     def end_refused(self) -> None:
-        """Ends the connections to those that are no nodes any longer, or not the expected ones."""
+        """Closes the connections whose peer certificate is no longer accepted for the expected node."""
         for opener in list(self._openers):
             opener.end_refused()
 
     def at(self, address: str) -> Channel:
-        """Returns the channel for single calls."""
+        """Returns the channel for unary calls to the address, creating it if needed."""
         found = self._open.get(address)
         if found is None:
             found = self._open[address] = Channel(address, self._opener)
@@ -160,10 +160,9 @@ class PeerChannels:
             await channel.close()
 
     def retain(self, addresses: Collection[str]) -> None:
-        """Closes the connections to all other addresses.
+        """Closes the connections to all addresses except `addresses`.
 
-        Calls in progress get a moment to finish, because whatever is cut off would have to be repeated
-        elsewhere.
+        Calls in flight get a grace period, because aborted calls would have to be retried elsewhere.
         """
         known = self._open.keys() | {address for address, _, _ in self.streams}
         for address in known.difference(addresses):
@@ -176,7 +175,10 @@ class PeerChannels:
         await asyncio.gather(*self._closing)
 
     def _stream_opener(self, address: str, node_id: str) -> OpenStream:
-        """The address may be hearsay, so the certificate there has to be that of the node."""
+        """Returns a function that opens a stream to the node.
+
+        The address comes from gossip, so the peer's certificate is verified against `node_id`.
+        """
         opener = self._connector(accepts=lambda names: self.is_node(names, node_id))
         self._openers.add(opener)
         return partial(opener.open, address, PEER_EXCHANGE, timeout=CONNECT_SECONDS)

@@ -61,7 +61,7 @@ _ADVICE: dict[type[CacheServiceError], str] = {
 
 
 class Refusals:
-    """The last refusal from each address.
+    """Remembers which peers reject this node because of its cluster id, protocol version or certificate.
 
     Refusals by nodes that do not serve yet are ignored: if two nodes are just starting, neither is
     authoritative.
@@ -162,7 +162,7 @@ class Gossip:
         return [address for address in self._seeds.addresses if address not in own]
 
     def reason(self, node_id: str) -> str:
-        """Returns why the member is in its state."""
+        """Returns the reason for the member's last state change; empty if unknown."""
         return self._reasons.get(node_id, "")
 
     async def joined(self, timeout: float, *, others: bool) -> bool:
@@ -370,7 +370,7 @@ class Gossip:
             self._not_delivered(send, error)
 
     async def _ask(self, channel: Channel, request: peer_pb2.GossipRequest) -> peer_pb2.GossipResponse:
-        """Calls a node, whose certificate must fit both whom the request is for and who answers it."""
+        """Sends a gossip request. The peer's certificate must match both the addressee and the responder."""
         began = self._clock.now_ms()
         names = (await channel.connect(_SEND_TIMEOUT_SECONDS)).connection.peer_names
         has = f"it has a certificate for {', '.join(names)}"
@@ -397,7 +397,7 @@ class Gossip:
             self._handle(SendFailed(send.to_node))
 
     def _complain(self, address: str, error: CacheServiceError) -> None:
-        """Remembers why a contacted address is of no use."""
+        """Records why a seed address could not be contacted, for the log."""
         self._complaints.pop(address, None)
         self._complaints[address] = error.message
         if len(self._complaints) > _MAX_COMPLAINTS:

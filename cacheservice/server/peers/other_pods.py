@@ -1,4 +1,4 @@
-"""Tells a starting pod whether its StatefulSet has other replicas.
+"""Detects whether a starting pod's StatefulSet has other pods that it should join.
 
 Their number is not a setting: scaling would then replace all pods, or leave them with an old number. Instead,
 a pod above 0 knows that there are lower ones, and the headless Service lists all pods, ready or not.
@@ -14,10 +14,10 @@ from cacheservice.server.config import Settings
 
 
 class OtherPods:
-    """The wait for them. It has an end, because they may be unable to run at all."""
+    """Delays serving until another pod of the StatefulSet is reachable, for at most the warm-up timeout."""
 
     def __init__(self, settings: Settings, workers: Collection[str], clock: Clock) -> None:
-        """`workers` are the addresses of the nodes in this pod, which are no other replicas."""
+        """`workers` are the addresses of the nodes in this pod, which do not count as other pods."""
         self._workers = workers
         self._ordinal = settings.ordinal
         self._clock = clock

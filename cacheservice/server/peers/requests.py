@@ -1,10 +1,10 @@
-"""Batches the requests for a peer on one stream: waiting requests are sent together and answered separately.
+"""Batches the requests to a peer on one stream, and splits the responses among their callers.
 
 The clients have a batcher of their own, in client/batching/batcher.py, because they collect single operations
 into columns, while a node forwards requests that are complete.
 
-The requests that carry copies, which are most of the traffic between nodes, are created here too, because
-this module is compiled.
+Replication and forwarding requests, most of the traffic between nodes, are built here too, because this
+module is compiled.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
 
 
 class RequestSink(Protocol):
-    """Sends requests; see `Stream`."""
+    """The sending side of a stream, with backpressure."""
 
     @property
     def is_blocked(self) -> bool: ...
@@ -147,7 +147,7 @@ class OpenCall(Protocol):
 
 
 class RequestBatcher:
-    """Requests that wait to be sent or answered, across reconnects. Must be created within an event loop.
+    """Queues, combines and times out the requests to one peer. Must be created within an event loop.
 
     `connect` starts a task that keeps a stream open. `is_kept` is True while that task runs.
     """
@@ -156,7 +156,7 @@ class RequestBatcher:
         self.is_kept = False
         self._connect = connect
         self._refuses_until = 0.0
-        """Until then, requests fail immediately because the last attempt to connect failed."""
+        """Until this time, requests fail immediately because the last attempt to connect failed."""
         self._refusal = ""
         self._loop = asyncio.get_running_loop()
         self._call: OpenCall | None = None
@@ -165,12 +165,12 @@ class RequestBatcher:
         self._counted: dict[int, tuple[str, float]] = {}
         """Kind and send time, by id, of messages that hold back others of their kind; the oldest first."""
         self._timer: asyncio.TimerHandle | None = None
-        """Fires when the oldest of these has been waiting for SLOW_SECONDS."""
+        """Fires when the oldest blocking message has been in flight for SLOW_SECONDS."""
         self._expiry: asyncio.TimerHandle | None = None
         """Fires at `_expires_at`, which is no later than any deadline. A timer for each would cost more."""
         self._expires_at = inf
         self._compressor: ReplicaCompressor | None = None
-        """Exists once the peer has said on this stream that it takes compressed copies."""
+        """Set once the peer has announced on this stream that it accepts compressed values."""
         self._last_id = 0
         self._is_woken = False
 
@@ -180,14 +180,14 @@ class RequestBatcher:
 
     @property
     def asked(self) -> list[PeerRequest]:
-        """All unanswered requests."""
+        """All requests that are queued or in flight."""
         return [*(each for some in self._in_flight.values() for each in some), *self._pending]
 
     def ask(self, request: PeerRequest) -> asyncio.Future[list[Any]]:
-        """Queues the request and returns the future of its answers, one per row.
+        """Queues the request and returns a future of its results, one per row.
 
-        It raises StreamEnded if the stream ends before, TimeoutError after the request's timeout_ms, or else
-        the error that the peer answered with.
+        The future raises StreamEnded if the stream ends first, TimeoutError after the request's timeout_ms,
+        or the error in the peer's response.
         """
         if not self.is_kept:
             if self._loop.time() < self._refuses_until:
@@ -310,7 +310,7 @@ class RequestBatcher:
         elif requests:
             rows = requests[0].rows_of(response)
         if error is not None and requests and requests[0].has_changes:
-            # The request may have had a dictionary.
+            # The failed request may have carried a dictionary, so all dictionaries must be resent.
             self._compressor = None
         elif self._compressor is None and response.takes_compressed:
             self._compressor = ReplicaCompressor()
@@ -337,11 +337,10 @@ class RequestBatcher:
             self._let_others_pass(request_id)
 
     def ended(self, why: str, *, maybe_executed: bool) -> None:
-        """Fails all unanswered requests, because the stream has ended.
+        """Fails all outstanding requests, because the stream has ended.
 
-        `maybe_executed` tells whether the peer may have processed those that were sent. A node that
-        stops in an
-        orderly way first answers everything that it has read, so it has not processed the others.
+        `maybe_executed` is whether the peer may have processed the requests that were sent. It is false after
+        a graceful shutdown, in which a node responds to every request that it has read.
         """
         self._call = self._compressor = None
         requests = self.asked
@@ -375,21 +374,21 @@ class PeerHeaders:
 
 
 _COPIES = "replicate"
-"""Kind of requests that carry copies."""
+"""Kind of the requests that replicate changes."""
 
 
 class ReplicateRequests:
-    """Creates requests that carry copies to a node."""
+    """Creates the requests that send changes to a replica."""
 
     def __init__(self, headers: PeerHeaders, clock: Clock) -> None:
         self._headers = headers
         self._clock = clock
 
     def of(self, node_id: str, changes: Sequence[Change], timeout_ms: int) -> PeerRequest:
-        """Creates a request with the changes.
+        """Creates a request that replicates the changes to the node.
 
-        The answer is the version that the node then holds for each change, or 0 if it rejects it. Raises
-        PeerUnreachable from `answer` if the node does not answer.
+        Its future returns the version that the node then holds for each change, or 0 for a rejected one. It
+        raises PeerUnreachable if the node does not respond.
         """
         size = 0
         for change in changes:
@@ -419,11 +418,11 @@ def _failed(node_id: str, request: PeerRequest, error: Exception) -> None:
 
 
 MAX_WAYS: Final = 1_000
-"""Number of nodes above which their latest ways are forgotten: some of them will be gone."""
+"""Maximum number of cached routes. The cache is then cleared, as some of its nodes will have left."""
 
 
 class _Way:
-    """What operations have in common that may be forwarded in one message."""
+    """Destination, hop limit, failed nodes and caller: operations that share them can share a message."""
 
     def __init__(
         self, headers: PeerHeaders, node_id: str, hops_left: int, tried: frozenset[str], caller: str
@@ -462,7 +461,7 @@ class ForwardRequests:
     def __init__(self, headers: PeerHeaders) -> None:
         self._headers = headers
         self._ways: dict[str, _Way] = {}
-        """The latest one to each node, which the next request is likely to take, too."""
+        """The last route to each node, which the next request is likely to reuse."""
 
     def of(
         self,
@@ -474,9 +473,9 @@ class ForwardRequests:
         *,
         alone: bool,
     ) -> PeerRequest:
-        """Creates a request with the operations; see `Transport.forward`.
+        """Creates a request that forwards the operations to the node; see `Transport.forward`.
 
-        Its answers are an Result for each. Raises PeerUnreachable from `answer` if the node does not answer.
+        Its future returns a Result per operation, or raises PeerUnreachable if the node does not respond.
         """
         rows = list(operations)
         size = 0

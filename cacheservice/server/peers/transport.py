@@ -43,10 +43,10 @@ FORWARDS = "forwards"
 COPIES = "copies"
 HANDOFF = "handoff"
 TOPICS = "topics"
-"""Purposes, each of which has a stream of its own per peer.
+"""Traffic classes, each of which has a stream of its own per peer.
 
-Handoff has low priority and must not delay anything else. Forwarded operations wait for copies to replicas,
-so copies must not queue behind them: two nodes that forward to each other could deadlock.
+Handoff has low priority and must not delay anything else. Forwarded operations wait for replication, so
+replication must not queue behind them: two nodes that forward to each other could deadlock.
 """
 LARGE_BYTES = 256 * 1024
 """Minimum size of requests that have streams of their own, so that smaller ones do not wait for them."""
@@ -64,7 +64,7 @@ class GrpcTransport:
         bounds: Bounds,
         awaits_disk: Callable[[str], bool] | None = None,
     ) -> None:
-        """`awaits_disk` tells whether writes of a key are confirmed only once they are on the disk.
+        """`awaits_disk(key)` returns whether writes of the key are acknowledged only once they are durable.
 
         It is None if there are no such keys.
         """
@@ -79,7 +79,7 @@ class GrpcTransport:
         self.topics = GrpcTopicTransport(self._headers, partial(self._ask_or_give_up, purpose=TOPICS))
 
     def route_by(self, ring_epoch: int) -> None:
-        """Tells the peers of every request by which ring this node routes."""
+        """Sets the ring epoch that all later requests to peers carry in their header."""
         self._headers.ring_epoch = ring_epoch
 
     def set_addresses(self, addresses: dict[str, str]) -> None:
@@ -272,12 +272,12 @@ class GrpcTransport:
         return cast("cache_pb2.ScanResponse", page)
 
     def _set_apart(self, request: PeerRequest, keys: Sequence[str]) -> None:
-        """Makes sure that requests for other keys do not wait for the answer to one that waits for a disk."""
+        """Batches requests that wait for a disk sync separately, so that they do not delay other requests."""
         if request.kind and self._awaits_disk is not None and any(map(self._awaits_disk, keys)):
             request.kind += " to disk"
 
     def _send(self, node_id: str, purpose: str, request: PeerRequest) -> asyncio.Future[list[Any]]:
-        """Sends the request, and returns the future of its answers. The request handles errors itself."""
+        """Sends the request, and returns the future of its results. The request handles errors itself."""
         address = self._addresses.get(node_id)
         if address is None:
             request.fail(StreamEnded(_NO_ADDRESS, was_sent=False))
@@ -325,10 +325,10 @@ def _no_rows(_: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
 
 
 class GrpcTopicTransport:
-    """Implements TopicTransport."""
+    """Sends publish/subscribe requests to other nodes over their gRPC streams."""
 
     def __init__(self, headers: PeerHeaders, ask: Callable[[str, PeerRequest], Awaitable[list[Any]]]) -> None:
-        """`ask` sends a request to a node and returns the answers; it raises nothing but PeerUnreachable."""
+        """`call` sends a request to a node and returns the results; it raises only PeerUnreachable."""
         self._headers = headers
         self._ask = ask
 

@@ -1,4 +1,4 @@
-"""Detects hot keys: those that a node serves so often that callers should spread their reads.
+"""Detects hot keys, which a node serves so often that clients should spread their reads over replicas.
 
 A sample of the served keys is counted with the Space-Saving algorithm. The weight of an operation grows with
 time, which has the same effect as a decay of earlier ones: Cormode, Shkapenyuk, Srivastava and Xu, "Forward
@@ -14,20 +14,20 @@ from math import exp
 from cacheservice.node.shard.stats.space_saving import SpaceSaving
 
 HOT_MS = 1_000
-"""Time for which a caller treats a key as hot after it was told so."""
+"""How long a client treats a key as hot after a response has marked it, in milliseconds."""
 LEAST_RATE = 1_000
 """Minimum rate of a hot key, in operations per second.
 
 A node serves about a hundred times as many, and would not notice a lower rate.
 """
 LEAST_SHARE = 0.05
-"""Minimum share of the node's operations that a hot key must have in addition.
+"""Minimum share of the node's operations that a hot key must have, in addition to MIN_RATE.
 
 Below it, spreading the reads relieves the node so little that the callers' smaller batches cost more. It also
 limits the number of hot keys: to 40, because of STAYS_AT.
 """
 STAYS_AT = 0.5
-"""Fraction of both minimums at which a hot key stays hot.
+"""Hysteresis: a hot key stays hot down to this fraction of MIN_RATE and MIN_SHARE.
 
 The key then has fewer operations here, because its other owners take over reads, and callers share them.
 """
@@ -35,7 +35,7 @@ The key then has fewer operations here, because its other owners take over reads
 FADES_IN_MS = 5_000
 """Time after which an operation counts for 1/e. 86 % of all weight is from the last ten seconds."""
 CAPACITY = 1_024
-"""Number of keys that are counted. A count is too high by at most a fiftieth of what makes a key hot."""
+"""Number of keys that are counted. A count is too high by at most a fiftieth of the hot-key threshold."""
 LOOK_MS = 100
 """Interval at which the hot keys are determined, as long as any keys are served."""
 
@@ -59,7 +59,7 @@ class HotKeyDetector:
         self._looked_at = now
 
     def count(self, keys: Iterable[str], each: int, now: int) -> None:
-        """Counts sampled keys that were served. Each stands for so many operations."""
+        """Counts sampled accesses; every key in `keys` represents `each` operations."""
         weight = each * self._weight(now)
         for key in keys:
             self._counts.add(key, weight)
@@ -67,7 +67,7 @@ class HotKeyDetector:
             self._look(now)
 
     def among(self, keys: Collection[str], now: int) -> frozenset[str]:
-        """Returns the hot keys among these."""
+        """Returns the subset of `keys` that is currently hot."""
         if self.keys and now - self._looked_at >= HOT_MS:
             # Nothing has been counted for so long that no key can be hot.
             self.keys = frozenset()
@@ -100,7 +100,7 @@ class HotKeyDetector:
         )
 
     def _weight(self, now: int) -> float:
-        """Returns the weight of an operation at this time."""
+        """Returns the forward-decay weight of an operation at `now`; rescales counts before they overflow."""
         fadings = (now - self._since) / FADES_IN_MS
         if fadings > _MOST_FADINGS:
             self._counts.scale(exp(-fadings))
@@ -110,5 +110,5 @@ class HotKeyDetector:
 
 
 def _rate(weight: float, weight_now: float) -> float:
-    """Returns the operations per second that result in this weight."""
+    """Converts a key's accumulated forward-decay weight to operations per second."""
     return weight / weight_now * 1_000 / FADES_IN_MS

@@ -1,6 +1,6 @@
-"""Keeps the keys that were read most in each of the last hours, to fill an empty cluster with.
+"""Tracks the most-read keys of each recent hour, for warming an empty cluster.
 
-What is kept of past hours is packed as bytes, which take a third of the memory.
+Past hours are packed as bytes, which take a third of the memory.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cacheservice.node.shard.stats.space_saving import SpaceSaving
 
 HOUR_MS: Final = 3_600_000
 HOURS: Final = 25
-"""Number of hours that are kept, with the present one."""
+"""Number of hours that are kept, including the current one."""
 COUNTED: Final = 8_192
 """Number of keys that are counted in the present hour, in up to 3 MB."""
 KEPT: Final = 4_096
@@ -29,10 +29,10 @@ _ROW_BYTES: Final = 16
 
 
 class HourOfReads(NamedTuple):
-    """What is kept of an hour."""
+    """The most-read keys of one hour, with their read counts."""
 
     began: int
-    """A time of Clock.now_ms."""
+    """Start of the hour, by Clock.now_ms."""
     packed: bytes
     """The keys and how often each was read (8 bytes, most significant first), the most read first; see
     `pack_rows`."""
@@ -41,7 +41,7 @@ class HourOfReads(NamedTuple):
 class HourlyReads:
     """Counts reads by key and hour. Times are those of Clock.now_ms.
 
-    Hours in which nothing was read are left out: what was read before an outage is of use after it.
+    Hours without reads are skipped, so the keys read before an outage are still known after it.
     """
 
     def __init__(self, now: int, *, counted: int = COUNTED, kept: int = KEPT) -> None:
@@ -50,17 +50,17 @@ class HourlyReads:
         self._kept = kept
         self._counts = SpaceSaving(counted)
         self._past: deque[HourOfReads] = deque(maxlen=HOURS - 1)
-        """The latest comes first."""
+        """Completed hours, the latest first."""
 
     def count(self, keys: Sequence[str], each: int, now: int) -> None:
-        """Counts reads. Each key stands for so many of them."""
+        """Counts sampled reads; every key in `keys` represents `each` reads."""
         if now - self._began >= HOUR_MS:
             self._end_hour(now)
         for key in keys:
             self._counts.add(key, each)
 
     def hours(self) -> list[HourOfReads]:
-        """Returns what is kept of all hours, the latest first."""
+        """Returns the read counts of all retained hours, the latest first."""
         present = [self._present()] if len(self._counts) else []
         return [*present, *self._past]
 
@@ -77,7 +77,7 @@ class HourlyReads:
         return _unpacked(self._past[before]) if before < len(self._past) else []
 
     def restore(self, hours: Sequence[HourOfReads], shift: int) -> None:
-        """Goes on from what `hours` has returned in an earlier process, with all times moved by `shift`."""
+        """Restores the read counts that an earlier process saved, shifting their times by `shift` ms."""
         if not hours:
             return
         self._began = hours[0].began + shift

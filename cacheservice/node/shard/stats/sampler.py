@@ -1,4 +1,4 @@
-"""Selects so many of the operations for closer inspection that it costs next to nothing."""
+"""Samples operations for statistics, at a rate that adapts to the load."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from random import Random
 from typing import Final
 
 MAX_PER_SECOND: Final = 1_000
-"""Approximate number of operations selected in a second. As long as there are no more, all of them are."""
+"""Target number of samples per second. Below this load, every operation is sampled."""
 WINDOW_MS: Final = 100
-"""Interval at which the weight follows the load."""
+"""Interval at which the sampling rate is adjusted to the load."""
 _MOST_IN_WINDOW: Final = 2 * MAX_PER_SECOND * WINDOW_MS // 1_000
-"""Number of selected operations after which a weight follows a growing load at once."""
+"""Number of samples in one window that triggers an immediate adjustment of the sampling rate."""
 
 
 class Sampler:
-    """Selects operations; each stands for `weight` of them. Times are those of Clock.now_ms.
+    """Samples operations; each sample represents `weight` operations. Times are those of Clock.now_ms.
 
     The caller subtracts the number of its operations from `skip`, and calls `places` once that is negative.
     So most operations cost no call.
 
-    The distances between the selected ones are random, so that they never match a pattern of the callers.
+    The gaps between samples are random, to avoid aliasing with patterns in the workload.
     """
 
     def __init__(self, random: Random, now: int) -> None:
@@ -32,7 +32,7 @@ class Sampler:
         self._since = now
 
     def places(self, size: int, now: int) -> Sequence[int]:
-        """Returns the positions of those selected among `size` operations, with which `skip` went below 0."""
+        """Returns the sampled positions in the batch of `size` operations that made `skip` negative."""
         place = self.skip + size
         if now - self._since >= WINDOW_MS or (self.weight > 1 and self._selected >= _MOST_IN_WINDOW):
             place = self._adapted(place, now)
@@ -49,7 +49,7 @@ class Sampler:
         return places
 
     def _adapted(self, distance: int, now: int) -> int:
-        """Chooses the weight for the present load, and returns the distance to the next one in proportion."""
+        """Adjusts the sampling rate to the load; returns the `distance` to the next sample, rescaled."""
         before = self.weight
         elapsed = max(now - self._since, WINDOW_MS // 4)
         self.weight = 1 + self._selected * before * 1_000 // (elapsed * MAX_PER_SECOND)

@@ -25,7 +25,7 @@ class SpaceSaving:
         self._counts: dict[str, float] = {}
         self._errors: dict[str, float] = {}
         self._lightest: list[tuple[float, str]] = []
-        """Heap of all keys by earlier counts; only the top is brought up to date."""
+        """Min-heap of all keys by possibly outdated counts; only the top is refreshed."""
 
     def __len__(self) -> int:
         return len(self._counts)

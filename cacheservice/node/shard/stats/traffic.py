@@ -1,4 +1,4 @@
-"""Counts by namespace and by caller: what is read and written, and how much loading the hits have saved."""
+"""Counts reads, writes, deletions and the load time saved by hits, per namespace and per caller."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ CALLER: Final = ContextVar("cacheservice_caller", default="")
 MAX_NAMESPACES: Final = 100
 """Maximum number of namespaces, and of callers, that are counted separately."""
 MAX_NAME_LENGTH: Final = 64
-"""Maximum length of their names in characters. Longer ones are hardly ever names."""
+"""Namespaces and callers with longer names than this are counted under OTHERS."""
 OTHERS: Final = "*"
-"""Stands for all other namespaces, or callers."""
+"""Name under which all namespaces or callers without counters of their own are counted."""
 WRITE: Final = -1
 DELETE: Final = -2
 MAX_NOTED: Final = 50
-"""Number of keys that are noted before they are counted, in half a millisecond. Requests wait meanwhile."""
+"""Number of sampled keys that are buffered before they are counted, which blocks for half a millisecond."""
 
 Noted = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
-"""Number of operations that each key stands for; the keys; for each the GetOutcome of its read, or WRITE or
-DELETE; the milliseconds of loading that a read has saved; and the caller."""
+"""A buffered sample: its weight; the keys; for each key the GetOutcome, WRITE or DELETE; for each key the
+milliseconds of loading saved; and the caller."""
 
 
 class TrafficCounters:
@@ -42,7 +42,7 @@ class TrafficCounters:
         self.writes = 0
         self.deletes = 0
         self.saved_ms = 0
-        """Time that loading the values would have taken that were found instead, in milliseconds."""
+        """Total load time that hits have saved, in milliseconds."""
 
     def count(self, operations: int, kind: int, saved_ms: int) -> None:
         """Adds operations of one kind: the GetOutcome of a read, or WRITE or DELETE."""
@@ -56,7 +56,7 @@ class TrafficCounters:
 
     @property
     def hits(self) -> int:
-        """Reads that found an entry: a fresh or stale value, or that there is none (negative caching)."""
+        """Number of reads that found a fresh value, a stale value or a negative entry."""
         return sum(self.reads) - self.misses
 
     @property
@@ -65,13 +65,12 @@ class TrafficCounters:
 
 
 class Traffic(Sampler):
-    """Counts operations by namespace, and by key for `hot` and `hourly`. With a high load, it
-    counts a sample of them.
+    """Counts operations by namespace and caller, and feeds the hot-key statistics. Samples under high load.
 
     The namespaces in `names` are always counted separately, and others as long as there is room. Keys without
     a namespace are under "".
 
-    Selected operations are noted, and counted by `settle`, many of them together, which costs less.
+    Samples are buffered, and counted in bulk by `flush`.
     """
 
     def __init__(
@@ -87,28 +86,28 @@ class Traffic(Sampler):
         """Counters by caller, as of the last `settle`."""
 
     def sampled(self, size: int, now: int) -> Sequence[int]:
-        """Returns which of so many operations are to be noted. Must be called once for each."""
+        """Returns the positions to record in a batch of `size` operations. Call it once per batch."""
         self.skip -= size
         if self.skip >= 0:
             return ()
         return range(size) if self.weight == 1 else self.places(size, now)
 
     def note(self, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int) -> None:
-        """Notes operations that were sampled; see `Noted`."""
+        """Buffers sampled operations. `kinds` has the GetOutcome, WRITE or DELETE of each key."""
         self._noted.append((self.weight, keys, kinds, saved_ms, CALLER.get()))
         self._keys_noted += len(keys)
         if self._keys_noted >= MAX_NOTED:
             self.settle(now)
 
     def changed(self, keys: Sequence[str], kind: int, now: int) -> None:
-        """Samples and notes changes of these keys. `kind` is WRITE or DELETE."""
+        """Samples and records writes or deletions of the keys. `kind` is WRITE or DELETE."""
         if rows := self.sampled(len(keys), now):
             self.note([keys[row] for row in rows], [kind] * len(rows), [0] * len(rows), now)
 
     def settle(self, now: int) -> Mapping[str, TrafficCounters]:
-        """Counts what was noted; returns all counters by namespace."""
+        """Counts the buffered samples; returns all counters by namespace."""
         if self.skip < 0:
-            # All of these operations were noted. Whether the next ones will be depends on how many they were.
+            # Every operation was recorded. Report their number, so that the sampler can adjust its rate.
             self.places(-self.skip, now)
         for weight, keys, kinds, saved_ms, caller in self._noted:
             self._hot.count(keys, weight, now)
@@ -124,7 +123,7 @@ class Traffic(Sampler):
 
 
 def _counters(by_name: dict[str, TrafficCounters], name: str) -> TrafficCounters:
-    """Returns the counters under that name, or those for all others if there is no room for it."""
+    """Returns the counters for `name`, or the shared OTHERS counters if it cannot have its own."""
     found = by_name.get(name)
     if found is None:
         has_room = len(by_name) < MAX_NAMESPACES and len(name) <= MAX_NAME_LENGTH
