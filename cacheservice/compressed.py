@@ -23,9 +23,9 @@ MAX_COMPRESSIBLE_BYTES: Final = 16 * 1024
 """Maximum size of a value that is compressed. It takes 100 us; larger values need no dictionary, and their
 writers can compress them."""
 
-_ABOUT: Final = Struct(">BH")
+_PREFIX: Final = Struct(">BH")
 """Prefix of a compressed value: the dictionary's number, and the uncompressed size."""
-_ABOUT_BYTES: Final = _ABOUT.size
+_PREFIX_BYTES: Final = _PREFIX.size
 _BARE_HEADER_BYTES: Final = 6
 """Size of a zstandard frame header without content size, checksum or dictionary id."""
 _HEADER: Final = Struct("<5sI")
@@ -38,7 +38,7 @@ _MATCH_BYTES: Final = 5
 _TABLE_LOG: Final = 14
 """Log2 of the size of the match tables: one cell per dictionary byte. Half as many make values 1.6 % larger;
 more gain nothing."""
-_WORTH_IT: Final = 8
+_MIN_SAVING_DIVISOR: Final = 8
 """A value stays uncompressed unless compression saves at least its size divided by this number."""
 
 
@@ -49,7 +49,7 @@ def dictionary_number(data: bytes, start: int = 0) -> int:
 
 def decompressed_size(data: bytes, start: int = 0) -> int:
     """Returns the original size in bytes of the compressed value that begins at `start`."""
-    size: int = _ABOUT.unpack_from(data, start)[1]
+    size: int = _PREFIX.unpack_from(data, start)[1]
     return size
 
 
@@ -92,9 +92,9 @@ class Compressor:
     def compress(self, value: bytes) -> bytes | None:
         """Returns the compressed value, or None if compression saves less than an eighth."""
         frame, size = self._frame_of(value), len(value)
-        if len(frame) > size - size // _WORTH_IT:
+        if len(frame) > size - size // _MIN_SAVING_DIVISOR:
             return None
-        return _ABOUT.pack(self._number, size) + frame[_BARE_HEADER_BYTES:]
+        return _PREFIX.pack(self._number, size) + frame[_BARE_HEADER_BYTES:]
 
 
 class Decompressor:
@@ -136,11 +136,11 @@ class Decompressor:
         if len(values) == 1:
             return [self.decompress(values[0])]
         decompressed = self._decompressor.multi_decompress_to_buffer([_frame(value, 0) for value in values])
-        return [decompressed[place].tobytes() for place in range(len(values))]
+        return [decompressed[index].tobytes() for index in range(len(values))]
 
 
 def _frame(data: bytes, start: int) -> bytes:
     size = decompressed_size(data, start)
     if not 0 < size <= MAX_COMPRESSIBLE_BYTES:
         raise ValueError(f"the size of a compressed value must be 1 to {MAX_COMPRESSIBLE_BYTES}, not {size}")
-    return _HEADER.pack(_SINGLE_SEGMENT, size) + data[start + _ABOUT_BYTES :]
+    return _HEADER.pack(_SINGLE_SEGMENT, size) + data[start + _PREFIX_BYTES :]

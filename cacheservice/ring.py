@@ -26,8 +26,8 @@ SLOTS = 1 << 14
 """Number of equal parts of the hash space. Most have the same owners throughout."""
 _SLOT_SHIFT: Final = 64 - 14
 _MAX_GROUPS = 1 << 16
-_NOT_LOOKED_AT: Final = 0
-_DIFFERENT: Final = 1
+_UNRESOLVED: Final = 0
+_MIXED: Final = 1
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -65,7 +65,7 @@ class _Table:
         found = self._numbers.get(group)
         if found is None:
             if len(self.groups) == _MAX_GROUPS:
-                return _DIFFERENT
+                return _MIXED
             found = self._numbers[group] = len(self.groups)
             self.groups.append(group)
         return found
@@ -140,7 +140,7 @@ class Ring:
         enough. After the primary, nodes in zones that are not used yet come before others.
         """
         table = self._tables.get(count) or self._table(count)
-        return table.groups[table.slots[slot_of(key)]] or self._look(table, key, count)
+        return table.groups[table.slots[slot_of(key)]] or self._resolve(table, key, count)
 
     def owners_in(self, slot: int, count: int) -> tuple[str, ...]:
         """Returns the cached owners that all keys in the hash slot share; () if they differ or are not
@@ -160,7 +160,7 @@ class Ring:
         table = self._tables.get(count) or self._table(count)
         slots, groups = table.slots, table.groups
         for key in keys:
-            owners = groups[slots[slot_of(key)]] or self._look(table, key, count)
+            owners = groups[slots[slot_of(key)]] or self._resolve(table, key, count)
             if node_id not in owners:
                 return False
         return True
@@ -179,7 +179,7 @@ class Ring:
         """Index of the token that keys at this position belong to."""
         return bisect_right(self._tokens, position) % len(self._tokens)
 
-    def _look(self, table: _Table, key: str, count: int) -> tuple[str, ...]:
+    def _resolve(self, table: _Table, key: str, count: int) -> tuple[str, ...]:
         """Finds the key's owners by binary search, and caches them if its whole hash slot shares them."""
         if not self._tokens:
             return ()
@@ -189,11 +189,11 @@ class Ring:
         if found is None:
             found = table.by_token[start] = self._walk(start, count)
         slot = position >> _SLOT_SHIFT
-        if table.slots[slot] == _NOT_LOOKED_AT:
+        if table.slots[slot] == _UNRESOLVED:
             is_within = bisect_left(self._tokens, slot << _SLOT_SHIFT) < bisect_left(
                 self._tokens, (slot + 1) << _SLOT_SHIFT
             )
-            table.slots[slot] = _DIFFERENT if is_within else table.number(found)
+            table.slots[slot] = _MIXED if is_within else table.number(found)
         return found
 
     def _walk(self, start: int, count: int, gone: Collection[str] = ()) -> tuple[str, ...]:
@@ -202,7 +202,7 @@ class Ring:
         passed_over: list[int] = []
         zones: set[str] = set()
         domains: set[str | int] = set()
-        most = min(count, self.failure_domain_count)
+        limit = min(count, self.failure_domain_count)
         for index in chain(islice(self._indices, start, None), islice(self._indices, start)):
             if index in seen:
                 continue
@@ -214,7 +214,7 @@ class Ring:
                 chosen.append(index)
                 zones.add(member.zone)
                 domains.add(domain)
-            if len(chosen) == most or len(seen) == len(self.members):
+            if len(chosen) == limit or len(seen) == len(self.members):
                 break
         for index in passed_over:
             domain = self._domains[index]

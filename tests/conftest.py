@@ -55,7 +55,7 @@ def no_doubts(monkeypatch: pytest.MonkeyPatch) -> None:
 
     These would then ask each other before they answer, and refuse writes for a moment.
     """
-    monkeypatch.setattr("cacheservice.node.rebalancing.ownership.STILL_MS", 60_000)
+    monkeypatch.setattr("cacheservice.node.rebalancing.ownership.SUSPENSION_MS", 60_000)
 
 
 @pytest.fixture

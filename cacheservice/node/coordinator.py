@@ -227,7 +227,7 @@ def _add_values(
         result.values = values = reads.values[start:end]
         if not all(values):
             errors = {row - start: error for row, error in reads.errors.items() if start <= row < end}
-            join.mark_lacking(result.response, reads.outcomes[start:end], errors)
+            join.mark_missing(result.response, reads.outcomes[start:end], errors)
         start = end
     return results
 

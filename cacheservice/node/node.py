@@ -47,9 +47,9 @@ class NodeConfig:
     replication_timeout_ms: int = 500
     """Time that a write waits for its replicas."""
     forward_timeout_ms: int = 1_000
-    """Time to wait for an owner's answer before the next owner is asked."""
+    """Time to wait for an owner's response before the next owner is asked."""
     breaker_pause_ms: int = 1_000
-    """Interval at which a peer that did not answer is tried again."""
+    """Interval at which a peer that did not respond is tried again."""
     handoff_bytes_per_second: int = 64 << 20
     """Maximum rate of the handoff to new owners."""
     max_lease_waiters: int = 1_000
@@ -100,9 +100,9 @@ class Node:
             transport,
             self._warmup,
             transfer,
-            lambda node_id: self.invalidations.tell(node_id, config.forward_timeout_ms),
+            lambda node_id: self.invalidations.send_fences(node_id, config.forward_timeout_ms),
         )
-        self.handoff.on_complete = self._has_handed_over
+        self.handoff.on_complete = self._on_handoff_complete
         self.on_view: Callable[[ClusterView], None] | None = None
         """Called with each new view."""
         self._restored_until = 0
@@ -127,7 +127,7 @@ class Node:
             self.ownership,
             config.replication_timeout_ms,
             self.handoff.start_over,
-            self.invalidations.learn,
+            self.invalidations.fetch_fences,
         )
         writes = ReplicatedWrites(
             config.replication_timeout_ms, shard, self.peers, self.replicator, self.repair.repair_replicas
@@ -186,7 +186,7 @@ class Node:
     async def catch_up(self) -> None:
         """Sends other nodes the writes and invalidations that they missed. Must be called often."""
         await self.repair.replay_hints()
-        await self.invalidations.spread(self.forward_timeout_ms)
+        await self.invalidations.propagate(self.forward_timeout_ms)
 
     @property
     def is_settled(self) -> bool:
@@ -199,14 +199,14 @@ class Node:
 
     def lost_nodes(self) -> list[str]:
         """Returns the nodes that died recently, if they may have held all copies of an entry."""
-        dead = self.invalidations.dead_of_late()
+        dead = self.invalidations.recently_dead()
         return dead if len(dead) >= self.ring.replication_factor else []
 
     def set_view(self, view: ClusterView) -> None:
         """Routes by `view` from now on. Requests in progress use it for their next attempts."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
         self._spare_replicas.view_changed(is_moving=view.before is not None)
-        self.settled_rings.note(view, self.handoff.dropped_unowned)
+        self.settled_rings.view_changed(view, self.handoff.dropped_unowned)
         self.peers.set_view(view)
         # A node that rejoins gets the writes that it missed from the handoff.
         self.replicator.hints.retain(
@@ -217,7 +217,7 @@ class Node:
         self.handoff.view_changed(view)
         if self.on_view is not None:
             self.on_view(view)
-        self._see_whether_settled()
+        self._check_settled()
 
     def begin_restoring(self) -> None:
         """Pauses handoff and turns on read repair. Call it before restoring a snapshot, outside the ring.
@@ -228,7 +228,7 @@ class Node:
         self.handoff.is_paused = True
         self.shard.fences.keeps_all = True
         self._restored_until = 0
-        self._see_what_to_keep()
+        self._update_retention()
         asyncio.get_running_loop().call_later(TOMBSTONE_MS / 1_000, self._warmup.end_read_repair)
 
     def serve_restored(self, until: int, *, has_rest: bool) -> None:
@@ -239,7 +239,7 @@ class Node:
         self.shard.fences.keeps_all = False
         self._restored_until = until
         self._warmup.is_restoring = has_rest
-        self._see_what_to_keep()
+        self._update_retention()
 
     def end_restoring(self) -> None:
         """Resumes handoff once the whole snapshot has been restored. Call it after `serve_restored`."""
@@ -250,14 +250,14 @@ class Node:
     def handed_over(self, node_id: str, ring_epoch: int, absences: int) -> None:
         """Records that a node has handed over everything that it held for this one; see Warmup."""
         self._warmup.handed_over(node_id, ring_epoch, absences)
-        self._see_whether_settled()
+        self._check_settled()
 
-    def _has_handed_over(self) -> None:
+    def _on_handoff_complete(self) -> None:
         if self._warmup.is_restoring and self.handoff.is_in_sync and not self.handoff.is_paused:
             self._warmup.finish_restore()
-            self._see_whether_settled()
+            self._check_settled()
 
-    def _see_what_to_keep(self) -> None:
+    def _update_retention(self) -> None:
         """Retains the versions of new writes for as long as any node may still be restoring a snapshot."""
         warmup = self._warmup
         if self._restored_until and (
@@ -267,8 +267,8 @@ class Node:
         else:
             self.shard.tombstones.release()
 
-    def _see_whether_settled(self) -> None:
-        self._see_what_to_keep()
+    def _check_settled(self) -> None:
+        self._update_retention()
         if self._warmup.is_complete:
             self.handoff.has_settled()
             self._on_settled()

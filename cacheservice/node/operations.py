@@ -153,7 +153,7 @@ class ValueJoin(Protocol):
 
     def keys(self, response: Any) -> list[str]: ...
 
-    def mark_lacking(self, response: Any, outcomes: Sequence[int], errors: Mapping[int, Any]) -> None:
+    def mark_missing(self, response: Any, outcomes: Sequence[int], errors: Mapping[int, Any]) -> None:
         """Marks the members without a value in the response, given each read's outcome or error."""
 
 

@@ -203,7 +203,7 @@ def blocks_of(records: PendingRecords) -> Iterator[SnapshotBlock]:
     """Converts pending journal records into blocks, in restore order."""
     of_kinds: tuple[tuple[str, Iterator[SnapshotRow]], ...] = (
         (FENCES, map(fence_row, records.fences)),
-        (DROPPED, starmap(tombstone_row, records.let_go.items())),
+        (DROPPED, starmap(tombstone_row, records.dropped.items())),
         (TOMBSTONES, starmap(tombstone_row, records.removals.items())),
         (ENTRIES, iter(records.entries.items())),
     )

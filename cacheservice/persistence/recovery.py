@@ -32,7 +32,7 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.ownership import MAX_RINGS
-from cacheservice.node.rebalancing.plan import KEYS_AT_A_TIME
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
@@ -339,10 +339,10 @@ async def _store(
             ends_at = min(ends_at, clock.now_ms() + timeout_ms)
             if clock.now_ms() >= ends_at:
                 return block
-        async for rows in slices(block.rows, KEYS_AT_A_TIME, node.shard):
+        async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
             if block.kind == FENCES:
                 for row in rows:
-                    node.invalidations.note(fence_from(row))
+                    node.invalidations.record(fence_from(row))
             else:
                 changes = without_expired(changes_from(block.kind, rows, shift), clock.now_ms())
                 left_out.add_refused(node.shard, changes, node.replica.restore(changes))
@@ -368,7 +368,7 @@ async def _replay(
         if block.kind == FENCES:
             continue
         has_any = True
-        async for rows in slices(block.rows, KEYS_AT_A_TIME, node.shard):
+        async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
             changes = changes_from(block.kind, rows, taken.shift_to(clock))
             if block.kind == DROPPED:
                 for change in changes:

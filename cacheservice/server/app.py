@@ -241,7 +241,9 @@ class NodeServer:
         while await self._is_held_back(replicas):
             has_joined = await self._gossip.joined(seconds, others=others)
         if not has_joined:
-            _log.warning("no seed answered; serving alone until one does%s", self._gossip.complaints())
+            _log.warning(
+                "no seed answered; serving alone until one does%s", self._gossip.describe_seed_errors()
+            )
         await self._gossip.holds_id()
         await self._snapshots.restore(self._node, lambda: self._core.members)
         await self._gossip.holds_id()

@@ -2,19 +2,19 @@
 
 MAX_EVICTIONS = 500
 """Maximum number of entries that one step evicts: compiled, it takes a millisecond or two."""
-LEAST_EVICTIONS = 4
+MIN_EVICTIONS = 4
 BYTES_PER_EVICTION = 48
 """A write may evict one additional entry for each multiple of this many bytes that it stores.
 
 This is more than the write itself needs, so it also pays off the overdraft of earlier large writes, but
 gradually, because a batch may contain many writes.
 """
-MOST_SPARE = 32
+MAX_EXTRA_EVICTIONS = 32
 """A write that must evict also makes room for up to this many entries of its size; bulk eviction is cheaper.
 """
 SPARE_SHIFT = 9
 """Limits the space freed by eviction ahead of need to 1/512 of the store."""
-FROM_ONE_SEGMENT = 32
+MAX_EVICTIONS_PER_SEGMENT = 32
 """Maximum number of entries evicted from a segment before another one is considered."""
 MAX_OVERDRAFT = 32 << 20
 """Maximum number of bytes by which large entries may exceed the limit until `maintain` has made room.
@@ -26,14 +26,14 @@ BATCHES_PER_USE = 4
 
 That still ranks entries well enough for handoff, and saves a tenth of the time of a large read.
 """
-REMOVALS_AT_A_TIME = 500
+REMOVALS_PER_STEP = 500
 ROOM_BYTES = 1_024
 """Upper estimate of the overhead of a new entry, in bytes."""
-LEAST_ENTRY_BYTES = 80
+MIN_ENTRY_BYTES = 80
 """Approximate minimum cost of an entry, in bytes."""
 MOVED_PER_WRITE = 4
 """Entries per write that segment splits requested by `Store.reserve` may move; normal growth moves two."""
 RETRY_MS = 100
-EXPIRED_AT_A_TIME = 40
-LOOKED_AT_AT_A_TIME = 512
+EXPIRATIONS_PER_STEP = 40
+SEGMENTS_PER_STEP = 512
 """Maximum number of segments without expired entries that one call of `Store.maintain` checks."""

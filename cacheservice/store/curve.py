@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cacheservice.store.bounds import EXPIRED_AT_A_TIME
+from cacheservice.store.bounds import EXPIRATIONS_PER_STEP
 from cacheservice.store.entry import FLAGS
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.segment import Segment
@@ -20,7 +20,7 @@ MAX_COUNTED = 1 << 16
 _HASHES = 1 << 64
 _LOWEST_HASH = -(1 << 63)
 _COST_BYTES = 8
-_MOST_HELD = MAX_SLOTS // 2
+_MAX_KEYS = MAX_SLOTS // 2
 """Maximum number of keys in any miniature cache. Only very uneven entry sizes reach it."""
 
 
@@ -33,10 +33,10 @@ class _Miniature:
         self.entries = Segment(make_policy(), _cost)
 
     def get(self, key: str, dead: bytes) -> bool:
-        held = self.entries.get(key, hash(key))
-        if held is None:
+        stored = self.entries.get(key, hash(key))
+        if stored is None:
             return False
-        if held < dead:
+        if stored < dead:
             self.pop(key)
             return False
         self.hits += 1
@@ -56,7 +56,7 @@ class _Miniature:
 
     def _make_room(self, extra: int) -> None:
         entries = self.entries
-        while entries.count and (entries.bytes + extra > self.max_bytes or entries.count >= _MOST_HELD):
+        while entries.count and (entries.bytes + extra > self.max_bytes or entries.count >= _MAX_KEYS):
             entries.evict()
 
     def pop(self, key: str) -> None:
@@ -65,7 +65,7 @@ class _Miniature:
 
     def drop_dead(self, now: int) -> bool:
         """Removes some expired entries; returns whether there may be more."""
-        for key in self.entries.keys(self.entries.expiry.due(now, EXPIRED_AT_A_TIME)):
+        for key in self.entries.keys(self.entries.expiry.due(now, EXPIRATIONS_PER_STEP)):
             self.pop(key)
         return self.entries.expiry.has_due(now)
 
@@ -102,7 +102,9 @@ class HitRatioCurve:
         self._rate = FIRST_RATE
         self.below = _LOWEST_HASH + int(_HASHES * FIRST_RATE)
         """Upper bound of the sample: a key is sampled if its hash is less than this."""
-        self._sizes = {factor: _Miniature(make_policy, max_bytes * factor * FIRST_RATE) for factor in FACTORS}
+        self._miniatures = {
+            factor: _Miniature(make_policy, max_bytes * factor * FIRST_RATE) for factor in FACTORS
+        }
 
     def get(self, key: str, packed: bytes | None, dead: bytes) -> None:
         """Records a read of a sampled key, for which the store returned `packed`.
@@ -110,37 +112,37 @@ class HitRatioCurve:
         Packed entries that are less than `dead` have expired. A miniature that misses an entry that the store
         has adds it, as an application would after a miss.
         """
-        for size in self._sizes.values():
+        for size in self._miniatures.values():
             if not size.get(key, dead) and packed is not None:
                 size.set(key, self._header(key, packed), replaces=False)
-        if self._sizes[1.0].hits >= MAX_COUNTED:
-            self._expected = self._expect() / 2
-            for size in self._sizes.values():
+        if self._miniatures[1.0].hits >= MAX_COUNTED:
+            self._expected = self._expected_reads() / 2
+            for size in self._miniatures.values():
                 size.hits //= 2
 
     def set(self, key: str, packed: bytes, *, is_new: bool) -> None:
-        """Records a write of a sampled key; `is_new` tells whether the store had no entry for it.
+        """Records a write of a sampled key; `is_new` is whether the store had no entry for it.
 
         In a miniature that has the key, the write counts as a use only if it did so in the store.
         """
         header = self._header(key, packed)
-        for size in self._sizes.values():
+        for size in self._miniatures.values():
             size.set(key, header, replaces=not is_new)
-        if self._sizes[1.0].entries.count > MAX_SAMPLED:
-            self._expected = self._expect()
+        if self._miniatures[1.0].entries.count > MAX_SAMPLED:
+            self._expected = self._expected_reads()
             self._rate /= 2
             self.below = (self.below + _LOWEST_HASH) // 2
-            for size in self._sizes.values():
+            for size in self._miniatures.values():
                 size.halve(self.below)
 
     def delete(self, key: str) -> None:
         """Records that a sampled key was deleted."""
-        for size in self._sizes.values():
+        for size in self._miniatures.values():
             size.pop(key)
 
     def drop_dead(self, now: int) -> bool:
         """Removes some expired entries; returns whether there may be more. The store calls it regularly."""
-        return any(size.drop_dead(now) for size in self._sizes.values())
+        return any(size.drop_dead(now) for size in self._miniatures.values())
 
     def estimate(self, factor: float, hit_ratio: float) -> float:
         """Estimates the hit ratio with `factor` (one of FACTORS) times the memory, given the actual
@@ -151,13 +153,13 @@ class HitRatioCurve:
         correction that SHARDS makes: a very popular key, which is a hit at every size, may be in the sample
         or not.
         """
-        self._expected = self._expect()
+        self._expected = self._expected_reads()
         if not self._expected:
             return hit_ratio
-        gained = (self._sizes[factor].hits - self._sizes[1.0].hits) / self._expected
+        gained = (self._miniatures[factor].hits - self._miniatures[1.0].hits) / self._expected
         return min(1.0, max(0.0, hit_ratio + gained))
 
-    def _expect(self) -> float:
+    def _expected_reads(self) -> float:
         """Returns the expected number of sampled reads, including the store's reads since the last call."""
         reads = self._reads()
         expected = self._expected + (reads - self._reads_seen) * self._rate

@@ -21,11 +21,11 @@ from cacheservice.compressed import (
     decompressed_size,
     dictionary_number,
 )
-from cacheservice.store.entry import Packed, exchanged, value_start, version_of
+from cacheservice.store.entry import Packed, toggle_compression, value_start, version_of
 
 MIN_SAVING: Final = 1 / 4
 """Minimum fraction of the values' size that a dictionary must save."""
-LEAST_GAIN: Final = 1 / 20
+MIN_GAIN: Final = 1 / 20
 """Minimum fraction by which a new dictionary must beat the current one in order to replace it."""
 
 _SEGMENT_BYTES: Final = 200
@@ -67,14 +67,14 @@ class Dictionary:
         """
         start = value_start(packed)
         value = self._compress(packed[start:])
-        return packed if value is None else exchanged(packed, start, value)
+        return packed if value is None else toggle_compression(packed, start, value)
 
-    def decompress(self, held: bytes) -> Packed:
+    def decompress(self, stored: bytes) -> Packed:
         """Returns the entry with its value decompressed."""
-        start = value_start(held)
-        return Packed(exchanged(held, start, self.decompressor.decompress(held, start)))
+        start = value_start(stored)
+        return Packed(toggle_compression(stored, start, self.decompressor.decompress(stored, start)))
 
-    def share(self, values: Sequence[bytes]) -> float:
+    def ratio(self, values: Sequence[bytes]) -> float:
         """Returns the stored size of the values with this dictionary, divided by their original size."""
         return sum(len(self._compress(value) or value) for value in values) / max(1, sum(map(len, values)))
 
@@ -85,61 +85,63 @@ class Dictionary:
 
 
 class CompressedEntry:
-    """A compressed entry with its dictionary, so that it stays readable outside the store and on other nodes.
-    """
+    """A compressed entry with its dictionary, so that it stays readable outside the store and on other
+    nodes."""
 
-    __slots__ = ("_held", "_whole", "dictionary")
+    __slots__ = ("_original", "_stored", "dictionary")
 
-    def __init__(self, held: bytes, dictionary: Dictionary, whole: Packed | None = None) -> None:
+    def __init__(self, stored: bytes, dictionary: Dictionary, original: Packed | None = None) -> None:
         """`original` is the uncompressed entry, if the caller has it; it saves decompressing later."""
-        self._held = held
-        self._whole = whole
+        self._stored = stored
+        self._original = original
         self.dictionary = dictionary
 
     @staticmethod
-    def of(whole: Packed, compressed: bytes, dictionary: Dictionary) -> CompressedEntry:
+    def of(original: Packed, compressed: bytes, dictionary: Dictionary) -> CompressedEntry:
         """Creates an instance from an uncompressed entry and its already compressed value."""
-        return CompressedEntry(exchanged(whole, value_start(whole), compressed), dictionary, whole)
+        return CompressedEntry(
+            toggle_compression(original, value_start(original), compressed), dictionary, original
+        )
 
     @property
     def size(self) -> int:
         """Size of the uncompressed entry in bytes."""
-        return len(self._held) + growth(self._held)
+        return len(self._stored) + bytes_saved(self._stored)
 
     @property
     def version(self) -> int:
-        return version_of(self._held)
+        return version_of(self._stored)
 
     @property
     def number(self) -> int:
         """The dictionary number that is embedded in the compressed value."""
-        return number_in(self._held)
+        return number_in(self._stored)
 
     def decompressed(self) -> Packed:
-        return self._whole or self.dictionary.decompress(self._held)
+        return self._original or self.dictionary.decompress(self._stored)
 
     def numbered(self, number: int) -> bytes:
         """Returns the compressed entry with its dictionary number replaced by `number`."""
-        held = self._held
-        start = value_start(held)
-        return held if held[start] == number else held[:start] + bytes((number,)) + held[start + 1 :]
+        stored = self._stored
+        start = value_start(stored)
+        return stored if stored[start] == number else stored[:start] + bytes((number,)) + stored[start + 1 :]
 
     def as_sent(self) -> Packed:
         """Returns the entry with the compression flag cleared, so that codecs send the compressed value as it
         is."""
-        start = value_start(self._held)
-        return Packed(exchanged(self._held, start, self._held[start:]))
+        start = value_start(self._stored)
+        return Packed(toggle_compression(self._stored, start, self._stored[start:]))
 
 
-def number_in(held: bytes) -> int:
+def number_in(stored: bytes) -> int:
     """Returns the number of the dictionary with which the entry's value is compressed."""
-    return dictionary_number(held, value_start(held))
+    return dictionary_number(stored, value_start(stored))
 
 
-def growth(held: bytes) -> int:
+def bytes_saved(stored: bytes) -> int:
     """Returns the uncompressed size of a compressed entry minus its stored size, in bytes."""
-    start = value_start(held)
-    return decompressed_size(held, start) - (len(held) - start)
+    start = value_start(stored)
+    return decompressed_size(stored, start) - (len(stored) - start)
 
 
 class Samples:
@@ -162,20 +164,22 @@ class Samples:
         return [bytes(self._data[start:end]) for start, end in pairwise(self._ends)]
 
 
-def train(samples: Sequence[bytes], present: bytes | None) -> bytes | None:
+def train(samples: Sequence[bytes], current: bytes | None) -> bytes | None:
     """Trains a zstandard dictionary on the samples, and returns its data.
 
     Returns None if it saves less than MIN_SAVING, or improves on the `current` dictionary by less than
     MIN_GAIN. Takes 50 ms for a MiB, mostly without the GIL.
     """
-    taught = [sample for place, sample in enumerate(samples) if place % _HELD_OUT]
+    training_set = [sample for index, sample in enumerate(samples) if index % _HELD_OUT]
     try:
-        data = train_dictionary(DICTIONARY_BYTES, [*taught], k=_SEGMENT_BYTES, d=_MATCH_BYTES).as_bytes()
+        data = train_dictionary(
+            DICTIONARY_BYTES, [*training_set], k=_SEGMENT_BYTES, d=_MATCH_BYTES
+        ).as_bytes()
     except ZstdError:
         # The samples are too few, or have nothing in common.
         return None
     tests = samples[::_HELD_OUT]
     limit = 1 - MIN_SAVING
-    if present is not None:
-        limit = min(limit, Dictionary(present).share(tests) * (1 - LEAST_GAIN))
-    return data if Dictionary(data).share(tests) <= limit else None
+    if current is not None:
+        limit = min(limit, Dictionary(current).ratio(tests) * (1 - MIN_GAIN))
+    return data if Dictionary(data).ratio(tests) <= limit else None

@@ -218,7 +218,9 @@ def plain_values(found: list[Packed | None]) -> list[bytes | None]:
 def stored_values(found: list[bytes | None]) -> list[bytes | None]:
     """Returns the stored value of each entry, compressed or not; None if it is missing or has optional
     fields."""
-    return [held[_HEADER_SIZE:] if held and not held[FLAGS] & _HAS_OPTIONS else None for held in found]
+    return [
+        stored[_HEADER_SIZE:] if stored and not stored[FLAGS] & _HAS_OPTIONS else None for stored in found
+    ]
 
 
 def is_plain(packed: bytes) -> TypeGuard[Packed]:
@@ -241,7 +243,7 @@ def is_collection(packed: bytes) -> TypeGuard[Packed]:
     return packed[FLAGS] & _IS_COLLECTION > 0
 
 
-def parted(packed: Packed) -> tuple[Packed, memoryview]:
+def split_value(packed: Packed) -> tuple[Packed, memoryview]:
     """Returns the packed entry without its value, and a view of the value."""
     start = value_start(packed)
     return Packed(packed[:start]), memoryview(packed)[start:]
@@ -260,9 +262,9 @@ def value_start(packed: bytes) -> int:
     return _OPTIONS_END + (packed[_OPTIONS_END - 2] << 8 | packed[_OPTIONS_END - 1])
 
 
-def exchanged(packed: bytes, start: int, value: bytes) -> bytes:
-    """Returns the entry with its compression flag flipped, and the bytes from `start` on replaced by `value`.
-    """
+def toggle_compression(packed: bytes, start: int, value: bytes) -> bytes:
+    """Returns the entry with its compression flag flipped, and the bytes from `start` on replaced by
+    `value`."""
     flags = packed[FLAGS] ^ _IS_COMPRESSED
     return b"".join((packed[:FLAGS], _FLAG_BYTES[flags], packed[FLAGS + 1 : start], value))
 
@@ -273,8 +275,8 @@ def is_absent(packed: bytes) -> bool:
 
 
 def freshness(packed: bytes, now: int) -> Freshness:
-    """Classifies an entry that the store still serves at `now`: fresh, stale, or kept only for failed loads.
-    """
+    """Classifies an entry that the store still serves at `now`: fresh, stale, or kept only for failed
+    loads."""
     if not packed[FLAGS] & _HAS_OPTIONS:
         return Freshness.FRESH
     dies = dead_at(packed)

@@ -29,7 +29,7 @@ class ExpiryIndex:
         """Tick by slot. The array only extends to the last slot whose entry expires."""
         self._soonest = LAST_TICK
 
-    def note(self, slot: int, packed: bytes) -> None:
+    def record(self, slot: int, packed: bytes) -> None:
         """Records when the slot's entry expires. Must be called for each entry that is added or replaced."""
         # A packed entry begins with the end of its life. Read as signed, "never" is -1.
         dead_at: i64 = read_i64_be(packed, 0)
@@ -76,9 +76,9 @@ class ExpiryIndex:
         if not len(self._ticks):
             return copy
         copy._reserve(FIRST_SLOT + len(slots))
-        for place, slot in enumerate(slots):
+        for index, slot in enumerate(slots):
             if slot < len(self._ticks):
-                copy._ticks[FIRST_SLOT + place] = self._ticks[slot]
+                copy._ticks[FIRST_SLOT + index] = self._ticks[slot]
         copy._soonest = self._soonest
         return copy
 

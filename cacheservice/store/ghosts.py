@@ -7,7 +7,7 @@ from typing import Final
 from librt.vecs import vec
 from mypy_extensions import i32
 
-_PLACES_PER_KEY: Final = 2
+_BUCKETS_PER_KEY: Final = 2
 FINGERPRINT: Final = (1 << 30) - 1
 """Mask for the bits of a key's hash that identify it here: 30, which Python stores in one digit of an int."""
 _UPPER: Final = 0x3FFF0000
@@ -34,30 +34,30 @@ class Ghosts:
 
     def add(self, ghost: int, horizon: int) -> None:
         """Adds a key by its fingerprint, and makes the table large enough for `horizon` keys."""
-        if self._mask < _PLACES_PER_KEY * horizon - 1:
+        if self._mask < _BUCKETS_PER_KEY * horizon - 1:
             self._grow(horizon)
         self._number = number = self._number + 1 & _LOWER
         self._table[ghost & self._mask] = ghost & _UPPER | number
 
     def take(self, ghost: int) -> int:
         """Forgets the key; returns its age, which is the number of keys added after it, or UNKNOWN."""
-        place = ghost & self._mask
-        noted: int = self._table[place]
-        if (noted ^ ghost) & _UPPER:
+        index = ghost & self._mask
+        stored: int = self._table[index]
+        if (stored ^ ghost) & _UPPER:
             return UNKNOWN
-        self._table[place] = 0
-        return self._number - noted & _LOWER
+        self._table[index] = 0
+        return self._number - stored & _LOWER
 
     def _grow(self, horizon: int) -> None:
         """Enlarges the table for `horizon` keys.
 
         The old content is repeated, so that keys are found whatever the additional bits of their bucket are.
         """
-        places = list(self._table)
-        while len(places) < _PLACES_PER_KEY * horizon:
-            places *= 2
-        self._table = vec[i32](places)
-        self._mask = len(places) - 1
+        buckets = list(self._table)
+        while len(buckets) < _BUCKETS_PER_KEY * horizon:
+            buckets *= 2
+        self._table = vec[i32](buckets)
+        self._mask = len(buckets) - 1
 
     def copy(self) -> Ghosts:
         """Returns a copy, for the other half of a segment that is split."""

@@ -9,7 +9,7 @@ from typing import Final, Self
 
 from mypy_extensions import i64
 
-from cacheservice.store.policy import MOST_TURNS, Generations
+from cacheservice.store.policy import MAX_CREDIT, Generations
 from cacheservice.store.slots import Renumbering
 
 USES_PER_AGE: Final = 3
@@ -39,7 +39,7 @@ class LFU(Generations):
         self._uses += 1
 
     def use(self, slot: int) -> None:
-        self.give_turns(slot, min(MOST_TURNS, self.turns_of(slot) + 1))
+        self.set_credit(slot, min(MAX_CREDIT, self.credit_of(slot) + 1))
         self._uses += 1
 
     def victim(self) -> int:
@@ -54,6 +54,6 @@ class LFU(Generations):
 
     def _halve(self) -> None:
         self._uses = 0
-        for turns in range(1, MOST_TURNS + 1):
-            while slot := self.first(self.queue_for(turns)):
-                self.give_turns(slot, (turns + 1) // 2 - 1)
+        for credit in range(1, MAX_CREDIT + 1):
+            while slot := self.first(self.queue_for(credit)):
+                self.set_credit(slot, (credit + 1) // 2 - 1)

@@ -23,7 +23,7 @@ class Queues:
     __slots__ = ("_links", "count", "marks")
 
     def __init__(self) -> None:
-        self._links = vec[i16]([place & ~1 for place in range(2 * FIRST_SLOT)])
+        self._links = vec[i16]([index & ~1 for index in range(2 * FIRST_SLOT)])
         """The next and the previous slot of each slot, as indexes into this array (twice the slot number)."""
         self.marks = vec[u8]([0] * FIRST_SLOT)
         """One byte of policy state per slot; initially the number of the queue that the slot was added to."""
@@ -32,16 +32,16 @@ class Queues:
 
     def first(self, queue: int) -> int:
         """Returns the slot at the head of the queue, or 0 if the queue is empty."""
-        place: int = self._links[2 * queue]
-        return 0 if place == 2 * queue else place >> 1
+        index: int = self._links[2 * queue]
+        return 0 if index == 2 * queue else index >> 1
 
     def last_to_first(self, queue: int) -> list[int]:
         links = self._links
         slots: list[int] = []
-        place: int = links[2 * queue + 1]
-        while place != 2 * queue:
-            slots.append(place >> 1)
-            place = links[place + 1]
+        index: int = links[2 * queue + 1]
+        while index != 2 * queue:
+            slots.append(index >> 1)
+            index = links[index + 1]
         return slots
 
     def append(self, queue: int, slot: int) -> None:
@@ -54,16 +54,16 @@ class Queues:
 
     def move_to_end(self, queue: int, slot: int) -> None:
         """Moves a slot from its current queue to the tail of `queue`, without changing its mark."""
-        links, place, end = self._links, 2 * slot, 2 * queue
-        after: int = links[place]
-        before: int = links[place + 1]
+        links, index, end = self._links, 2 * slot, 2 * queue
+        after: int = links[index]
+        before: int = links[index + 1]
         links[before] = after
         links[after + 1] = before
         before = links[end + 1]
-        links[place] = end
-        links[place + 1] = before
-        links[before] = place
-        links[end + 1] = place
+        links[index] = end
+        links[index + 1] = before
+        links[before] = index
+        links[end + 1] = index
 
     def unlink(self, slot: int) -> None:
         """Removes the slot from its queue."""
@@ -86,12 +86,12 @@ class Queues:
         """Links the slot in front of the slot at index `after` of the link array."""
         if slot >= len(self.marks):
             self._reserve(slot)
-        links, place = self._links, 2 * slot
+        links, index = self._links, 2 * slot
         before: int = links[after + 1]
-        links[place] = after
-        links[place + 1] = before
-        links[before] = place
-        links[after + 1] = place
+        links[index] = after
+        links[index + 1] = before
+        links[before] = index
+        links[after + 1] = index
         self.marks[slot] = mark
         self.count += 1
 
@@ -166,8 +166,8 @@ class LRU(EvictionPolicy):
         self.move_to_end(0, slot)
 
 
-MOST_TURNS: Final = 3
-GENERATIONS: Final = MOST_TURNS + 1
+MAX_CREDIT: Final = 3
+GENERATIONS: Final = MAX_CREDIT + 1
 """Number of queues that `Generations` uses, starting with queue 0."""
 
 
@@ -186,18 +186,18 @@ class Generations(EvictionPolicy):
         self._hand = 0
         """Number of the queue that holds the entries without credits."""
 
-    def queue_for(self, turns: int) -> int:
+    def queue_for(self, credit: int) -> int:
         """Returns the queue of the entries that survive `credit` more rounds of the clock hand."""
-        return (self._hand + turns) % GENERATIONS
+        return (self._hand + credit) % GENERATIONS
 
-    def turns_of(self, slot: int) -> int:
+    def credit_of(self, slot: int) -> int:
         queue: int = self.marks[slot]
         return (queue - self._hand) % GENERATIONS
 
-    def give_turns(self, slot: int, turns: int) -> None:
+    def set_credit(self, slot: int, credit: int) -> None:
         """Moves the slot to the tail of the queue whose entries survive `credit` more rounds of the clock
         hand."""
-        queue = (self._hand + turns) % GENERATIONS
+        queue = (self._hand + credit) % GENERATIONS
         self.move_to_end(queue, slot)
         self.marks[slot] = queue
 
@@ -211,8 +211,8 @@ class Generations(EvictionPolicy):
 
     def hottest(self) -> list[int]:
         slots: list[int] = []
-        for turns in range(MOST_TURNS, -1, -1):
-            slots += self.last_to_first(self.queue_for(turns))
+        for credit in range(MAX_CREDIT, -1, -1):
+            slots += self.last_to_first(self.queue_for(credit))
         return slots
 
     def copy(self, renumbering: Renumbering) -> Self:

@@ -7,16 +7,16 @@ from typing import Final, Self
 from mypy_extensions import i64
 
 from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
-from cacheservice.store.policy import GENERATIONS, MOST_TURNS, Generations
+from cacheservice.store.policy import GENERATIONS, MAX_CREDIT, Generations
 from cacheservice.store.slots import Renumbering
 
 SMALL: Final = GENERATIONS
 """Number of the small queue. The mark of a slot in it is SMALL plus the slot's access count."""
 SMALL_SHARE: Final = 0.1
 """Share of the entries that the small queue holds."""
-ENOUGH_USES: Final = 2
+PROMOTION_USES: Final = 2
 """Number of uses in the small queue after which an entry moves to the main queue."""
-MAX_TURNS: Final = 64
+MAX_PROMOTIONS: Final = 64
 """Maximum number of entries that move to the main queue before one is evicted regardless of its use.
 
 If all entries are in use, the choice of victim hardly matters, and scanning thousands would be slow.
@@ -35,17 +35,17 @@ class S3FIFO(Generations):
     same hit ratio.
     """
 
-    __slots__ = ("_enough_uses", "_ghosts", "_in_small", "_share")
+    __slots__ = ("_ghosts", "_in_small", "_promotion_uses", "_share")
 
     def __init__(self) -> None:
         super().__init__()
         self._in_small = 0
-        self._enough_uses = ENOUGH_USES
+        self._promotion_uses = PROMOTION_USES
         self._ghosts = Ghosts()
         self._share = SMALL_SHARE
 
     def add(self, slot: int, key_hash: i64) -> None:
-        if self._comes_again(key_hash & FINGERPRINT):
+        if self._is_ghost_hit(key_hash & FINGERPRINT):
             self.append(self.queue_for(1), slot)
         else:
             self.append(SMALL, slot)
@@ -58,10 +58,10 @@ class S3FIFO(Generations):
     def use(self, slot: int) -> None:
         mark: int = self.marks[slot]
         if mark < SMALL:
-            turns = self.turns_of(slot)
-            if turns < MOST_TURNS:
-                self.give_turns(slot, turns + 1)
-        elif mark - SMALL < self._enough_uses:
+            credit = self.credit_of(slot)
+            if credit < MAX_CREDIT:
+                self.set_credit(slot, credit + 1)
+        elif mark - SMALL < self._promotion_uses:
             self.marks[slot] = mark + 1
 
     def remove(self, slot: int) -> None:
@@ -73,9 +73,9 @@ class S3FIFO(Generations):
         moved = 0
         while self._in_small >= self._share * self.count:
             slot = self.first(SMALL)
-            if self.marks[slot] - SMALL < self._enough_uses or moved == MAX_TURNS:
+            if self.marks[slot] - SMALL < self._promotion_uses or moved == MAX_PROMOTIONS:
                 return slot
-            self.give_turns(slot, 1)
+            self.set_credit(slot, 1)
             self._in_small -= 1
             moved += 1
         return super().victim()
@@ -83,9 +83,9 @@ class S3FIFO(Generations):
     def evict(self, slot: int, key_hash: i64) -> None:
         self.remove(slot)
         if self.marks[slot] >= SMALL:
-            self._left_small(key_hash & FINGERPRINT)
+            self._evicted_from_small(key_hash & FINGERPRINT)
         else:
-            self._left_main(key_hash & FINGERPRINT)
+            self._evicted_from_main(key_hash & FINGERPRINT)
 
     def hottest(self) -> list[int]:
         return super().hottest() + self.last_to_first(SMALL)
@@ -97,21 +97,21 @@ class S3FIFO(Generations):
         copy._share = self._share
         return copy
 
-    def _comes_again(self, ghost: int) -> bool:
+    def _is_ghost_hit(self, ghost: int) -> bool:
         """Whether a new key was evicted so recently that it belongs in the main queue."""
         age = self._ghosts.take(ghost)
         return age != UNKNOWN and age < self.count - self._in_small
 
-    def _left_small(self, ghost: int) -> None:
+    def _evicted_from_small(self, ghost: int) -> None:
         """Called with the fingerprint of a key that was evicted from the small queue."""
         self._ghosts.add(ghost, self.count - self._in_small)
 
-    def _left_main(self, ghost: int) -> None:
+    def _evicted_from_main(self, ghost: int) -> None:
         """Called with the fingerprint of a key that was evicted from the main queue."""
 
 
-LEAST_SHARE: Final = 0.01
-LARGEST_SHARE: Final = 0.99
+MIN_SMALL_SHARE: Final = 0.01
+MAX_SMALL_SHARE: Final = 0.99
 MARGIN: Final = 0.1
 """A miss grows a queue if it would have been a hit with a queue longer by this share of all entries.
 
@@ -137,7 +137,7 @@ class Adaptive(S3FIFO):
 
     def __init__(self) -> None:
         super().__init__()
-        self._enough_uses = 1
+        self._promotion_uses = 1
         self._main_ghosts = Ghosts()
 
     def copy(self, renumbering: Renumbering) -> Self:
@@ -145,21 +145,21 @@ class Adaptive(S3FIFO):
         copy._main_ghosts = self._main_ghosts.copy()
         return copy
 
-    def _comes_again(self, ghost: int) -> bool:
+    def _is_ghost_hit(self, ghost: int) -> bool:
         age = self._ghosts.take(ghost)
         if age != UNKNOWN:
             if age < MARGIN * self.count:
-                self._share = min(LARGEST_SHARE, self._share + 1 / self.count)
+                self._share = min(MAX_SMALL_SHARE, self._share + 1 / self.count)
             return age < self.count
         age = self._main_ghosts.take(ghost)
         if age != UNKNOWN and age < MARGIN * self.count:
-            self._share = max(LEAST_SHARE, self._share - 1 / self.count)
+            self._share = max(MIN_SMALL_SHARE, self._share - 1 / self.count)
             return True
         return False
 
-    def _left_small(self, ghost: int) -> None:
+    def _evicted_from_small(self, ghost: int) -> None:
         # A table for `count` keys would take twice the memory, and save a tenth of a point of misses.
         self._ghosts.add(ghost, self.count // 2)
 
-    def _left_main(self, ghost: int) -> None:
+    def _evicted_from_main(self, ghost: int) -> None:
         self._main_ghosts.add(ghost, int(MARGIN * self.count))

@@ -125,27 +125,27 @@ class Segment:
             else:
                 staying.append(slot)
         self.bytes -= other.bytes
-        other._take(self, going)
-        self._take(self, staying)
+        other._copy_from(self, going)
+        self._copy_from(self, staying)
         return other
 
     def compact(self) -> None:
         """Copies keys and small entries to newly allocated memory, and releases the free slots."""
-        self._take(self, self.table.slots())
+        self._copy_from(self, self.table.slots())
 
-    def _take(self, source: Segment, slots: list[int]) -> None:
+    def _copy_from(self, source: Segment, slots: list[int]) -> None:
         """Replaces all entries with those that `source` has in `slots`."""
         renumbering = [0] * source.table.end
-        for place, slot in enumerate(slots):
-            renumbering[slot] = FIRST_SLOT + place
+        for index, slot in enumerate(slots):
+            renumbering[slot] = FIRST_SLOT + index
         self.table = source.table.copy(slots)
         self.policy = source.policy.copy(renumbering)
         self.expiry = source.expiry.copy(slots)
         self.tags = source.tags.copy(renumbering)
 
     def _release(self, slot: int, key: str) -> int:
-        """Removes an entry from the table and the indexes, after the policy has dropped it. Returns its cost.
-        """
+        """Removes an entry from the table and the indexes, after the policy has dropped it. Returns its
+        cost."""
         packed = self.table.packed(slot)
         self.expiry.remove(slot)
         self._untag(slot, packed)
@@ -155,7 +155,7 @@ class Segment:
         return cost
 
     def _index(self, slot: int, packed: bytes) -> None:
-        self.expiry.note(slot, packed)
+        self.expiry.record(slot, packed)
         if packed[FLAGS]:
             self.tags.add(slot, tags_of(packed))
 
@@ -174,30 +174,30 @@ class TagIndex:
 
     def add(self, slot: int, tags: Iterable[str]) -> None:
         for tag in tags:
-            held = self._slots.get(tag)
-            if isinstance(held, dict):
-                held[slot] = None
-            elif held is None or held == slot:
+            stored = self._slots.get(tag)
+            if isinstance(stored, dict):
+                stored[slot] = None
+            elif stored is None or stored == slot:
                 self._slots[tag] = slot
             else:
-                self._slots[tag] = {held: None, slot: None}
+                self._slots[tag] = {stored: None, slot: None}
 
     def remove(self, slot: int, tags: Iterable[str]) -> None:
         for tag in tags:
-            held = self._slots.get(tag)
-            if isinstance(held, dict):
-                held.pop(slot, None)
-                if not held:
+            stored = self._slots.get(tag)
+            if isinstance(stored, dict):
+                stored.pop(slot, None)
+                if not stored:
                     del self._slots[tag]
-            elif held == slot:
+            elif stored == slot:
                 del self._slots[tag]
 
     def slots(self, tag: str) -> list[int]:
         """Slots of the entries that have `tag`."""
-        held = self._slots.get(tag)
-        if held is None:
+        stored = self._slots.get(tag)
+        if stored is None:
             return []
-        return list(held) if isinstance(held, dict) else [held]
+        return list(stored) if isinstance(stored, dict) else [stored]
 
     def copy(self, renumbering: Renumbering) -> TagIndex:
         """Returns an index of the slots that `renumbering` keeps."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from cacheservice.namespace import namespace_of
-from cacheservice.store.dictionary import growth
+from cacheservice.store.dictionary import bytes_saved
 from cacheservice.store.entry import is_compressed
 from cacheservice.store.segment import Segment
 
@@ -61,5 +61,5 @@ def usage_of(segments: Sequence[Segment], cost: Callable[[str, bytes], int]) -> 
             tally[0] += scale
             tally[1] += scale * cost(key, packed)
             if is_compressed(packed):
-                tally[2] += scale * growth(packed)
+                tally[2] += scale * bytes_saved(packed)
         yield {namespace: (entries, size, saved) for namespace, (entries, size, saved) in found.items()}

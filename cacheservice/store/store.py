@@ -11,18 +11,18 @@ from cacheservice.errors import EntryTooLarge, Overloaded, ResourceExhausted
 from cacheservice.store.bounds import (
     BATCHES_PER_USE,
     BYTES_PER_EVICTION,
-    EXPIRED_AT_A_TIME,
-    FROM_ONE_SEGMENT,
-    LEAST_ENTRY_BYTES,
-    LEAST_EVICTIONS,
-    LOOKED_AT_AT_A_TIME,
+    EXPIRATIONS_PER_STEP,
     MAX_EVICTIONS,
+    MAX_EVICTIONS_PER_SEGMENT,
+    MAX_EXTRA_EVICTIONS,
     MAX_OVERDRAFT,
-    MOST_SPARE,
+    MIN_ENTRY_BYTES,
+    MIN_EVICTIONS,
     MOVED_PER_WRITE,
-    REMOVALS_AT_A_TIME,
+    REMOVALS_PER_STEP,
     RETRY_MS,
     ROOM_BYTES,
+    SEGMENTS_PER_STEP,
     SPARE_SHIFT,
 )
 from cacheservice.store.curve import HitRatioCurve
@@ -85,11 +85,11 @@ class Store:
         self._native_shift: i64 = HASH_BITS - 1
         """`_shift` as an i64, which is faster but cannot shift by 64. A shift by 63 leaves the sign, and 0
         and -1 both select the only segment."""
-        self._least_depth = self._splits_at = 0
+        self._min_depth = self._splits_at = 0
         """The segment depth requested by `reserve`, and the `stats.sets` at which the next early split is
         due."""
-        self._rotor = 0
-        self._looked_at = 0
+        self._eviction_cursor = 0
+        self._expiry_cursor = 0
         """Index of the next segment that `maintain` checks for expired entries."""
         self._now = -1
         self._dead = b""
@@ -119,7 +119,7 @@ class Store:
         shift = self._native_shift
         below: i64 = self.curve.below
         self._batches += 1
-        is_noted = (
+        records_use = (
             self._batches % BATCHES_PER_USE == 0 or self.bytes > self.limit >> 1 or self.policy != "lru"
         )
         sampled: list[int] = []
@@ -137,29 +137,29 @@ class Store:
             home.table.packed(slot) if slot else None
             for home, slot in zip(homes, slots)  # noqa: B905  (with `strict` it is not compiled)
         ]
-        if is_noted:
+        if records_use:
             for home, slot in zip(homes, slots):  # noqa: B905
                 if slot:
                     home.policy.use(slot)
         # Built-ins on the whole list are the fastest way to find out that no entry needs any work.
-        unfound = 0
+        missing = 0
         if not all(found) or min(found) < dead:  # type: ignore[type-var, operator]
-            unfound = self._drop_dead(keys, found, dead)
-        self.stats.misses += unfound
-        self.stats.hits += len(keys) - unfound
-        for place in sampled:
-            self.curve.get(keys[place], found[place], dead)
+            missing = self._drop_dead(keys, found, dead)
+        self.stats.misses += missing
+        self.stats.hits += len(keys) - missing
+        for index in sampled:
+            self.curve.get(keys[index], found[index], dead)
         return found
 
     def _drop_dead(self, keys: Sequence[str], found: list[bytes | None], dead: bytes) -> int:
         """Removes expired entries, from `found` too; returns the number of keys without an entry."""
-        unfound = [place for place, packed in enumerate(found) if packed is None or packed < dead]
-        for place in unfound:
-            if found[place] is not None:
-                found[place] = None
-                if self._remove(keys[place]):
+        missing = [index for index, packed in enumerate(found) if packed is None or packed < dead]
+        for index in missing:
+            if found[index] is not None:
+                found[index] = None
+                if self._remove(keys[index]):
                     self.stats.expired_on_access += 1
-        return len(unfound)
+        return len(missing)
 
     def recount_as_miss(self, key: str) -> None:  # noqa: ARG002
         """Turns the last `get` of the key from a hit into a miss, because the reader cannot use the entry."""
@@ -195,12 +195,12 @@ class Store:
         if self.bytes + growth > self.limit:
             # Replacing keeps the entry's place in the policy, so that a new value counts as a use and not as
             # a new entry. So the old value stays in the table during the evictions.
-            most = LEAST_EVICTIONS + cost // BYTES_PER_EVICTION
+            budget = MIN_EVICTIONS + cost // BYTES_PER_EVICTION
             spare = 0
             if self.bytes <= self.limit:
-                most += MOST_SPARE
-                spare = min(self.limit >> SPARE_SHIFT, MOST_SPARE * growth)
-            left = self._make_room(growth, segment, min(most, MAX_EVICTIONS), spare)
+                budget += MAX_EXTRA_EVICTIONS
+                spare = min(self.limit >> SPARE_SHIFT, MAX_EXTRA_EVICTIONS * growth)
+            left = self._make_room(growth, segment, min(budget, MAX_EVICTIONS), spare)
             if slot and not segment.table.holds(slot):
                 replaced = None
                 growth = cost
@@ -216,19 +216,17 @@ class Store:
         stats.written += cost
         if position < self.curve.below:
             self.curve.set(key, packed, is_new=replaced is None)
-        if segment.count > MAX_ENTRIES or (
-            segment.depth < self._least_depth and stats.sets >= self._splits_at
-        ):
+        if segment.count > MAX_ENTRIES or (segment.depth < self._min_depth and stats.sets >= self._splits_at):
             self._split(segment, _position(key))
 
-    def rewrite(self, key: str, reformed: Callable[[bytes], bytes]) -> None:
+    def rewrite(self, key: str, reencode: Callable[[bytes], bytes]) -> None:
         """Replaces the key's entry, if any, by `reencode(entry)`, which must keep its times and tags.
 
         Counts as neither an access nor a write. If the store then exceeds its limit, `maintain` evicts.
         """
         segment = self._segments[hash(key) >> self._shift]
         if slot := segment.table.find(key, hash(key)):
-            packed = reformed(segment.table.packed(slot))
+            packed = reencode(segment.table.packed(slot))
             self.bytes += segment.rewrite(slot, packed)
             if hash(key) < self.curve.below:
                 self.curve.set(key, packed, is_new=False)
@@ -264,8 +262,8 @@ class Store:
 
         Later writes split segments early, while that is cheap, at a rate bounded by MOVED_PER_WRITE.
         """
-        segments = ceil(min(count, self.limit // LEAST_ENTRY_BYTES) / MAX_ENTRIES)
-        self._least_depth = max(self._least_depth, max(0, segments - 1).bit_length())
+        segments = ceil(min(count, self.limit // MIN_ENTRY_BYTES) / MAX_ENTRIES)
+        self._min_depth = max(self._min_depth, max(0, segments - 1).bit_length())
 
     def set_many(self, entries: Sequence[tuple[str, bytes]]) -> list[ResourceExhausted | None]:
         """Calls `set` for each key and packed entry; returns their errors, or None, in the same order."""
@@ -292,19 +290,19 @@ class Store:
         if self.bytes > self.limit:
             self._make_room(0, self._segments[0], MAX_EVICTIONS)
             return True
-        while self._looked_at < len(self._segments):
-            segment = self._segments[self._looked_at]
+        while self._expiry_cursor < len(self._segments):
+            segment = self._segments[self._expiry_cursor]
             if segment.expiry.has_due(now):
-                due = segment.keys(segment.expiry.due(now, EXPIRED_AT_A_TIME))
+                due = segment.keys(segment.expiry.due(now, EXPIRATIONS_PER_STEP))
                 for key in due:
                     self.drop(key)
                 self.stats.expired_unseen += len(due)
                 sort_freed_memory()
                 return True
-            self._looked_at += 1
-            if self._looked_at % LOOKED_AT_AT_A_TIME == 0:
+            self._expiry_cursor += 1
+            if self._expiry_cursor % SEGMENTS_PER_STEP == 0:
                 return True
-        self._looked_at = 0
+        self._expiry_cursor = 0
         return self.curve.drop_dead(now)
 
     def compact(self) -> Iterator[None]:
@@ -317,7 +315,7 @@ class Store:
         """Removes the entries with `tag` whose version is at most `version`, and yields them, from one
         segment per step.
 
-        A step costs a look-up, and a deletion for each of up to REMOVALS_AT_A_TIME entries.
+        A step costs a look-up, and a deletion for each of up to REMOVALS_PER_STEP entries.
         """
         for segment in self._each_segment():
             yield from self._invalidate(segment.keys(segment.tags.slots(tag)), version)
@@ -326,7 +324,7 @@ class Store:
         """Removes the entries whose key begins with `prefix` and whose version is at most `version`, and
         yields them.
 
-        A step looks at every key of one segment, and removes up to REMOVALS_AT_A_TIME entries.
+        A step looks at every key of one segment, and removes up to REMOVALS_PER_STEP entries.
         """
         for segment in self._each_segment():
             yield from self._invalidate(segment.keys(segment.slots_with(prefix)), version)
@@ -385,8 +383,8 @@ class Store:
             yield from segment.keys()
 
     def _dead_by(self, now: int) -> bytes:
-        """Returns a bound such that `packed < bound` exactly if the entry may no longer be served at `now`.
-        """
+        """Returns a bound such that `packed < bound` exactly if the entry may no longer be served at
+        `now`."""
         if now != self._now:
             self._now = now
             self._dead = dead_before(now + 1)
@@ -420,9 +418,9 @@ class Store:
         return slot > 0
 
     def _invalidate(self, keys: Sequence[str], version: int) -> Iterator[list[RemovedEntry]]:
-        for start in range(0, len(keys) or 1, REMOVALS_AT_A_TIME):
+        for start in range(0, len(keys) or 1, REMOVALS_PER_STEP):
             removed: list[RemovedEntry] = []
-            for key in keys[start : start + REMOVALS_AT_A_TIME]:
+            for key in keys[start : start + REMOVALS_PER_STEP]:
                 # The segment may have been split since the previous step.
                 packed = self._segments[hash(key) >> self._shift].peek(key, hash(key))
                 if packed is not None and version_of(packed) <= version and self.drop(key):
@@ -430,7 +428,7 @@ class Store:
             self.stats.invalidated += len(removed)
             yield removed
 
-    def _make_room(self, extra: int, segment: Segment, most: int, spare: int = 0) -> int:
+    def _make_room(self, extra: int, segment: Segment, budget: int, spare: int = 0) -> int:
         """Evicts up to `budget` entries until `extra` plus `spare` bytes fit; returns the unused budget.
 
         Raises Overloaded if the store exceeds its limit by too much; see MAX_OVERDRAFT.
@@ -439,11 +437,11 @@ class Store:
         is selected in turn. That keeps all segments about equally full, as the balls in bins of Azar et al.
         ("Balanced Allocations", STOC 1994).
         """
-        before, left = self.bytes, most
+        before, left = self.bytes, budget
         over = before + extra + spare - self.limit
         while over > 0 and left and self.bytes:
             fuller = self._fuller(segment)
-            for _ in range(min(left, FROM_ONE_SEGMENT, fuller.count)):
+            for _ in range(min(left, MAX_EVICTIONS_PER_SEGMENT, fuller.count)):
                 freed = fuller.evict()
                 self.bytes -= freed
                 self._count -= 1
@@ -462,8 +460,8 @@ class Store:
 
     def _fuller(self, segment: Segment) -> Segment:
         """Returns the fuller of `segment` and a second segment that is chosen round-robin."""
-        self._rotor = (self._rotor + 1) % len(self._segments)
-        other = self._segments[self._rotor]
+        self._eviction_cursor = (self._eviction_cursor + 1) % len(self._segments)
+        other = self._segments[self._eviction_cursor]
         return other if other.bytes << other.depth > segment.bytes << segment.depth else segment
 
     def _split(self, segment: Segment, position: int) -> None:

@@ -114,14 +114,14 @@ class Table:
         self._chain(slot, key_hash & _HASH_MASK)
         rows[row + _KEY_SIZE] = len(text)
         start: int = rows[row + _START]
-        self._splice(slot, start, start, text + self._placed(slot, packed))
+        self._splice(slot, start, start, text + self._store_entry(slot, packed))
         return slot
 
     def replace(self, slot: int, packed: bytes) -> None:
         rows, row = self._rows, slot * _FIELDS
         start: int = rows[row + _START] + rows[row + _KEY_SIZE]
-        size = self._vacate(slot)
-        small = self._placed(slot, packed)
+        size = self._release_entry(slot)
+        small = self._store_entry(slot, packed)
         if size or small:
             self._splice(slot, start, start + size, small)
 
@@ -133,7 +133,7 @@ class Table:
         self._free = slot
         start: int = rows[row + _START]
         key_size: int = rows[row + _KEY_SIZE]
-        self._splice(slot, start, start + key_size + self._vacate(slot), b"")
+        self._splice(slot, start, start + key_size + self._release_entry(slot), b"")
 
     def copy(self, slots: list[int]) -> Table:
         """Returns a table in which `slots` have the numbers from FIRST_SLOT on, in that order."""
@@ -150,7 +150,7 @@ class Table:
                 size: int = rows[row + _SIZE]
                 new_rows[new_row + _SIZE] = size
                 if size < 0:
-                    size = len(copy._placed(copy.end, self._large[~size]))
+                    size = len(copy._store_entry(copy.end, self._large[~size]))
                 records.append(self._pages[slot >> PAGE_SHIFT][start : start + key_size + size])
                 copy._chain(copy.end, rows[row + _HASH])
                 new_rows[new_row + _START] = offset
@@ -161,23 +161,23 @@ class Table:
             copy._shift_after(copy.end - 1, offset)
         return copy
 
-    def _placed(self, slot: int, packed: bytes) -> bytes:
+    def _store_entry(self, slot: int, packed: bytes) -> bytes:
         """Records the entry's location, and returns the bytes for its page: the entry if small, else b""."""
         if len(packed) <= SMALL_BYTES:
             self._rows[slot * _FIELDS + _SIZE] = len(packed)
             return packed
-        place: int = len(self._large)
+        index: int = len(self._large)
         if len(self._vacant):
-            self._vacant, place = pop(self._vacant)
-            self._large[place] = packed
+            self._vacant, index = pop(self._vacant)
+            self._large[index] = packed
         else:
             self._large.append(packed)
-        self._rows[slot * _FIELDS + _SIZE] = ~place
+        self._rows[slot * _FIELDS + _SIZE] = ~index
         return b""
 
-    def _vacate(self, slot: int) -> int:
-        """Releases the slot's entry if it is a separate object; returns the size that it takes in the page.
-        """
+    def _release_entry(self, slot: int) -> int:
+        """Releases the slot's entry if it is a separate object; returns the size that it takes in the
+        page."""
         size: int = self._rows[slot * _FIELDS + _SIZE]
         if size > 0:
             return size

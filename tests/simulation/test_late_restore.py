@@ -279,7 +279,7 @@ async def delete_too_much(world: World) -> None:
 @pytest.mark.parametrize(
     ("bound", "value", "exceed"),
     [
-        ("MAX_KEPT_BYTES", 1_000, write_too_much),
+        ("MAX_RETAINED_BYTES", 1_000, write_too_much),
         ("MAX_FENCE_BYTES", 3 * tombstones.FENCE_BYTES, invalidate_too_much),
         ("MAX_TOMBSTONE_BYTES", 1_000, delete_too_much),
     ],

@@ -43,7 +43,7 @@ class SimTransport:
         self._node = node
 
     async def publish(self, node_id: str, topic: str, value: bytes, *, timeout_ms: int) -> int:
-        return await self._ask(node_id, timeout_ms, lambda topics: topics.owner.publish(topic, value))
+        return await self._ask(node_id, timeout_ms, lambda topics: topics.primary.publish(topic, value))
 
     async def subscribe(
         self, node_id: str, session: int, interests: Sequence[Interest], *, is_new: bool, timeout_ms: int
@@ -52,20 +52,20 @@ class SimTransport:
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda topics: topics.owner.subscribe(name, session, interests, is_new=is_new),
+            lambda topics: topics.primary.subscribe(name, session, interests, is_new=is_new),
         )
 
     async def deliver(
         self, node_id: str, session: int, deliveries: Sequence[Delivery], *, timeout_ms: int
     ) -> bool:
         return await self._ask(
-            node_id, timeout_ms, lambda topics: topics.subscriptions.take(session, deliveries)
+            node_id, timeout_ms, lambda topics: topics.subscriptions.deliver(session, deliveries)
         )
 
     async def hand_back(
         self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
     ) -> None:
-        await self._ask(node_id, timeout_ms, lambda topics: topics.owner.hand_back(positions))
+        await self._ask(node_id, timeout_ms, lambda topics: topics.primary.hand_back(positions))
 
     async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Topics], T]) -> T:
         async def there(node: Node) -> T:

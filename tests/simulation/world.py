@@ -98,7 +98,7 @@ class SimNode:
                 clock,
                 world.namespaces,
                 Random(world.rng.random()),
-                compression=Compression(store, world.namespaces, sample_bytes=SAMPLE_BYTES, rarer=2),
+                compression=Compression(store, world.namespaces, sample_bytes=SAMPLE_BYTES, backoff=2),
             ),
             clock,
             self,
@@ -205,7 +205,7 @@ class SimNode:
         return await self._ask(node_id, timeout_ms, lambda node: list(node.shard.fences))
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        return await self._call(node_id, timeout_ms, lambda node: node.invalidations.take(fences))
+        return await self._call(node_id, timeout_ms, lambda node: node.invalidations.apply(fences))
 
     async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
         await self._ask(

@@ -93,7 +93,7 @@ class TopicServicer:
     def answer(self, request: peer_pb2.TopicsRequest) -> peer_pb2.TopicsResponse:
         """Answers another node, at once."""
         response = peer_pb2.TopicsResponse()
-        owner = self.topics.owner
+        owner = self.topics.primary
         match request.WhichOneof("request"):
             case "publish":
                 self._admission.check_open()
@@ -111,7 +111,9 @@ class TopicServicer:
                 response.refused.extend(refused or ())
             case "deliver":
                 told = request.deliver
-                response.is_unknown = not self.topics.subscriptions.take(told.session, codec.deliveries(told))
+                response.is_unknown = not self.topics.subscriptions.deliver(
+                    told.session, codec.deliveries(told)
+                )
             case "hand_back":
                 decode.batch_size("topics", request.hand_back.topics)
                 owner.hand_back(codec.positions(request.hand_back))
@@ -121,7 +123,7 @@ class TopicServicer:
 
     def _publish(self, message: pb.PublishRequest) -> peer_pb2.ForwardedMessage:
         try:
-            return peer_pb2.ForwardedMessage(subscribers=self.topics.owner.publish(*codec.message(message)))
+            return peer_pb2.ForwardedMessage(subscribers=self.topics.primary.publish(*codec.message(message)))
         except CacheServiceError as error:
             return peer_pb2.ForwardedMessage(error=to_status(error))
 

@@ -71,19 +71,15 @@ class ClusterView:
 
 
 class ViewBuilder:
-    """Builds views from the members that gossip knows. Rings that have not changed are reused.
-
-    Some versions do not announce their virtual nodes and replication factor. Their members get this node's
-    values, because they refuse to work with others.
-    """
+    """Builds views from the members that gossip knows. Rings that have not changed are reused."""
 
     def __init__(self, virtual_nodes: int, replication_factor: int = DEFAULT_REPLICATION_FACTOR) -> None:
         self._virtual_nodes = virtual_nodes
         self._replication_factor = replication_factor
         self._ring = self._before = Ring((), virtual_nodes, replication_factor)
         self._known: dict[str, Member] = {}
-        self._stays: dict[str, int] = {}
-        self._last_stay = 0
+        self._generations: dict[str, int] = {}
+        self._last_generation = 0
 
     @property
     def ring(self) -> Ring:
@@ -93,11 +89,11 @@ class ViewBuilder:
         holding = {member.node_id: member for member in members if member.is_in_ring or member.is_established}
         membership_generations: dict[str, int] = {}
         for node_id, member in holding.items():
-            membership_generations[node_id] = self._stays.get(node_id, 0)
-            if _may_have_missed_something(self._known.get(node_id), member):
-                self._last_stay += 1
-                membership_generations[node_id] = self._last_stay
-        self._stays = membership_generations
+            membership_generations[node_id] = self._generations.get(node_id, 0)
+            if _may_have_missed_writes(self._known.get(node_id), member):
+                self._last_generation += 1
+                membership_generations[node_id] = self._last_generation
+        self._generations = membership_generations
         self._known = holding
         self._ring = self._updated(self._ring, (m for m in holding.values() if m.is_in_ring))
         self._before = self._updated(self._before, (m for m in holding.values() if m.is_established))
@@ -106,7 +102,7 @@ class ViewBuilder:
             frozenset(m.node_id for m in holding.values() if m.is_in_ring and m.state is State.SUSPECT),
             None if self._before.members == self._ring.members else self._before,
             frozenset(member.node_id for member in members if member.state is State.DEAD),
-            self._stays,
+            self._generations,
             {node_id: member.absences for node_id, member in holding.items()},
         )
 
@@ -125,7 +121,7 @@ class ViewBuilder:
         )
 
 
-def _may_have_missed_something(before: Member | None, now: Member) -> bool:
+def _may_have_missed_writes(before: Member | None, now: Member) -> bool:
     return before is None or (before.epoch, before.absences) != (now.epoch, now.absences)
 
 
@@ -187,7 +183,7 @@ class CircuitBreaker:
         """Forgets all peers that are not in `node_ids`."""
         self._until = {node_id: until for node_id, until in self._until.items() if node_id in node_ids}
 
-    def holds(self, node_id: str, now: int) -> bool:
+    def is_open(self, node_id: str, now: int) -> bool:
         """Whether to avoid the peer. After each pause, a single caller may try it."""
         until = self._until.get(node_id)
         if until is None:
@@ -222,8 +218,8 @@ class Peers:
         )
 
     def is_avoided(self, node_id: str) -> bool:
-        """Whether gossip suspects the peer, or it did not answer recently."""
-        return node_id in self.view.suspects or self._breaker.holds(node_id, self._clock.now_ms())
+        """Whether gossip suspects the peer, or it did not respond recently."""
+        return node_id in self.view.suspects or self._breaker.is_open(node_id, self._clock.now_ms())
 
     def succeeded(self, node_id: str) -> None:
         self._breaker.succeeded(node_id)
@@ -253,7 +249,7 @@ class SettledRings:
         self._previous: dict[int, tuple[Ring, int]] = {}
         """By epoch, the oldest first: the ring, and the count of dropped entries when it was superseded."""
 
-    def note(self, view: ClusterView, dropped_unowned: int) -> None:
+    def view_changed(self, view: ClusterView, dropped_unowned: int) -> None:
         """Records a new view, and how many entries this node has dropped so far because others own them."""
         ring = _settled(view)
         if ring.epoch == self.latest.epoch:

@@ -12,7 +12,7 @@ from cacheservice.node.shard.tombstones import Fence
 
 
 class PeerUnreachable(Exception):
-    """A peer did not answer. `maybe_executed`: it may have received and executed the request."""
+    """A peer did not respond. `maybe_executed`: it may have received and executed the request."""
 
     def __init__(self, node_id: str, why: str, *, maybe_executed: bool) -> None:
         super().__init__(f"{node_id}: {why}")
@@ -44,7 +44,7 @@ class Transport(Protocol):
     ) -> Reads | None:
         """Reads keys that the node owns. Returns None if it is not sure to own them and to be up to date.
 
-        Values that do not fit into the answer are replaced by an error.
+        Values that do not fit into the response are replaced by an error.
         """
         ...
 
@@ -100,8 +100,8 @@ class Transport(Protocol):
         ...
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        """Applies tag and prefix invalidations on the node; returns how many entries it removed as primary.
-        """
+        """Applies tag and prefix invalidations on the node; returns how many entries it removed as
+        primary."""
         ...
 
     async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:

@@ -8,7 +8,15 @@ from operator import lt
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_MEMBER_BYTES
-from cacheservice.node.collections.encoding import FORM, HASH, HEADER, LIST, SET, SORTED_SET, check_count
+from cacheservice.node.collections.encoding import (
+    ENCODING_VERSION,
+    HASH,
+    HEADER,
+    LIST,
+    SET,
+    SORTED_SET,
+    check_count,
+)
 from cacheservice.node.collections.hashes import NEVER, TIME_BYTES
 from cacheservice.node.collections.sorted_sets import SCORE_BYTES, PackedSortedSet, fingerprint_of
 from cacheservice.node.collections.strings import PackedStrings, end_of
@@ -22,13 +30,18 @@ def check(value: bytes) -> None:
     """
     if HEADER.size <= len(value) <= MAX_COLLECTION_BYTES:
         kind, form, flags, count = HEADER.unpack_from(value)
-        if form == FORM and count and flags <= (kind == HASH) and _is_sound(value, kind, flags, count):
+        if (
+            form == ENCODING_VERSION
+            and count
+            and flags <= (kind == HASH)
+            and _is_valid(value, kind, flags, count)
+        ):
             check_count(count)
             return
     raise InvalidArgument("the value of a collection is damaged", field="value")
 
 
-def _is_sound(value: bytes, kind: int, flags: int, count: int) -> bool:
+def _is_valid(value: bytes, kind: int, flags: int, count: int) -> bool:
     start = HEADER.size
     if kind == SORTED_SET:
         return _is_sorted_set(value, start + SCORE_BYTES * count, count)

@@ -136,7 +136,7 @@ def growth(cuts: list[Cut]) -> int:
     return sum([added - stop + start for start, stop, added in cuts])
 
 
-def keeping(cuts: list[Cut], new: list[NewRow], size: int, keep: int) -> tuple[list[Cut], list[NewRow]]:
+def trim_to(cuts: list[Cut], new: list[NewRow], size: int, keep: int) -> tuple[list[Cut], list[NewRow]]:
     """Extends a change to a column of `size` rows so that only the last `keep` rows remain.
 
     Returns the new cuts and rows to insert. A negative `keep` keeps the first -keep rows; 0 keeps all.

@@ -1,7 +1,7 @@
 """The header that all encoded collections share.
 
     kind   uint8   SORTED_SET, HASH, LIST or SET
-    form   uint8   FORM
+    form   uint8   ENCODING_VERSION
     flags  uint16  which optional columns follow
     count  uint32  number of rows in each column; never 0, because nothing is stored of an empty collection
 
@@ -25,7 +25,7 @@ LIST: Final = 0xF7
 SET: Final = 0xF8
 """No text in UTF-8 begins with one of these bytes."""
 
-FORM: Final = 1 if byteorder == "little" else 129
+ENCODING_VERSION: Final = 1 if byteorder == "little" else 129
 """Version of the encoding. Numbers use native byte order, so that columns can be read in place."""
 
 HEADER: Final = Struct("=BBHI")
@@ -47,14 +47,14 @@ def kind_at(packed: bytes, start: int) -> str:
 
 def wrong_kind(found: str, wanted: str) -> WrongKind:
     """Returns the error for a key that holds the data type `found` where `wanted` is required."""
-    return WrongKind(f"the key holds {_words(found)}, not {_words(wanted)}", found=found)
+    return WrongKind(f"the key holds {_describe_kind(found)}, not {_describe_kind(wanted)}", found=found)
 
 
-def _words(name: str) -> str:
+def _describe_kind(name: str) -> str:
     return "a plain value" if name == "value" else f"a {name.replace('_', ' ')}"
 
 
-def opened(packed: bytes, start: int, kind: int) -> tuple[bytes, int, int, int]:
+def parse_header(packed: bytes, start: int, kind: int) -> tuple[bytes, int, int, int]:
     """Parses the header of the collection at offset `start`; it is empty if `packed` ends there.
 
     Returns the buffer with the columns, their offset, the flags and the row count. Raises WrongKind for
@@ -65,11 +65,13 @@ def opened(packed: bytes, start: int, kind: int) -> tuple[bytes, int, int, int]:
     found = form = 0
     if len(packed) >= start + HEADER.size:
         found, form, flags, count = HEADER.unpack_from(packed, start)
-        if found == kind and form == FORM:
+        if found == kind and form == ENCODING_VERSION:
             return packed, start + HEADER.size, flags, count
     if found == kind:
-        name = _words(_NAMES[kind])
-        raise WrongKind(f"the key holds {name} in form {form}, but this node knows form {FORM}")
+        name = _describe_kind(_NAMES[kind])
+        raise WrongKind(
+            f"the key holds {name} in encoding {form}, but this node supports only {ENCODING_VERSION}"
+        )
     raise wrong_kind(kind_at(packed, start), _NAMES[kind])
 
 

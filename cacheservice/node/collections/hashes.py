@@ -4,7 +4,7 @@
     fields   packed strings   ascending by their bytes
     values   packed strings
 
-A row is a place in these columns.
+A row is an index into these columns.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from itertools import repeat
 from typing import Final, TypeAlias
 
 from cacheservice.node.collections.edit import Cut, Edit, Part, growth, merged, spliced
-from cacheservice.node.collections.encoding import FORM, HASH, HEADER, opened
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, HEADER, parse_header
 from cacheservice.node.collections.strings import PackedStrings
 from cacheservice.node.counters import added
 
@@ -46,7 +46,7 @@ class PackedHash:
 
         Raises WrongKind if the data is not a hash.
         """
-        packed, columns, expiring, count = opened(packed, start, HASH)
+        packed, columns, expiring, count = parse_header(packed, start, HASH)
         fields = columns + (TIME_BYTES * count if expiring else 0)
         self._now = now
         self._packed = packed
@@ -81,7 +81,7 @@ class PackedHash:
     def get(self, fields: Collection[bytes]) -> dict[bytes, ExpiringValue]:
         """Returns the value and expiry of each requested field that exists. O(log n) for each."""
         rows = zip(fields, self._fields.search(fields), strict=True)
-        return {field: held for field, row in rows if (held := self._at(row)) is not None}
+        return {field: stored for field, row in rows if (stored := self._at(row)) is not None}
 
     def items(self) -> list[tuple[bytes, ExpiringValue]]:
         """Returns the fields, ascending by their bytes. O(n)."""
@@ -101,7 +101,7 @@ class PackedHash:
         rows = self._find(fields)
         new = [field for field, row in rows.items() if self._at(row) is None]
         written = {field: fields[field] for field in (new if if_absent else fields)}
-        return self._changed(rows, written), len(new)
+        return self._edit(rows, written), len(new)
 
     def increment(self, deltas: Mapping[bytes, int], initial: int = 0) -> tuple[Edit | None, list[int]]:
         """Adds to fields that are decimal int64 numbers, or to `initial` if absent; they expire as before.
@@ -115,13 +115,13 @@ class PackedHash:
             value, expires = self._at(row) or (None, NEVER)
             sums.append(added(field.decode(), value, initial, deltas[field]))
             written[field] = (b"%d" % sums[-1], expires)
-        return self._changed(rows, written), sums
+        return self._edit(rows, written), sums
 
     def remove(self, fields: Collection[bytes]) -> tuple[Edit | None, int]:
         """Removes these fields. Returns the edit, and how many there were. O(log n) for each."""
         rows = self._find(fields)
         found = [field for field, row in rows.items() if self._at(row)]
-        return self._changed(rows, dict.fromkeys(found)), len(found)
+        return self._edit(rows, dict.fromkeys(found)), len(found)
 
     def _find(self, fields: Collection[bytes]) -> dict[bytes, int]:
         """Returns the row of each field, or the complement (~) of its insertion point if it is absent."""
@@ -139,22 +139,20 @@ class PackedHash:
             return []
         return [row for row, time in enumerate(self._expires) if time <= self._now]
 
-    def _changed(
-        self, rows: Mapping[bytes, int], written: Mapping[bytes, ExpiringValue | None]
-    ) -> Edit | None:
+    def _edit(self, rows: Mapping[bytes, int], written: Mapping[bytes, ExpiringValue | None]) -> Edit | None:
         """Returns the edit that sets the `written` fields, where None removes one. `rows` is from `_find`."""
         cuts: list[Cut] = []
         new: list[tuple[bytes, bytes, int]] = []
-        for field, held in written.items():
+        for field, stored in written.items():
             row = rows[field]
-            if held is not None and held[1] <= self._now:
-                held = None
-            if held == self._at(row):
+            if stored is not None and stored[1] <= self._now:
+                stored = None
+            if stored == self._at(row):
                 continue
             start, stop = (row, row + 1) if row >= 0 else (~row, ~row)
-            cuts.append((start, stop, 0 if held is None else 1))
-            if held is not None:
-                new.append((field, *held))
+            cuts.append((start, stop, 0 if stored is None else 1))
+            if stored is not None:
+                new.append((field, *stored))
         if not cuts:
             return None
         replaced = {start for start, stop, _ in cuts if start < stop}
@@ -166,7 +164,7 @@ class PackedHash:
         if not size:
             return Edit(b"", [])
         expires = self._spliced_expires(cuts, [time for _, _, time in new])
-        parts: list[Part] = [HEADER.pack(HASH, FORM, 1 if expires else 0, size), expires]
+        parts: list[Part] = [HEADER.pack(HASH, ENCODING_VERSION, 1 if expires else 0, size), expires]
         parts += self._fields.spliced(cuts, [field for field, _, _ in new])
         parts += self._values.spliced(cuts, [value for _, value, _ in new])
         return Edit(self._packed, parts)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cacheservice.node.collections.edit import Cut, Edit, alters, growth, keeping
-from cacheservice.node.collections.encoding import FORM, HEADER, LIST, opened
+from cacheservice.node.collections.edit import Cut, Edit, alters, growth, trim_to
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, LIST, parse_header
 from cacheservice.node.collections.strings import PackedStrings
 
 
@@ -28,7 +28,7 @@ class PackedList:
 
         Raises WrongKind if the data is not a list.
         """
-        packed, columns, _, size = opened(packed, start, LIST)
+        packed, columns, _, size = parse_header(packed, start, LIST)
         self.size = size
         self._packed = packed
         self._elements = PackedStrings(packed, columns, size)
@@ -46,30 +46,32 @@ class PackedList:
 
         If `keep` is not 0, only the last `keep` elements remain.
         """
-        return self._changed([(self.size, self.size, len(elements))], list(elements), keep)
+        return self._edit([(self.size, self.size, len(elements))], list(elements), keep)
 
     def push_front(self, elements: Sequence[bytes], *, keep: int = 0) -> Edit | None:
         """Adds these elements at the front, the last one first.
 
         If `keep` is not 0, only the first `keep` elements remain.
         """
-        return self._changed([(0, 0, len(elements))], list(elements[::-1]), -keep)
+        return self._edit([(0, 0, len(elements))], list(elements[::-1]), -keep)
 
     def pop_back(self, count: int = 1) -> tuple[Edit | None, list[bytes]]:
         """Removes the last `count` elements. Returns the edit and the removed elements, the last first."""
         start = max(0, self.size - count)
-        return self._changed([(start, self.size, 0)], [], 0), self.elements(start)[::-1]
+        return self._edit([(start, self.size, 0)], [], 0), self.elements(start)[::-1]
 
     def pop_front(self, count: int = 1) -> tuple[Edit | None, list[bytes]]:
         """Removes the first `count` elements. Returns the edit and the removed elements."""
         stop = min(self.size, count)
-        return self._changed([(0, stop, 0)], [], 0), self.elements(0, stop)
+        return self._edit([(0, stop, 0)], [], 0), self.elements(0, stop)
 
-    def _changed(self, cuts: list[Cut], new: list[bytes], keep: int) -> Edit | None:
-        cuts, new = keeping(cuts, new, self.size, keep)
+    def _edit(self, cuts: list[Cut], new: list[bytes], keep: int) -> Edit | None:
+        cuts, new = trim_to(cuts, new, self.size, keep)
         if not alters(cuts):
             return None
         size = self.size + growth(cuts)
         if not size:
             return Edit(b"", [])
-        return Edit(self._packed, [HEADER.pack(LIST, FORM, 0, size), *self._elements.spliced(cuts, new)])
+        return Edit(
+            self._packed, [HEADER.pack(LIST, ENCODING_VERSION, 0, size), *self._elements.spliced(cuts, new)]
+        )

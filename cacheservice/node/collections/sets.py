@@ -12,7 +12,7 @@ from itertools import compress
 from random import Random
 
 from cacheservice.node.collections.edit import Cut, Edit, growth, merged
-from cacheservice.node.collections.encoding import FORM, HEADER, SET, opened
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET, parse_header
 from cacheservice.node.collections.strings import PackedStrings
 
 
@@ -30,7 +30,7 @@ class PackedSet:
 
         Raises WrongKind if the data is not a set.
         """
-        packed, columns, _, size = opened(packed, start, SET)
+        packed, columns, _, size = parse_header(packed, start, SET)
         self.size = size
         self._packed = packed
         self._members = PackedStrings(packed, columns, size)
@@ -60,20 +60,22 @@ class PackedSet:
         rows = zip(self._members.search(wanted), wanted, strict=True)
         absent = [(~row, member) for row, member in rows if row < 0]
         cuts = merged([(place, place, 1) for place, _ in absent])
-        return self._changed(cuts, [member for _, member in absent]), len(absent)
+        return self._edit(cuts, [member for _, member in absent]), len(absent)
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
         """Removes these members. Returns the edit, and how many there were. O(log n) for each."""
         rows = {row for row in self._members.search(members) if row >= 0}
-        return self._changed(merged([(row, row + 1, 0) for row in rows]), []), len(rows)
+        return self._edit(merged([(row, row + 1, 0) for row in rows]), []), len(rows)
 
-    def _changed(self, cuts: list[Cut], new: list[bytes]) -> Edit | None:
+    def _edit(self, cuts: list[Cut], new: list[bytes]) -> Edit | None:
         if not cuts:
             return None
         size = self.size + growth(cuts)
         if not size:
             return Edit(b"", [])
-        return Edit(self._packed, [HEADER.pack(SET, FORM, 0, size), *self._members.spliced(cuts, new)])
+        return Edit(
+            self._packed, [HEADER.pack(SET, ENCODING_VERSION, 0, size), *self._members.spliced(cuts, new)]
+        )
 
 
 def union(sets: Iterable[PackedSet]) -> list[bytes]:
@@ -81,7 +83,7 @@ def union(sets: Iterable[PackedSet]) -> list[bytes]:
 
     O(m log m), if the sets have m members together.
     """
-    return sorted(set().union(*[held.page() for held in sets]))
+    return sorted(set().union(*[stored.page() for stored in sets]))
 
 
 def intersection(sets: Collection[PackedSet]) -> list[bytes]:
@@ -89,8 +91,8 @@ def intersection(sets: Collection[PackedSet]) -> list[bytes]:
 
     O(log n) in each set for each member of the smallest one.
     """
-    smallest, *others = sorted(sets, key=lambda held: held.size)
+    smallest, *others = sorted(sets, key=lambda stored: stored.size)
     members = smallest.page()
-    for held in others:
-        members = list(compress(members, held.contains(members)))
+    for stored in others:
+        members = list(compress(members, stored.contains(members)))
     return members

@@ -4,7 +4,7 @@
     fingerprints  uint8 * count    the last byte of each member's CRC-32, by which members are found
     members       packed strings   those with equal scores ascending by their bytes
 
-A row is a place in these columns, and so a rank: row 0 has the lowest score.
+A row is an index into these columns, and so a rank: row 0 has the lowest score.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Final, NamedTuple, TypeAlias, cast
 from zlib import crc32
 
 from cacheservice.errors import CounterOverflow, FailedPrecondition
-from cacheservice.node.collections.edit import Cut, Edit, Part, alters, growth, keeping, merged, spliced
-from cacheservice.node.collections.encoding import FORM, HEADER, SORTED_SET, opened
-from cacheservice.node.collections.strings import MANY, PackedStrings
+from cacheservice.node.collections.edit import Cut, Edit, Part, alters, growth, merged, spliced, trim_to
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SORTED_SET, parse_header
+from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD, PackedStrings
 
 SCORE_BYTES: Final = 8
 _MAX_WHOLE: Final = 2.0**64
@@ -68,7 +68,7 @@ class PackedSortedSet:
 
         Raises WrongKind if the data is not a sorted set.
         """
-        packed, scores, _, size = opened(packed, start, SORTED_SET)
+        packed, scores, _, size = parse_header(packed, start, SORTED_SET)
         fingerprints = scores + SCORE_BYTES * size
         self.size = size
         self._packed = packed
@@ -133,7 +133,7 @@ class PackedSortedSet:
         for score, member in new:
             place = self._place(score, member)
             cuts.append((place, place, 1))
-        return self._changed(*keeping(merged(cuts), new, self.size, keep)), len(new) - moved, moved
+        return self._edit(*trim_to(merged(cuts), new, self.size, keep)), len(new) - moved, moved
 
     def increment(self, deltas: Mapping[bytes, float], *, keep: int = 0) -> tuple[Edit | None, list[float]]:
         """Adds to the scores of members, or to 0 if they are absent. Returns the edit and the sums.
@@ -148,7 +148,7 @@ class PackedSortedSet:
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
         """Removes the members. Returns the edit, and how many existed. One lookup per member."""
         rows = {row for row in self._find(members) if row >= 0}
-        return self._changed(merged([(row, row + 1, 0) for row in rows]), []), len(rows)
+        return self._edit(merged([(row, row + 1, 0) for row in rows]), []), len(rows)
 
     def remove_ranks(
         self, start: int = 0, stop: int | None = None, *, descending: bool = False
@@ -162,9 +162,9 @@ class PackedSortedSet:
         return self._without(self._between(scores))
 
     def _without(self, rows: range) -> tuple[Edit | None, int]:
-        return self._changed([(rows.start, rows.stop, 0)] if rows else [], []), len(rows)
+        return self._edit([(rows.start, rows.stop, 0)] if rows else [], []), len(rows)
 
-    def _changed(self, cuts: list[Cut], new: list[tuple[float, bytes]]) -> Edit | None:
+    def _edit(self, cuts: list[Cut], new: list[tuple[float, bytes]]) -> Edit | None:
         if not alters(cuts):
             return None
         old, size = self.size, self.size + growth(cuts)
@@ -173,7 +173,7 @@ class PackedSortedSet:
         members = [member for _, member in new]
         scores = array("d", [score for score, _ in new]).tobytes()
         middle = self._fingerprints
-        parts: list[Part] = [HEADER.pack(SORTED_SET, FORM, 0, size)]
+        parts: list[Part] = [HEADER.pack(SORTED_SET, ENCODING_VERSION, 0, size)]
         parts += spliced((middle - SCORE_BYTES * old, middle), SCORE_BYTES, cuts, scores)
         parts += spliced(
             (middle, middle + old), 1, cuts, bytes([fingerprint_of(member) for member in members])
@@ -183,7 +183,7 @@ class PackedSortedSet:
 
     def _find(self, members: Collection[bytes]) -> list[int]:
         """Returns the row of each member, -1 for those that are absent."""
-        if len(members) >= MANY:
+        if len(members) >= BULK_LOOKUP_THRESHOLD:
             rows = dict(zip(self._members.slice(0, self.size), range(self.size), strict=True))
             return [rows.get(member, -1) for member in members]
         return [self._row_of(member) for member in members]
@@ -215,12 +215,12 @@ class PackedSortedSet:
 
     def _read(self, rows: range, scored: bool = True) -> Scored:
         """Returns the members in `rows` (step 1 or -1) and, if `scored`, their scores."""
-        start, stop, is_falling = rows.start, rows.stop, rows.step < 0
-        if is_falling:
+        start, stop, descending = rows.start, rows.stop, rows.step < 0
+        if descending:
             start, stop = stop + 1, start + 1
         members = self._members.slice(start, stop)
         scores = cast("list[float]", self._scores[start:stop].tolist()) if scored else []
-        if is_falling:
+        if descending:
             members.reverse()
             scores.reverse()
         return members, scores

@@ -91,7 +91,7 @@ class StoredCollection:
         """For operations that choose at random."""
         self._ids = min(value_start + _COUNT.size, self.start)
 
-    def has_done(self, request_id: bytes) -> bool:
+    def is_duplicate(self, request_id: bytes) -> bool:
         """Whether a write with this request id was applied recently, so that a retry must be skipped."""
         if not request_id:
             return False
@@ -111,8 +111,8 @@ class StoredCollection:
         return [_COUNT.pack(count), (start, end), new] if count else []
 
     def _is_recent(self, place: int) -> bool:
-        noted: int = _TIME.unpack_from(self.packed, place + _DIGEST.size)[0]
-        return noted > self.now // 1_000 - ID_SECONDS
+        recorded_at: int = _TIME.unpack_from(self.packed, place + _DIGEST.size)[0]
+        return recorded_at > self.now // 1_000 - ID_SECONDS
 
 
 _NO_OWN_EXPIRY: Final = 2**48 - 1

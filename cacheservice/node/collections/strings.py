@@ -26,7 +26,7 @@ _LANES: Final = 4096
 _ONES: Final = int.from_bytes((1).to_bytes(_OFFSET_BYTES, byteorder) * _LANES, byteorder)
 """A column of ones as a single number. n times this number adds n to each offset of a column at once."""
 
-MANY: Final = 64
+BULK_LOOKUP_THRESHOLD: Final = 64
 """For this many lookups or more, it is faster to unpack all strings first."""
 NO_STRINGS: Final = bytes(_WIDTH.size + _OFFSET_BYTES)
 """An empty sequence."""
@@ -89,9 +89,9 @@ class PackedStrings:
         All rows must be in ascending order. O(log count) for each string.
         """
         count = self._count
-        if len(strings) >= MANY:
-            held = self.slice(0, count)
-            rows = [bisect_left(held, string) for string in strings]
+        if len(strings) >= BULK_LOOKUP_THRESHOLD:
+            stored = self.slice(0, count)
+            rows = [bisect_left(stored, string) for string in strings]
         else:
             rows = [self.place(string, 0, count) for string in strings]
         pairs = zip(strings, rows, strict=True)
@@ -112,14 +112,14 @@ class PackedStrings:
         for start, stop, added in cuts:
             strings = new[used : used + added]
             parts += ((data + old[row], data + old[start]), *strings)
-            ends.append(_plus(old[row + 1 : start + 1], moved))
+            ends.append(_shift_offsets(old[row + 1 : start + 1], moved))
             new_ends = array("I", accumulate(map(len, strings), initial=old[start] + moved))
             ends.append(memoryview(new_ends)[1:])
             moved = new_ends[added] - old[stop]
             used += added
             row = stop
         parts.append((data + old[row], self.end))
-        ends.append(_plus(old[row + 1 :], moved))
+        ends.append(_shift_offsets(old[row + 1 :], moved))
         offsets = b"".join(ends)
         width = _common_width(offsets)
         if width:
@@ -155,7 +155,7 @@ def end_of(buffer: bytes, start: int, count: int) -> int:
     return data + len(column) + offsets[count]
 
 
-def _plus(offsets: memoryview[int], number: int) -> bytes | memoryview[int]:
+def _shift_offsets(offsets: memoryview[int], number: int) -> bytes | memoryview[int]:
     """Adds the number to each offset."""
     if not number:
         return offsets

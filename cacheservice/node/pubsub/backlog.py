@@ -45,7 +45,7 @@ def lost_since(last: MessagePosition, now: MessagePosition) -> int | None:
     return now.sequence - last.sequence if now.sequence > last.sequence else None
 
 
-class WaitingBytes:
+class DeliveryMemory:
     """The memory budget that all delivery queues of a node share."""
 
     def __init__(self, budgets: Budgets, limit: int = MAX_WAITING_BYTES) -> None:
@@ -63,9 +63,9 @@ class DeliveryQueue:
     """
 
     def __init__(
-        self, on_news: Callable[[], object], memory: WaitingBytes, account: str = UNRESTRICTED
+        self, on_ready: Callable[[], object], memory: DeliveryMemory, account: str = UNRESTRICTED
     ) -> None:
-        self._on_news = on_news
+        self._on_ready = on_ready
         self._account = account
         self._memory = memory
         self._waiting: deque[Delivery] = deque()
@@ -78,9 +78,9 @@ class DeliveryQueue:
         self._resize(_size(delivery))
         while self._size > self._memory.budget.room(self._account) and self._waiting:
             self._drop()
-        self._on_news()
+        self._on_ready()
 
-    def take(self, most_bytes: int, most: int = 1_000) -> list[Delivery]:
+    def take(self, max_bytes: int, max_count: int = 1_000) -> list[Delivery]:
         """Removes and returns the next deliveries: up to `max_count`, of about `max_bytes` in total.
 
         They are preceded by a gap for each topic that has dropped messages.
@@ -88,10 +88,10 @@ class DeliveryQueue:
         taken = list(self._lost.values())
         self._lost.clear()
         size = 0
-        while self._waiting and size < most_bytes and most > 0:
+        while self._waiting and size < max_bytes and max_count > 0:
             delivery = self._waiting.popleft()
             size += _size(delivery)
-            most -= 1
+            max_count -= 1
             taken.append(delivery)
         self._resize(-size)
         return taken
@@ -125,8 +125,8 @@ class SessionQueue:
     The queues are served round-robin, so one application's flood neither drops nor delays another's messages.
     """
 
-    def __init__(self, on_news: Callable[[], object], memory: WaitingBytes) -> None:
-        self._on_news = on_news
+    def __init__(self, on_ready: Callable[[], object], memory: DeliveryMemory) -> None:
+        self._on_ready = on_ready
         self._memory = memory
         self._accounts = memory.budgets.accounts
         self._queues: dict[str, DeliveryQueue] = {}
@@ -139,14 +139,14 @@ class SessionQueue:
         account = self._accounts.of(delivery.topic)
         queue = self._queues.get(account)
         if queue is None:
-            queue = self._queues[account] = DeliveryQueue(self._on_news, self._memory, account)
+            queue = self._queues[account] = DeliveryQueue(self._on_ready, self._memory, account)
         queue.add(delivery)
 
-    def take(self, most_bytes: int, most: int) -> list[Delivery]:
+    def take(self, max_bytes: int, max_count: int) -> list[Delivery]:
         """Removes and returns deliveries from the next non-empty queue, within the given limits."""
         for account in list(self._queues):
             queue = self._queues.pop(account)
-            taken = queue.take(most_bytes, most)
+            taken = queue.take(max_bytes, max_count)
             if taken:
                 self._queues[account] = queue
                 return taken

@@ -15,9 +15,9 @@ from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import (
     Delivery,
+    DeliveryMemory,
     MessagePosition,
     SessionQueue,
-    WaitingBytes,
     lost_since,
 )
 from cacheservice.node.pubsub.transport import Interest, TopicTransport
@@ -26,7 +26,7 @@ MAX_TOPICS = 10_000
 """Number of topics whose numbering is remembered although nobody has subscribed to them."""
 SESSION_MS = 10_000
 """A session that is not renewed for this long ends."""
-DELIVERIES_AT_A_TIME = 100
+MAX_DELIVERIES = 100
 """Maximum deliveries per request, because the receiver fans them out in one event loop iteration."""
 DELIVERY_MS = 5_000
 """Time that a node has to accept deliveries."""
@@ -39,14 +39,14 @@ Spawn = Callable[[Coroutine[Any, Any, None]], object]
 class Session:
     """One node's subscriptions here. The session ends when the node stops responding or opens a new one."""
 
-    def __init__(self, node_id: str, number: int, memory: WaitingBytes, now: int) -> None:
+    def __init__(self, node_id: str, number: int, memory: DeliveryMemory, now: int) -> None:
         self.node_id = node_id
         self.number = number
         self.interests: dict[str, Interest] = {}
         self.renewed_at = now
         self.is_open = True
-        self.has_news = asyncio.Event()
-        self.queue = SessionQueue(self.has_news.set, memory)
+        self.has_deliveries = asyncio.Event()
+        self.queue = SessionQueue(self.has_deliveries.set, memory)
 
 
 class Numbering:
@@ -56,7 +56,7 @@ class Numbering:
         self.epoch = epoch
         self.sequence = 0
         self.sessions: dict[Session, None] = {}
-        self.told = 0
+        self.reported = 0
         """The last sequence number reported to the primary, while the primary is another node."""
 
     @property
@@ -77,7 +77,7 @@ class TopicPrimary:
         transport: TopicTransport,
         clock: Clock,
         random: Random,
-        memory: WaitingBytes,
+        memory: DeliveryMemory,
         min_members: int,
         deliver_here: Deliver,
         spawn: Spawn,
@@ -93,9 +93,9 @@ class TopicPrimary:
         self._topics: dict[str, Numbering] = {}
         """Sequence state by topic, the least recently used first."""
         self._sessions: dict[str, Session] = {}
-        self._strays: dict[str, None] = {}
+        self._unreported: dict[str, None] = {}
         """Topics with messages of which their primary does not know yet."""
-        self._has_strays = asyncio.Event()
+        self._has_unreported = asyncio.Event()
         self._spawn = spawn
         self.published = 0
         """Number of messages numbered so far."""
@@ -104,7 +104,7 @@ class TopicPrimary:
         """Ends old sessions and starts the background task. Call it first, and whenever the tasks restart."""
         for session in list(self._sessions.values()):
             self._end(session)
-        self._spawn(self._keep_handing_back())
+        self._spawn(self._run_hand_back())
 
     def publish(self, topic: str, value: bytes) -> int:
         """Sends a message to all subscribers. Returns their number."""
@@ -126,7 +126,7 @@ class TopicPrimary:
         for session in numbering.sessions:
             session.queue.add(delivery)
             subscribers += session.interests[topic].subscribers
-        self._note_stray(topic)
+        self._mark_unreported(topic)
         return subscribers
 
     def subscribe(
@@ -150,12 +150,12 @@ class TopicPrimary:
         for interest in interests:
             topic = interest.topic
             if not interest.subscribers:
-                self._forget(session, topic)
+                self._remove_interest(session, topic)
             elif not self._owns(topic):
-                self._forget(session, topic)
+                self._remove_interest(session, topic)
                 refused.append(topic)
             else:
-                self._remember(session, interest)
+                self._add_interest(session, interest)
         return refused
 
     def hand_back(self, positions: Sequence[tuple[str, MessagePosition]]) -> None:
@@ -169,13 +169,13 @@ class TopicPrimary:
                 raise WrongOwner(f"this node does not own the topic {format_key(topic)}")
         for topic, position in positions:
             if topic not in self._topics and self._peers.view.owners(topic)[0] == self._peers.node_id:
-                continue  # Whoever subscribes now is told that the numbering is another one.
+                continue  # Later subscribers see a new epoch, and so a gap.
             numbering = self._numbering(topic)
             numbering.sequence += 1
             for session in numbering.sessions:
                 lost = None if session.interests[topic].position == position else 0
                 session.queue.add(Delivery(topic, numbering.position, None, lost))
-            self._note_stray(topic)
+            self._mark_unreported(topic)
 
     def ring_changed(self) -> None:
         """Ends the sessions with topics that this node does not own any longer."""
@@ -183,7 +183,7 @@ class TopicPrimary:
             if not all(map(self._owns, session.interests)):
                 self._end(session)
         for topic in self._topics:
-            self._note_stray(topic)
+            self._mark_unreported(topic)
 
     def _owns(self, topic: str) -> bool:
         return self._peers.node_id in self._peers.view.owners(topic)
@@ -204,7 +204,7 @@ class TopicPrimary:
             if numbering.sessions:
                 self._topics[topic] = numbering
 
-    def _remember(self, session: Session, interest: Interest) -> None:
+    def _add_interest(self, session: Session, interest: Interest) -> None:
         topic = interest.topic
         if not interest.begins and topic in session.interests:
             position = session.interests[topic].position
@@ -216,15 +216,15 @@ class TopicPrimary:
         now = numbering.position
         session.queue.add(Delivery(topic, now, None, lost_since(interest.position, now)))
 
-    def _forget(self, session: Session, topic: str) -> None:
+    def _remove_interest(self, session: Session, topic: str) -> None:
         if session.interests.pop(topic, None) is not None:
             del self._topics[topic].sessions[session]
 
     def _end(self, session: Session) -> None:
         session.is_open = False
-        session.has_news.set()
+        session.has_deliveries.set()
         for topic in list(session.interests):
-            self._forget(session, topic)
+            self._remove_interest(session, topic)
         session.queue.clear()
         if self._sessions.get(session.node_id) is session:
             del self._sessions[session.node_id]
@@ -232,15 +232,15 @@ class TopicPrimary:
     async def _send(self, session: Session) -> None:
         """Sends the session's deliveries, one message at a time, until one is not accepted."""
         while session.is_open:
-            deliveries = session.queue.take(MAX_COMBINED_BYTES, DELIVERIES_AT_A_TIME)
+            deliveries = session.queue.take(MAX_COMBINED_BYTES, MAX_DELIVERIES)
             if deliveries:
                 if not await self._deliver(session, deliveries):
                     break
                 continue
-            session.has_news.clear()
+            session.has_deliveries.clear()
             try:
                 async with asyncio.timeout(SESSION_MS / 1_000):
-                    await session.has_news.wait()
+                    await session.has_deliveries.wait()
             except TimeoutError:
                 if self._clock.now_ms() - session.renewed_at >= SESSION_MS:
                     break
@@ -256,32 +256,32 @@ class TopicPrimary:
         except PeerUnreachable:
             return False
 
-    def _note_stray(self, topic: str) -> None:
+    def _mark_unreported(self, topic: str) -> None:
         numbering = self._topics[topic]
-        if numbering.sequence > numbering.told and not self._is_first(topic):
-            self._strays[topic] = None
-            self._has_strays.set()
+        if numbering.sequence > numbering.reported and not self._is_primary(topic):
+            self._unreported[topic] = None
+            self._has_unreported.set()
 
-    def _is_first(self, topic: str) -> bool:
+    def _is_primary(self, topic: str) -> bool:
         owners = self._peers.view.owners(topic)
         return bool(owners) and owners[0] == self._peers.node_id
 
-    async def _keep_handing_back(self) -> None:
+    async def _run_hand_back(self) -> None:
         while True:
-            await self._has_strays.wait()
-            self._has_strays.clear()
-            for node_id, topics in self._strays_by_owner():
+            await self._has_unreported.wait()
+            self._has_unreported.clear()
+            for node_id, topics in self._unreported_by_primary():
                 if not await self._hand_back(node_id, topics):
-                    self._has_strays.set()
-            if self._has_strays.is_set():
+                    self._has_unreported.set()
+            if self._has_unreported.is_set():
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _strays_by_owner(self) -> Iterator[tuple[str, list[str]]]:
+    def _unreported_by_primary(self) -> Iterator[tuple[str, list[str]]]:
         by_owner: dict[str, list[str]] = {}
-        for topic in list(self._strays):
+        for topic in list(self._unreported):
             owners = self._peers.view.owners(topic)
             if topic not in self._topics or not owners or owners[0] == self._peers.node_id:
-                del self._strays[topic]
+                del self._unreported[topic]
             else:
                 by_owner.setdefault(owners[0], []).append(topic)
         for node_id, topics in by_owner.items():
@@ -300,9 +300,9 @@ class TopicPrimary:
             numbering = self._topics.get(topic)
             if numbering is None or numbering.epoch != position.epoch:
                 continue
-            numbering.told = position.sequence
+            numbering.reported = position.sequence
             if numbering.sequence == position.sequence:
-                self._strays.pop(topic, None)
+                self._unreported.pop(topic, None)
                 if not numbering.sessions and not self._owns(topic):
                     del self._topics[topic]
         return True

@@ -14,9 +14,9 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import (
     NO_POSITION,
     Delivery,
+    DeliveryMemory,
     DeliveryQueue,
     MessagePosition,
-    WaitingBytes,
     lost_since,
 )
 from cacheservice.node.pubsub.transport import Interest
@@ -25,7 +25,7 @@ RENEW_MS = 1_000
 """Interval at which an owner is asked whether it still knows this node's subscriptions."""
 RETRY_MS = 100
 
-SubscribeThere = Callable[..., Awaitable[list[str] | None]]
+SubscribeCall = Callable[..., Awaitable[list[str] | None]]
 
 
 class Subscriber:
@@ -51,7 +51,7 @@ class Subscriber:
             now = max(now, self._last)
         self.queue.add(Delivery(self.topic, now, None, lost))
 
-    def tell(self, delivery: Delivery) -> None:
+    def deliver(self, delivery: Delivery) -> None:
         now = delivery.position
         # A caller that reconnected from another node may be ahead of this one; skip duplicates.
         known = self._seen.get(now.epoch, 0)
@@ -103,8 +103,8 @@ class Subscriptions:
         self,
         peers: Peers,
         clock: Clock,
-        memory: WaitingBytes,
-        subscribe: SubscribeThere,
+        memory: DeliveryMemory,
+        subscribe: SubscribeCall,
         spawn: Callable[..., object],
         first_session: int,
     ) -> None:
@@ -117,7 +117,7 @@ class Subscriptions:
         self._last_session = first_session
         self._feeds: dict[str, Feed] = {}
         self._links: dict[str, Link] = {}
-        self._away: dict[Feed, None] = {}
+        self._failed_over: dict[Feed, None] = {}
         """Topics that are not subscribed at their primary."""
         self.count = 0
         """Number of subscribers."""
@@ -127,25 +127,25 @@ class Subscriptions:
         self._links.clear()
         for feed in self._feeds.values():
             feed.link = None
-            self._place(feed)
-        self._spawn(self._keep_returning())
+            self._route(feed)
+        self._spawn(self._run_failback())
 
     def add(
         self,
         topic: str,
         seen: Sequence[MessagePosition],
-        on_news: Callable[[], object],
+        on_ready: Callable[[], object],
         account: str = UNRESTRICTED,
     ) -> Subscriber:
         """Adds a subscriber, whose queue is charged to the account. Call `remove` in any case."""
-        subscriber = Subscriber(topic, seen, DeliveryQueue(on_news, self._memory, account))
+        subscriber = Subscriber(topic, seen, DeliveryQueue(on_ready, self._memory, account))
         self.count += 1
         feed = self._feeds.get(topic)
         if feed is None:
             feed = self._feeds[topic] = Feed(topic)
         feed.subscribers[subscriber] = None
         if feed.link is None:
-            self._place(feed)
+            self._route(feed)
         else:
             feed.link.change(topic)
         if feed.is_live:
@@ -162,10 +162,10 @@ class Subscriptions:
                 feed.link.change(feed.topic)
         else:
             del self._feeds[feed.topic]
-            self._away.pop(feed, None)
+            self._failed_over.pop(feed, None)
             self._unlink(feed)
 
-    def take(self, session: int, deliveries: Sequence[Delivery]) -> bool:
+    def deliver(self, session: int, deliveries: Sequence[Delivery]) -> bool:
         """Passes an owner's deliveries to the local subscribers. Returns False if the session is unknown."""
         link = next((link for link in self._links.values() if link.session == session), None)
         if link is None:
@@ -177,14 +177,14 @@ class Subscriptions:
                 feed.position = delivery.position
                 feed.is_live = True
                 for subscriber in feed.subscribers:
-                    subscriber.tell(delivery)
+                    subscriber.deliver(delivery)
         return True
 
     def ring_changed(self) -> None:
         for feed in self._feeds.values():
-            self._place(feed)
+            self._route(feed)
 
-    def _place(self, feed: Feed) -> None:
+    def _route(self, feed: Feed) -> None:
         """Moves the topic's subscription to its first reachable owner."""
         owners = self._peers.view.owners(feed.topic)
         if not owners:
@@ -199,16 +199,16 @@ class Subscriptions:
 
     def _move(self, feed: Feed, owner: str) -> None:
         if self._peers.view.owners(feed.topic)[0] == owner:
-            self._away.pop(feed, None)
+            self._failed_over.pop(feed, None)
         else:
-            self._away[feed] = None
+            self._failed_over[feed] = None
         if feed.link is not None and feed.link.owner == owner:
             return
         self._unlink(feed)
         link = self._links.get(owner)
         if link is None:
             link = self._links[owner] = Link(owner, self._next_session())
-            self._spawn(self._keep(link))
+            self._spawn(self._run_session(link))
         feed.link = link
         feed.begins = True
         link.feeds[feed.topic] = feed
@@ -225,7 +225,7 @@ class Subscriptions:
         self._last_session += 1
         return self._last_session
 
-    async def _keep(self, link: Link) -> None:
+    async def _run_session(self, link: Link) -> None:
         """Keeps the session at the owner open as long as this node needs it."""
         is_new = True
         while link.feeds or link.changed:
@@ -246,13 +246,13 @@ class Subscriptions:
             except PeerUnreachable as failure:
                 self._peers.failed(failure, self._clock.now_ms() - began)
                 is_new, link.is_up = True, False
-                self._leave(link)
+                self._fail_over(link)
                 await asyncio.sleep(RETRY_MS / 1_000)
                 continue
             is_new, link.is_up = refused is None, True
             if refused:
                 await asyncio.sleep(RETRY_MS / 1_000)
-                self._try_again(link, refused)
+                self._retry(link, refused)
             if not is_new and not link.changed:
                 await self._wait(link)
         if self._links.get(link.owner) is link:
@@ -267,8 +267,8 @@ class Subscriptions:
                 yield Interest(topic, len(feed.subscribers), feed.begins, feed.position)
                 feed.begins = False
 
-    def _leave(self, link: Link) -> None:
-        """Moves the topics of an owner that does not answer to the next one."""
+    def _fail_over(self, link: Link) -> None:
+        """Moves the topics of an owner that does not respond to the next one."""
         for feed in list(link.feeds.values()):
             feed.is_live = False
             owners = self._peers.view.owners(feed.topic)
@@ -277,14 +277,14 @@ class Subscriptions:
                 self._move(feed, other)
         link.changed.clear()
 
-    def _try_again(self, link: Link, refused: Sequence[str]) -> None:
+    def _retry(self, link: Link, refused: Sequence[str]) -> None:
         """Retries the subscriptions that a node refused as not its own; the two rings may differ briefly."""
         for topic in refused:
             feed = link.feeds.get(topic)
             if feed is not None:
                 feed.begins, feed.is_live = True, False
                 link.change(topic)
-                self._place(feed)
+                self._route(feed)
 
     async def _wait(self, link: Link) -> None:
         try:
@@ -293,22 +293,22 @@ class Subscriptions:
         except TimeoutError:
             return
 
-    async def _keep_returning(self) -> None:
-        """Moves topics back to their primary when it answers again."""
+    async def _run_failback(self) -> None:
+        """Moves topics back to their primary when it responds again."""
         while True:
             await asyncio.sleep(RENEW_MS / 1_000)
-            away: dict[str, list[Feed]] = {}
-            for feed in self._away:
+            by_primary: dict[str, list[Feed]] = {}
+            for feed in self._failed_over:
                 for owner in self._peers.view.owners(feed.topic)[:1]:
-                    away.setdefault(owner, []).append(feed)
-            for owner, feeds in away.items():
-                if not await self._answers(owner):
+                    by_primary.setdefault(owner, []).append(feed)
+            for owner, feeds in by_primary.items():
+                if not await self._probe(owner):
                     continue
                 for feed in feeds:
-                    if feed in self._away and owner in self._peers.view.owners(feed.topic):
+                    if feed in self._failed_over and owner in self._peers.view.owners(feed.topic):
                         self._move(feed, owner)
 
-    async def _answers(self, owner: str) -> bool:
+    async def _probe(self, owner: str) -> bool:
         link = self._links.get(owner)
         if owner == self._peers.node_id or (link is not None and link.is_up):
             return True

@@ -13,7 +13,7 @@ from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, WrongOwner, fo
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.pubsub.backlog import MessagePosition, WaitingBytes
+from cacheservice.node.pubsub.backlog import DeliveryMemory, MessagePosition
 from cacheservice.node.pubsub.primary import TopicPrimary
 from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
 from cacheservice.node.pubsub.transport import Interest, TopicTransport
@@ -30,7 +30,7 @@ WRONG_OWNER_PAUSE_MS = 50
 class Topics:
     """The topics of a cluster, as one of its nodes sees them.
 
-    A topic is numbered by its primary on the ring, or by the next one while that does not answer. A node
+    A topic is numbered by its primary on the ring, or by the next one while that does not respond. A node
     with subscribers of a topic subscribes there once for all of them.
 
     Delivery is at most once, because nothing is resent. Subscribers are notified of a gap whenever the owner
@@ -55,19 +55,19 @@ class Topics:
         self._ring = peers.view.ring
         budgets = budgets or Budgets()
         self._subscribers = budgets.add("subscribers", MAX_SUBSCRIBER_BYTES)
-        self.memory = memory = WaitingBytes(budgets)
+        self.memory = memory = DeliveryMemory(budgets)
         self.subscriptions = Subscriptions(
             peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
         )
-        self.owner = TopicPrimary(
-            peers, transport, clock, random, memory, min_members, self.subscriptions.take, self._spawn
+        self.primary = TopicPrimary(
+            peers, transport, clock, random, memory, min_members, self.subscriptions.deliver, self._spawn
         )
 
     async def run(self) -> None:
         """Runs the delivery and subscription tasks; never returns. If it fails, it can be called again."""
         try:
             async with asyncio.TaskGroup() as self._tasks:
-                self.owner.start()
+                self.primary.start()
                 self.subscriptions.start()
                 await asyncio.Event().wait()
         finally:
@@ -77,13 +77,13 @@ class Topics:
         """Moves subscriptions to the topics' new owners. Must be called after each change of the view."""
         before, self._ring = self._ring, self._peers.view.ring
         if self._tasks is not None and self._ring is not before:
-            self.owner.ring_changed()
+            self.primary.ring_changed()
             self.subscriptions.ring_changed()
 
     async def publish(self, topic: str, value: bytes, timeout_ms: int) -> int:
         """Publishes a message. Returns the number of subscribers that it was queued for.
 
-        Raises OutcomeUnknown if the owner did not answer, so that subscribers may or may not get it.
+        Raises OutcomeUnknown if the owner did not respond, so that subscribers may or may not get it.
         """
         deadline = self._clock.now_ms() + timeout_ms
         unreachable: set[str] = set()
@@ -91,7 +91,7 @@ class Topics:
             owner = self._owner(topic, unreachable)
             try:
                 if owner == self._peers.node_id:
-                    return self.owner.publish(topic, value)
+                    return self.primary.publish(topic, value)
                 left = attempt_ms(deadline - self._clock.now_ms(), self._forward_timeout_ms, len(value))
                 count = await self._transport.publish(owner, topic, value, timeout_ms=left)
                 self._peers.succeeded(owner)
@@ -113,7 +113,7 @@ class Topics:
         self,
         topic: str,
         seen: Sequence[MessagePosition],
-        on_news: Callable[[], object],
+        on_ready: Callable[[], object],
         account: str = UNRESTRICTED,
     ) -> Iterator[Subscriber]:
         """Provides a subscriber, whose queue is filled while the context is active; see Subscriber.
@@ -124,7 +124,7 @@ class Topics:
         with self._subscribers.taken(
             account, max(SUBSCRIBER_BYTES, SUBSCRIBER_BYTES * 7 // 8 + request_bytes)
         ):
-            subscriber = self.subscriptions.add(topic, seen, on_news, account)
+            subscriber = self.subscriptions.add(topic, seen, on_ready, account)
             try:
                 yield subscriber
             finally:
@@ -144,14 +144,14 @@ class Topics:
         self, owner: str, session: int, interests: Sequence[Interest], *, is_new: bool
     ) -> list[str] | None:
         if owner == self._peers.node_id:
-            return self.owner.subscribe(owner, session, interests, is_new=is_new)
+            return self.primary.subscribe(owner, session, interests, is_new=is_new)
         return await self._transport.subscribe(
             owner, session, interests, is_new=is_new, timeout_ms=SUBSCRIBE_MS
         )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Starts `work` as a background task. Discards it unless `run` is active, which restarts all tasks.
-        """
+        """Starts `work` as a background task. Discards it unless `run` is active, which restarts all
+        tasks."""
         if self._tasks is None:
             work.close()
         else:

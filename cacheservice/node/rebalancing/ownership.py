@@ -10,7 +10,7 @@ from cacheservice.node.cluster.peers import ClusterView, Peers
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 
-MAX_TELLERS = 10_000
+MAX_HANDOFF_RECORDS = 10_000
 MAX_RINGS = 8
 MAX_UNVERIFIED_KEYS = 10_000
 """Maximum number of keys that are remembered because other nodes may have later versions."""
@@ -26,13 +26,13 @@ class Warmup:
 
     def __init__(self, node_id: str, view: ClusterView) -> None:
         self._node_id = node_id
-        self._told: dict[str, tuple[int, int]] = {}
+        self._handoffs: dict[str, tuple[int, int]] = {}
         """By peer: the ring epoch of its last completed handoff, and this node's absence count then."""
-        self._stay: int | None = None
+        self._generation: int | None = None
         self._absences = 0
         self._rings: list[Ring] = []
         """All rings since this node was last up to date, oldest first; empty if any key may be outdated."""
-        self._doubtful: set[str] = set()
+        self._unverified: set[str] = set()
         """Keys received from nodes that may have missed writes of them."""
         self._view = view
         self.is_complete = False
@@ -46,28 +46,28 @@ class Warmup:
         self.view_changed(view)
 
     def view_changed(self, view: ClusterView) -> None:
-        stay = view.membership_generations.get(self._node_id)
-        if stay is not None and stay != self._stay:
+        generation = view.membership_generations.get(self._node_id)
+        if generation is not None and generation != self._generation:
             # A process that has just started holds nothing yet, so whatever it holds later is up to date.
-            self._rings = [view.ring] if self._stay is None else []
-            self._stay = stay
+            self._rings = [view.ring] if self._generation is None else []
+            self._generation = generation
             self._absences = view.absences.get(self._node_id, 0)
         elif self._rings and self._rings[-1].epoch != view.ring.epoch:
             # After too many ring changes, any key may be outdated.
             self._rings = [*self._rings, view.ring] if len(self._rings) < MAX_RINGS else []
         self._view = view
-        self._judge()
+        self._update_state()
 
     def handed_over(self, node_id: str, ring_epoch: int, absences: int) -> None:
         """Records that the node has handed over everything that it held for the ring of that epoch.
 
         `absences` is how often this node had dropped out of the cluster, as known when the handoff began.
         """
-        self._told.pop(node_id, None)
-        self._told[node_id] = (ring_epoch, absences)
-        if len(self._told) > MAX_TELLERS:
-            del self._told[next(iter(self._told))]
-        self._judge()
+        self._handoffs.pop(node_id, None)
+        self._handoffs[node_id] = (ring_epoch, absences)
+        if len(self._handoffs) > MAX_HANDOFF_RECORDS:
+            del self._handoffs[next(iter(self._handoffs))]
+        self._update_state()
 
     def was_owner(self, key: str) -> bool:
         """Whether this node has owned the key since it was last up to date, and so missed no write of it."""
@@ -82,16 +82,16 @@ class Warmup:
         return (
             bool(rings)
             and not self.needs_read_repair
-            and self._doubtful.isdisjoint(keys)
+            and self._unverified.isdisjoint(keys)
             and all(ring.holds(self._node_id, keys, ring.replication_factor) for ring in rings)
         )
 
     def mark_unverified(self, keys: Collection[str]) -> None:
         """Records that other nodes may have later versions of the keys than this node has received."""
         if not self.is_complete:
-            self._doubtful.update(keys)
-            if len(self._doubtful) > MAX_UNVERIFIED_KEYS:
-                self._doubtful.clear()
+            self._unverified.update(keys)
+            if len(self._unverified) > MAX_UNVERIFIED_KEYS:
+                self._unverified.clear()
                 self._rings = []
 
     def end_read_repair(self) -> None:
@@ -103,25 +103,25 @@ class Warmup:
     def finish_restore(self) -> None:
         """Records that the restored entries have been compared with other nodes, so the warm-up can end."""
         self.is_restoring = False
-        self._judge()
+        self._update_state()
 
     def awaited(self) -> list[str]:
         """Returns the nodes that have not completed their handoff for the current ring."""
-        return [other for other in self._view.others(self._node_id) if not self._has_word_of(other)]
+        return [other for other in self._view.others(self._node_id) if not self._has_handoff_from(other)]
 
-    def _has_word_of(self, node_id: str) -> bool:
-        epoch, absences = self._told.get(node_id, (0, -1))
+    def _has_handoff_from(self, node_id: str) -> bool:
+        epoch, absences = self._handoffs.get(node_id, (0, -1))
         return epoch == self._view.ring.epoch and absences >= self._absences
 
-    def _judge(self) -> None:
+    def _update_state(self) -> None:
         others = self._view.others(self._node_id)
-        self.is_complete = all(map(self._has_word_of, others)) and not (others and self.is_restoring)
+        self.is_complete = all(map(self._has_handoff_from, others)) and not (others and self.is_restoring)
         if self.is_complete:
             self._rings = [self._view.ring]
-            self._doubtful.clear()
+            self._unverified.clear()
 
 
-STILL_MS = 1_000
+SUSPENSION_MS = 1_000
 """Time without activity after which a node assumes that it was suspended.
 
 It may then have missed writes for which other nodes have hints.
@@ -160,7 +160,7 @@ class Ownership:
         self._peers = peers
         self._warmup = warmup
         self._active_at = clock.now_ms()
-        self._doubts_until = 0
+        self._read_repair_until = 0
         self._refuses_until = 0
 
     @property
@@ -196,25 +196,25 @@ class Ownership:
     def refusal(self) -> CacheServiceError | None:
         """Returns the reason why this node currently refuses writes; None if it accepts them."""
         if self.note_activity() < self._refuses_until and len(self._peers.view.ring.members) > 1:
-            return NotReady("this node was suspended and is still catching up; another one can answer")
-        members, least = len(self._peers.view.ring.members), self._min_members
-        if members < least:
+            return NotReady("this node was suspended and is still catching up; try another node")
+        members, required = len(self._peers.view.ring.members), self._min_members
+        if members < required:
             return TooFewMembers(
-                f"writes need {least} nodes in the ring (min_members), this node knows of {members}",
+                f"writes need {required} nodes in the ring (min_members), this node knows of {members}",
                 members=str(members),
-                min_members=str(least),
+                min_members=str(required),
             )
         return None
 
     def is_up_to_date(self) -> bool:
         """Whether no other node can have a newer version of any key that this node owns."""
-        return self.note_activity() >= self._doubts_until and self._warmup.is_complete
+        return self.note_activity() >= self._read_repair_until and self._warmup.is_complete
 
     def note_activity(self) -> int:
         """Detects whether the process was suspended, and returns the current time. Must be called often."""
         now = self._clock.now_ms()
-        if now - self._active_at > STILL_MS:
-            self._doubts_until = now + READ_REPAIR_AFTER_PAUSE_MS
+        if now - self._active_at > SUSPENSION_MS:
+            self._read_repair_until = now + READ_REPAIR_AFTER_PAUSE_MS
             self._refuses_until = now + REFUSE_MS
             self.lacks_fences = True
         self._active_at = now
@@ -223,5 +223,7 @@ class Ownership:
     def knows(self, key: str) -> bool:
         """Whether this node certainly missed no write of the key, even before all handoffs are complete."""
         return (
-            self._active_at >= self._doubts_until and self._shard.knows(key) and self._warmup.was_owner(key)
+            self._active_at >= self._read_repair_until
+            and self._shard.knows(key)
+            and self._warmup.was_owner(key)
         )

@@ -44,8 +44,8 @@ class NewOwners:
             slot = slot_of(change.key)
             receivers = by_slot[slot]
             if receivers is None:
-                receivers, are_for_all = self._receivers(change.key, slot)
-                if are_for_all:
+                receivers, covers_slot = self._receivers(change.key, slot)
+                if covers_slot:
                     by_slot[slot] = receivers
             for node_id in receivers:
                 if node_id in by_node:
@@ -57,16 +57,16 @@ class NewOwners:
         """Returns the other owners of the key that may lack it, and whether that holds for its whole slot."""
         ring = self._view.ring
         owners = ring.owners(key, ring.replication_factor)
-        are_for_all = bool(ring.owners_in(slot, ring.replication_factor))
+        covers_slot = bool(ring.owners_in(slot, ring.replication_factor))
         owners_before: tuple[str, ...] = ()
         if self._before is not None:
             before = self._before.ring
             owners_before = before.owners(key, before.replication_factor)
-            are_for_all = are_for_all and bool(before.owners_in(slot, before.replication_factor))
+            covers_slot = covers_slot and bool(before.owners_in(slot, before.replication_factor))
         receivers = self._known.get((owners, owners_before))
         if receivers is None:
             receivers = self._known[owners, owners_before] = self._new_owners(owners, owners_before)
-        return receivers, are_for_all
+        return receivers, covers_slot
 
     def _new_owners(self, owners: tuple[str, ...], owners_before: tuple[str, ...]) -> list[str]:
         """Returns the other owners of a key that may lack it; none if another holder should send it first."""
@@ -172,9 +172,9 @@ def _is_same(one: ClusterView | None, other: ClusterView | None) -> bool:
     return one.has_same_placement(other)
 
 
-KEYS_AT_A_TIME: Final = 512
+MAX_BATCH_KEYS: Final = 512
 """Maximum number of entries in a batch, which the other node stores in a single step."""
-BYTES_AT_A_TIME: Final = 128 * 1024
+MAX_BATCH_BYTES: Final = 128 * 1024
 """Size from which a batch is complete, in bytes."""
 ENTRY_BYTES: Final = 10
 """Approximate size of an entry in a message, beside its key and its packed form."""
@@ -187,7 +187,7 @@ def batches(changes: Iterable[Change]) -> Iterator[tuple[list[Change], int]]:
     for change in changes:
         batch.append(change)
         size += ENTRY_BYTES + len(change.key) + change.size
-        if size >= BYTES_AT_A_TIME or len(batch) == KEYS_AT_A_TIME:
+        if size >= MAX_BATCH_BYTES or len(batch) == MAX_BATCH_KEYS:
             yield batch, size
             batch, size = [], 0
     if batch:

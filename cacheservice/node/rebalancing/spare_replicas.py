@@ -6,20 +6,20 @@ from collections.abc import Callable
 
 from cacheservice.node.shard.shard import Shard
 
-PART = 4
-"""Divisor for the share of a segment's spare copies that is dropped at a time: the coldest quarter.
+DROP_DIVISOR = 4
+"""Divisor for the share of a segment's spare replicas that is dropped at a time: the coldest quarter.
 
 So all segments contribute equally.
 """
-MOST_SEGMENTS = 8
+MAX_SEGMENTS = 8
 """Maximum number of segments that are searched to make room for one entry."""
-LOOKED_AT_PER_ENTRY = 16
+SCANNED_PER_ENTRY = 16
 """Maximum number of entries that are looked at for each entry that needs room, on average.
 
-Where spare copies are rare, a search for each entry would keep the node busy for seconds.
+Where spare replicas are rare, a search for each entry would keep the node busy for seconds.
 """
 RARE = 8
-"""Divisor for the share of a segment below which spare copies are running out.
+"""Divisor for the share of a segment below which spare replicas are running out.
 
 While a node joins or leaves, each search then takes all of a segment's, and no new ones are accepted. If a
 few were left in every segment, searches would pause, and entries would be lost in favour of these copies.
@@ -56,7 +56,7 @@ class SpareReplicas:
         return self._shard.store.part_of(key) in self._running_out
 
     def make_room(self, key: str, size: int) -> None:
-        """Drops spare copies, if there are enough of them, until an entry of about `size` bytes fits."""
+        """Drops spare replicas, if there are enough of them, until an entry of about `size` bytes fits."""
         store = self._shard.store
         if store.has_room(key, size):
             return
@@ -65,12 +65,12 @@ class SpareReplicas:
         if pause:
             self._pauses[namespace] = pause - 1
             return
-        before, looked_at = self.dropped, 0
-        for _ in range(MOST_SEGMENTS):
-            looked_at += self._drop_some(namespace)
+        before, scanned = self.dropped, 0
+        for _ in range(MAX_SEGMENTS):
+            scanned += self._drop_some(namespace)
             if store.has_room(key, size):
                 break
-        self._pauses[namespace] = max(0, looked_at // LOOKED_AT_PER_ENTRY - (self.dropped - before))
+        self._pauses[namespace] = max(0, scanned // SCANNED_PER_ENTRY - (self.dropped - before))
 
     def _drop_some(self, namespace: str) -> int:
         """Drops spare replicas from the partition's next segment; returns the number of entries examined."""
@@ -78,7 +78,7 @@ class SpareReplicas:
         position, found = next(part.walk(self._positions.get(namespace, 0)), (0, []))
         self._positions[namespace] = position
         spare = [key for key, _ in found if self._is_spare(key)]
-        count = max(-(-len(spare) // PART), len(found) // LOOKED_AT_PER_ENTRY)
+        count = max(-(-len(spare) // DROP_DIVISOR), len(found) // SCANNED_PER_ENTRY)
         if self._is_moving and len(spare) - count < len(found) // RARE:
             self._running_out.add(namespace)
         if namespace in self._running_out:

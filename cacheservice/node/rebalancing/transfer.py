@@ -13,17 +13,17 @@ from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.shard.shard import Shard
 
-COMPARED_AT_A_TIME = 1_000
-UNDER_WAY = 2
+KEYS_PER_COMPARISON = 1_000
+BATCHES_IN_FLIGHT = 2
 """Number of batches in flight to one node: while it stores one, the next is prepared."""
 COMPARISON_BYTES = 50
-LEAST_PAUSE_MS = 10
+MIN_PAUSE_MS = 10
 """Time by which the transfer may run ahead of its rate: a shorter sleep takes much longer than asked for."""
 TIMEOUT_MS = 2_000
 
 
 class Transfer:
-    """Sends entries to other nodes. All methods raise PeerUnreachable if the node does not answer."""
+    """Sends entries to other nodes. All methods raise PeerUnreachable if the node does not respond."""
 
     def __init__(
         self,
@@ -50,8 +50,10 @@ class Transfer:
         """
         outgoing = batches(changes)
         refused: list[str] = []
-        carriers = (self._carry(node_id, outgoing, refused, if_room=if_room) for _ in range(UNDER_WAY))
-        await asyncio.gather(*carriers)
+        senders = (
+            self._send_batches(node_id, outgoing, refused, if_room=if_room) for _ in range(BATCHES_IN_FLIGHT)
+        )
+        await asyncio.gather(*senders)
         return refused
 
     async def anti_entropy(
@@ -59,7 +61,7 @@ class Transfer:
         node_id: str,
         changes: Sequence[Change],
         *,
-        takes: bool = True,
+        pulls: bool = True,
         if_room: bool = True,
         are_used: bool = False,
     ) -> list[str]:
@@ -70,12 +72,12 @@ class Transfer:
         """
         refused: list[str] = []
         slices = (
-            changes[start : start + COMPARED_AT_A_TIME]
-            for start in range(0, len(changes), COMPARED_AT_A_TIME)
+            changes[start : start + KEYS_PER_COMPARISON]
+            for start in range(0, len(changes), KEYS_PER_COMPARISON)
         )
         comparing = (
-            self._compare(node_id, slices, refused, takes=takes, if_room=if_room, are_used=are_used)
-            for _ in range(UNDER_WAY)
+            self._compare(node_id, slices, refused, pulls=pulls, if_room=if_room, are_used=are_used)
+            for _ in range(BATCHES_IN_FLIGHT)
         )
         await asyncio.gather(*comparing)
         return refused
@@ -86,27 +88,27 @@ class Transfer:
         slices: Iterator[Sequence[Change]],
         refused: list[str],
         *,
-        takes: bool,
+        pulls: bool,
         if_room: bool,
         are_used: bool,
     ) -> None:
-        for some in slices:
-            keys = [change.key for change in some]
+        for group in slices:
+            keys = [change.key for change in group]
             held = await self._transport.held(node_id, keys, are_used=are_used, timeout_ms=TIMEOUT_MS)
-            await self._pace(COMPARISON_BYTES * len(some))
-            own = [change.version for change in some]
+            await self._pace(COMPARISON_BYTES * len(group))
+            own = [change.version for change in group]
             if held == own:
                 continue
-            behind = [change for change, theirs in zip(some, held, strict=True) if theirs < change.version]
+            behind = [change for change, theirs in zip(group, held, strict=True) if theirs < change.version]
             ahead = [(key, ours) for key, theirs, ours in zip(keys, held, own, strict=True) if theirs > ours]
             if behind:
                 refused += await self.send(node_id, behind, if_room=if_room)
-            if ahead and takes:
+            if ahead and pulls:
                 newer, known = zip(*ahead, strict=True)
                 for change in await self._transport.fetch(node_id, newer, known, timeout_ms=TIMEOUT_MS):
                     self._shard.merge(change)
 
-    async def _carry(
+    async def _send_batches(
         self,
         node_id: str,
         outgoing: Iterator[tuple[list[Change], int]],
@@ -116,10 +118,10 @@ class Transfer:
     ) -> None:
         for batch, size in outgoing:
             await self._pace(size)
-            for some, may_be_old in self._by_certainty(batch):
+            for group, may_be_old in self._by_certainty(batch):
                 versions = await self._transport.hand_over(
                     node_id,
-                    some,
+                    group,
                     if_room=if_room,
                     may_be_old=may_be_old,
                     sender_entries=len(self._shard.store),
@@ -127,7 +129,7 @@ class Transfer:
                 )
                 self.accepted += len(versions) - versions.count(0)
                 if 0 in versions:
-                    refused += [change.key for change, held in zip(some, versions, strict=True) if not held]
+                    refused += [change.key for change, held in zip(group, versions, strict=True) if not held]
 
     def _by_certainty(self, batch: list[Change]) -> list[tuple[list[Change], bool]]:
         """Splits the batch into (changes, may_be_old) groups, by whether peers may have later versions."""
@@ -137,14 +139,14 @@ class Transfer:
         others: list[Change] = []
         for change in batch:
             (latest if self._has_latest((change.key,)) else others).append(change)
-        return [(some, may_be_old) for some, may_be_old in ((latest, False), (others, True)) if some]
+        return [(group, may_be_old) for group, may_be_old in ((latest, False), (others, True)) if group]
 
     async def _pace(self, size: int) -> None:
         """Waits until `size` more bytes may be sent."""
         now = self._clock.now_ms()
         begins = max(float(now), self._free_at)
         self._free_at = begins + size / self._bytes_per_ms
-        if begins - now >= LEAST_PAUSE_MS:
+        if begins - now >= MIN_PAUSE_MS:
             await asyncio.sleep((begins - now) / 1_000)
 
 
@@ -186,34 +188,34 @@ class HotReplicas:
                 continue
             self._evictions = evictions
             try:
-                await self.tell()
+                await self.refresh()
             except PeerUnreachable:
                 # Gossip will detect the failure of that node, and the next attempt follows soon.
                 continue
 
-    async def tell(self) -> None:
+    async def refresh(self) -> None:
         """Marks this primary's hot entries as used on their replicas, and resends any evicted there.
 
-        Raises PeerUnreachable if a replica does not answer.
+        Raises PeerUnreachable if a replica does not respond.
         """
         by_node: dict[str, list[Change]] = {}
         for _, found in self._shard.store.walk(end=1 / HOT_PART):
             owners = self._peers.view.owners
             for change in self._shard.changes_in(found):
-                first, *replicas = owners(change.key) or ("",)
-                if first == self._peers.node_id:
+                primary, *replicas = owners(change.key) or ("",)
+                if primary == self._peers.node_id:
                     for node_id in replicas:
                         by_node.setdefault(node_id, []).append(change)
             for node_id, hot in by_node.items():
-                if len(hot) >= COMPARED_AT_A_TIME:
+                if len(hot) >= KEYS_PER_COMPARISON:
                     by_node[node_id] = []
-                    await self._tell(node_id, hot)
+                    await self._refresh_on(node_id, hot)
             await asyncio.sleep(0)
         for node_id, hot in by_node.items():
-            await self._tell(node_id, hot)
+            await self._refresh_on(node_id, hot)
 
-    async def _tell(self, node_id: str, changes: list[Change]) -> None:
-        await self._transfer.anti_entropy(node_id, changes, takes=False, if_room=False, are_used=True)
+    async def _refresh_on(self, node_id: str, changes: list[Change]) -> None:
+        await self._transfer.anti_entropy(node_id, changes, pulls=False, if_room=False, are_used=True)
 
 
 Item = TypeVar("Item")
@@ -224,12 +226,12 @@ async def prefetched(items: AsyncGenerator[Item]) -> AsyncGenerator[Item]:
 
     Must be closed, as with contextlib.aclosing, unless it is exhausted.
     """
-    coming = asyncio.ensure_future(anext(items, None))
+    next_item = asyncio.ensure_future(anext(items, None))
     try:
-        while (item := await coming) is not None:
-            coming = asyncio.ensure_future(anext(items, None))
+        while (item := await next_item) is not None:
+            next_item = asyncio.ensure_future(anext(items, None))
             yield item
     finally:
-        coming.cancel()
-        await asyncio.wait((coming,))
+        next_item.cancel()
+        await asyncio.wait((next_item,))
         await items.aclose()

@@ -21,9 +21,9 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import FENCE_MS, TOMBSTONE_MS, Fence, FenceKind
 
-FENCES_AT_A_TIME = 1_000
-MOST_ASKED = 3
-READING_MS = 1_000
+FENCES_PER_REQUEST = 1_000
+MAX_FETCH_ATTEMPTS = 3
+VERSION_TIMEOUT_MS = 1_000
 """Time that a node has to report its version clock."""
 
 
@@ -34,7 +34,7 @@ class InvalidationResult:
     removed: int
     """Removed entries, each counted only by its primary."""
     unreachable: tuple[str, ...]
-    """Nodes that may still hold some entries; they get the fence as soon as they answer.
+    """Nodes that may still hold some entries; they get the fence as soon as they respond.
 
     This node is among them if it could not put the fence on its disk.
     """
@@ -64,73 +64,75 @@ class Invalidations:
         self._transport = transport
         self._peers = peers
         self._in_flight: set[asyncio.Task[int]] = set()
-        self._noted = 0
+        self._last_number = 0
         self._own: dict[int, Fence] = {}
         """Fences that were made or restored here, by number, until all nodes have them."""
-        self._others_return_until = 0
+        self._rejoins_until = 0
         """Until this time, other nodes may rejoin with old entries from their snapshots."""
-        self._told: dict[str, tuple[int, int]] = {}
+        self._acknowledged: dict[str, tuple[int, int]] = {}
         """By node: its membership generation, and the number of the last fence in `_own` that it has."""
 
-    def expect_returns(self) -> None:
+    def expect_rejoins(self) -> None:
         """Notes that other nodes may soon rejoin with old entries from their snapshots.
 
         Must be called at startup if persistence is enabled, even if this node has no files.
         """
-        self._others_return_until = self._clock.now_ms() + TOMBSTONE_MS
+        self._rejoins_until = self._clock.now_ms() + TOMBSTONE_MS
 
-    def note(self, fence: Fence) -> None:
+    def record(self, fence: Fence) -> None:
         """Records a fence that was made or restored here, so that the other nodes get it, too."""
-        self._noted += 1
-        self._own[self._noted] = fence
+        self._last_number += 1
+        self._own[self._last_number] = fence
         self._shard.fence(fence)
 
     async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
         """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
 
-        Returns within `timeout_ms`, even if some nodes do not answer.
+        Returns within `timeout_ms`, even if some nodes do not respond.
         """
         deadline = self._clock.now_ms() + timeout_ms
         others = self._peers.view.others(self._node_id)
-        reading_ms = min(READING_MS, max(1, timeout_ms // 3))
-        readings = await asyncio.gather(*(self._reading(node_id, reading_ms) for node_id in others))
-        fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, readings)]))
-        self.note(fence)
-        fate = self._fate(fence, max(1, deadline - self._clock.now_ms()))
-        telling_ms = max(1, (deadline - self._clock.now_ms()) // 2)
-        here, *there = await asyncio.gather(
+        version_timeout_ms = min(VERSION_TIMEOUT_MS, max(1, timeout_ms // 3))
+        versions = await asyncio.gather(
+            *(self._peer_version(node_id, version_timeout_ms) for node_id in others)
+        )
+        fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, versions)]))
+        self.record(fence)
+        durable = self._wait_durable(fence, max(1, deadline - self._clock.now_ms()))
+        send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
+        local, *remote = await asyncio.gather(
             self._remove(fence),
-            *(self._tell(node_id, telling_ms) for node_id in others),
+            *(self._send(node_id, send_timeout_ms) for node_id in others),
         )
         unreachable = [
             node_id
-            for node_id, reading, count in zip(others, readings, there, strict=True)
-            if reading is None or count is None
+            for node_id, version, count in zip(others, versions, remote, strict=True)
+            if version is None or count is None
         ]
-        self._forget_told()
-        unreachable += self.dead_of_late()
-        if fate is not None:
-            await fate.future
-            unreachable += [self._node_id] if fate.result() else []
-        return InvalidationResult((here or 0) + sum(filter(None, there)), tuple(unreachable))
+        self._prune()
+        unreachable += self.recently_dead()
+        if durable is not None:
+            await durable.future
+            unreachable += [self._node_id] if durable.result() else []
+        return InvalidationResult((local or 0) + sum(filter(None, remote)), tuple(unreachable))
 
-    async def take(self, fences: Iterable[Fence]) -> int:
+    async def apply(self, fences: Iterable[Fence]) -> int:
         """Applies tag and prefix invalidations from another node.
 
         Returns how many of the removed entries this node is the primary of.
         """
         removed = 0
-        fate = None
+        durable = None
         for fence in fences:
             if self._shard.fence(fence):
-                fate = self._fate(fence, READING_MS)
+                durable = self._wait_durable(fence, VERSION_TIMEOUT_MS)
                 removed += await self._remove(fence)
-        if fate is not None:
+        if durable is not None:
             # If it is not on this disk, it is on others: a node that starts asks them for their fences.
-            await fate.future
+            await durable.future
         return removed
 
-    def _fate(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
+    def _wait_durable(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
         """Waits for the fence to be journaled; the result is the disk error, if any. None if not required."""
         journal = self._shard.journal
         return None if journal is None else journal.wait_for_fence(fence, timeout_ms)
@@ -148,15 +150,15 @@ class Invalidations:
     async def _sweep(self, fence: Fence) -> int:
         view = self._peers.view
         # A node that rejoins lacks the writes that it missed until the handoff is complete.
-        is_calm = self._handoff.is_in_sync and not (
+        is_stable = self._handoff.is_in_sync and not (
             view.suspects
             or view.before is not None
-            or self.dead_of_late()
-            or self._clock.now_ms() < self._others_return_until
+            or self.recently_dead()
+            or self._clock.now_ms() < self._rejoins_until
         )
 
         def removed(key: str, version: int) -> bool:
-            if fence.kind is FenceKind.TAG and (not is_calm or self._hints.holds(key)):
+            if fence.kind is FenceKind.TAG and (not is_stable or self._hints.holds(key)):
                 # Another node may hold an older entry without this tag, and must learn of the removal. The
                 # tombstone has the version of the removed entry, so that a newer one which this node has
                 # missed survives.
@@ -168,7 +170,7 @@ class Invalidations:
         finally:
             self._shard.changes.invalidated(fence)
 
-    async def learn(self, timeout_ms: int) -> bool:
+    async def fetch_fences(self, timeout_ms: int) -> bool:
         """Fetches and applies another node's recent invalidations; returns False if none responds.
 
         Each node has them all, unless it has just entered the ring itself.
@@ -178,76 +180,81 @@ class Invalidations:
         if view.before is not None:
             new -= {member.node_id for member in view.before.members}
         others = sorted(view.others(self._node_id), key=new.__contains__)
-        for node_id in others[:MOST_ASKED]:
+        for node_id in others[:MAX_FETCH_ATTEMPTS]:
             if not self._peers.is_avoided(node_id):
                 try:
-                    await self.take(await self._transport.fences(node_id, timeout_ms=timeout_ms))
+                    await self.apply(await self._transport.fences(node_id, timeout_ms=timeout_ms))
                 except PeerUnreachable as failure:
                     self._peers.failed(failure, timeout_ms)
                 else:
                     return True
         return not others
 
-    async def spread(self, timeout_ms: int) -> None:
+    async def propagate(self, timeout_ms: int) -> None:
         """Sends fences to the nodes that lack them. Must be called often."""
         for node_id in self._peers.view.others(self._node_id):
-            if self._lacks_some(node_id) and not self._peers.is_avoided(node_id):
-                await self._tell(node_id, timeout_ms)
-        self._forget_told()
-        self.dead_of_late()
+            if self._lacks_fences(node_id) and not self._peers.is_avoided(node_id):
+                await self._send(node_id, timeout_ms)
+        self._prune()
+        self.recently_dead()
 
-    async def tell(self, node_id: str, timeout_ms: int) -> bool:
-        """Sends the node the fences that it lacks; returns False if it does not answer."""
-        return not self._lacks_some(node_id) or await self._tell(node_id, timeout_ms) is not None
+    async def send_fences(self, node_id: str, timeout_ms: int) -> bool:
+        """Sends the node the fences that it lacks; returns False if it does not respond."""
+        return not self._lacks_fences(node_id) or await self._send(node_id, timeout_ms) is not None
 
-    def _lacks_some(self, node_id: str) -> bool:
-        return self._told.get(node_id) != (self._peers.view.membership_generations.get(node_id), self._noted)
+    def _lacks_fences(self, node_id: str) -> bool:
+        return self._acknowledged.get(node_id) != (
+            self._peers.view.membership_generations.get(node_id),
+            self._last_number,
+        )
 
-    async def _reading(self, node_id: str, timeout_ms: int) -> int | None:
+    async def _peer_version(self, node_id: str, timeout_ms: int) -> int | None:
         try:
             return await self._transport.next_version(node_id, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
             return None
 
-    async def _tell(self, node_id: str, timeout_ms: int) -> int | None:
+    async def _send(self, node_id: str, timeout_ms: int) -> int | None:
         """Sends the node the fences that it lacks; returns how many entries it removed, None on failure."""
-        stay = self._peers.view.membership_generations.get(node_id)
-        if stay is None:
+        generation = self._peers.view.membership_generations.get(node_id)
+        if generation is None:
             return None
-        known, last = self._told.get(node_id, (0, 0))
-        noted = self._noted
+        known, last = self._acknowledged.get(node_id, (0, 0))
+        last_number = self._last_number
         fences: Sequence[Fence]
-        if known == stay:
+        if known == generation:
             fences = [fence for number, fence in self._own.items() if number > last]
         else:
             fences = list(self._shard.fences)
         removed = 0
         try:
-            for start in range(0, len(fences), FENCES_AT_A_TIME):
-                some = fences[start : start + FENCES_AT_A_TIME]
-                removed += await self._transport.invalidate(node_id, some, timeout_ms=timeout_ms)
+            for start in range(0, len(fences), FENCES_PER_REQUEST):
+                batch = fences[start : start + FENCES_PER_REQUEST]
+                removed += await self._transport.invalidate(node_id, batch, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
             return None
-        self._told[node_id] = (stay, noted)
+        self._acknowledged[node_id] = (generation, last_number)
         return removed
 
-    def _forget_told(self) -> None:
+    def _prune(self) -> None:
         """Forgets fences that all other nodes have, and nodes that have gone."""
-        membership_generations = self._peers.view.membership_generations
-        self._told = {
-            node_id: told for node_id, told in self._told.items() if node_id in membership_generations
+        generations = self._peers.view.membership_generations
+        self._acknowledged = {
+            node_id: state for node_id, state in self._acknowledged.items() if node_id in generations
         }
         others = self._peers.view.others(self._node_id)
-        least = min((self._told.get(node_id, (0, 0))[1] for node_id in others), default=self._noted)
+        oldest = min(
+            (self._acknowledged.get(node_id, (0, 0))[1] for node_id in others), default=self._last_number
+        )
         self._own = {
             number: fence
             for number, fence in self._own.items()
-            if number > least and self._shard.fences.holds(fence)
+            if number > oldest and self._shard.fences.holds(fence)
         }
 
-    def dead_of_late(self) -> list[str]:
+    def recently_dead(self) -> list[str]:
         """Returns the nodes that were declared dead within the last FENCE_MS.
 
         They may still serve others, even if this node cannot reach them.

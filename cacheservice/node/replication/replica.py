@@ -22,7 +22,7 @@ A batch with this much free space per entry is accepted without checking each en
 
 
 class Replica:
-    """Stores entries from other nodes; calls `on_stray` if some do not belong on this node."""
+    """Stores entries from other nodes; calls `on_unowned` if some do not belong on this node."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class Replica:
         shard: Shard,
         peers: Peers,
         hints: Hints,
-        on_stray: Callable[[], None],
+        on_unowned: Callable[[], None],
         spare_replicas: SpareReplicas,
         warmup: Warmup,
     ) -> None:
@@ -39,7 +39,7 @@ class Replica:
         self._shard = shard
         self._peers = peers
         self._hints = hints
-        self._on_stray = on_stray
+        self._on_unowned = on_unowned
         self._spare_replicas = spare_replicas
 
     def apply_replicated(
@@ -51,7 +51,7 @@ class Replica:
         that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
         journal = self._shard.journal
-        self._look_for_strays(changes)
+        self._check_ownership(changes)
         if ring_epoch == self._peers.view.ring.epoch:
             versions = self._shard.merge_many(changes)
         else:
@@ -59,7 +59,7 @@ class Replica:
         keys = [change.key for change in changes]
         if journal is None or not journal.needs_sync(keys):
             return versions
-        return journal.wait_durable(versions, timeout_ms, partial(_without_unsafe, journal, keys))
+        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
 
     def _merge_and_hint(self, changes: Sequence[Change], sender: str) -> list[int]:
         view = self._peers.view
@@ -78,7 +78,7 @@ class Replica:
         if are_used:
             for key in keys:
                 self._shard.store.warm(key)
-        return self._once_on_disk(keys, self._shard.versions(keys), timeout_ms)
+        return self._when_durable(keys, self._shard.versions(keys), timeout_ms)
 
     def accept_handoff(
         self,
@@ -97,16 +97,16 @@ class Replica:
         """
         self._shard.store.reserve(sender_entries)
         versions = self.restore(changes, if_room=if_room, may_be_old=may_be_old)
-        return self._once_on_disk([change.key for change in changes], versions, timeout_ms)
+        return self._when_durable([change.key for change in changes], versions, timeout_ms)
 
-    def _once_on_disk(
+    def _when_durable(
         self, keys: Sequence[str], versions: list[int], timeout_ms: int
     ) -> MaybeDeferred[list[int]]:
         """Defers `versions` until the journaled keys are durable, as the sender may then drop its entries."""
         journal = self._shard.journal
         if journal is None or not journal.request_sync(keys):
             return versions
-        return journal.wait_durable(versions, timeout_ms, partial(_without_unsafe, journal, keys))
+        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
 
     def replay(self, changes: Sequence[Change]) -> list[int]:
         """Applies changes from this node's journal; returns the version of each key afterwards.
@@ -125,9 +125,9 @@ class Replica:
         """
         if may_be_old:
             self._warmup.mark_unverified([change.key for change in changes])
-        self._look_for_strays(changes)
+        self._check_ownership(changes)
         if not self._has_room(changes) or self._spare_replicas.are_refused(""):
-            return [self._take_in(change, if_room=if_room) for change in changes]
+            return [self._accept_one(change, if_room=if_room) for change in changes]
         return self._shard.merge_many(changes, cold=if_room)
 
     def restore_if_room(self, changes: Sequence[Change]) -> list[int]:
@@ -145,30 +145,32 @@ class Replica:
         size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes)
         return len(store.parts) == 1 and store.has_room("", size)
 
-    def _take_in(self, change: Change, *, if_room: bool) -> int:
+    def _accept_one(self, change: Change, *, if_room: bool) -> int:
         key, packed = change.key, change.packed
         if packed is None or self._shard.holds(key):
             return self._shard.accept_handoff(change, if_room=if_room)
         # It may be refused, but an earlier entry must not take its place.
         self._shard.tombstones.written(key, change.version)
-        is_first = self._peers.view.ring.owns(self._node_id, (key,))
-        if not is_first and self._spare_replicas.are_refused(key):
+        is_primary = self._peers.view.ring.owns(self._node_id, (key,))
+        if not is_primary and self._spare_replicas.are_refused(key):
             return 0
-        if is_first or not if_room:
+        if is_primary or not if_room:
             self._spare_replicas.make_room(key, len(packed))
-        return self._shard.accept_handoff(change, if_room=if_room or not is_first, cold=if_room)
+        return self._shard.accept_handoff(change, if_room=if_room or not is_primary, cold=if_room)
 
-    def _look_for_strays(self, changes: Sequence[Change]) -> None:
+    def _check_ownership(self, changes: Sequence[Change]) -> None:
         """Reports entries from nodes with a different view that do not belong on this node."""
         view = self._peers.view
         if view.before is not None:
             return
         keys = [change.key for change in changes]
         if not view.ring.holds(self._node_id, keys, view.ring.replication_factor):
-            self._on_stray()
+            self._on_unowned()
 
 
-def _without_unsafe(journal: Journal, keys: Sequence[str], versions: list[int], failure: str) -> list[int]:
+def _reject_not_durable(
+    journal: Journal, keys: Sequence[str], versions: list[int], failure: str
+) -> list[int]:
     """Replaces by 0 the versions of the entries that had to be durable, after a failed journal sync."""
-    unsafe = journal.errors(keys, failure)
-    return [0 if row in unsafe else version for row, version in enumerate(versions)]
+    not_durable = journal.errors(keys, failure)
+    return [0 if row in not_durable else version for row, version in enumerate(versions)]

@@ -30,7 +30,7 @@ def rows_of(
 
     `ttl_ms` and `stale_ms` have an element per key, one for all, or none for 0.
     """
-    return list(zip(keys, values, _for_all(ttl_ms), _for_all(stale_ms), strict=False))
+    return list(zip(keys, values, _broadcast(ttl_ms), _broadcast(stale_ms), strict=False))
 
 
 @dataclass(slots=True, init=False)
@@ -112,15 +112,15 @@ class Reads:
         self.hot_ms = max(self.hot_ms, part.hot_ms)
 
     @classmethod
-    def of(cls, answers: Sequence[Result], *, values_only: bool = False) -> Reads:
-        found = [answer if isinstance(answer, GetResult) else None for answer in answers]
+    def of(cls, results: Sequence[Result], *, values_only: bool = False) -> Reads:
+        found = [result if isinstance(result, GetResult) else None for result in results]
         from_replica = [read is not None and read.from_replica for read in found]
         return cls(
             [read.outcome if read else 0 for read in found],
             [bytes(read.value) if read else b"" for read in found],
             None if values_only else [read.version if read else 0 for read in found],
             None if values_only else [read.ttl_ms if read else 0 for read in found],
-            _errors(answers),
+            _errors(results),
             from_replica if any(from_replica) and not values_only else None,
             {row: read.lease for row, read in enumerate(found) if read and read.lease},
             {row: read.load_failure for row, read in enumerate(found) if read and read.load_failure},
@@ -148,19 +148,19 @@ class Reads:
 
     def with_refused(self, refused: Errors) -> Reads:
         """Returns these results with the refused reads inserted at their positions in the whole batch."""
-        places = _places(len(self.outcomes), refused)
+        positions = _accepted_positions(len(self.outcomes), refused)
         return Reads(
             _spread(self.outcomes, refused, 0),
             _spread(self.values, refused, b""),
             None if self.versions is None else _spread(self.versions, refused, 0),
             None if self.ttl_ms is None else _spread(self.ttl_ms, refused, 0),
-            refused | {places[row]: error for row, error in self.errors.items()},
+            refused | {positions[row]: error for row, error in self.errors.items()},
             None if self.from_replica is None else _spread(self.from_replica, refused, False),
-            {places[row]: lease for row, lease in self.leases.items()},
-            {places[row]: failure for row, failure in self.load_failures.items()},
-            tuple(places[row] for row in self.hot),
+            {positions[row]: lease for row, lease in self.leases.items()},
+            {positions[row]: failure for row, failure in self.load_failures.items()},
+            tuple(positions[row] for row in self.hot),
             self.hot_ms,
-            self.compressed and {places[row]: each for row, each in self.compressed.items()},
+            self.compressed and {positions[row]: each for row, each in self.compressed.items()},
         )
 
 
@@ -189,12 +189,12 @@ class Writes:
         self.errors.update((rows[row], error) for row, error in part.errors.items())
 
     @classmethod
-    def of(cls, answers: Sequence[Result]) -> Writes:
-        done = [answer if isinstance(answer, SetResult) else None for answer in answers]
+    def of(cls, results: Sequence[Result]) -> Writes:
+        done = [result if isinstance(result, SetResult) else None for result in results]
         return cls(
             [write.version if write else 0 for write in done],
             [write.replicas if write else 0 for write in done],
-            _errors(answers),
+            _errors(results),
         )
 
     def with_refused(self, refused: Errors) -> Writes:
@@ -211,13 +211,13 @@ def _put(column: list[Cell], rows: Sequence[int], cells: Sequence[Cell]) -> None
         column[row] = cell
 
 
-def _for_all(durations: Sequence[int]) -> Iterable[int]:
+def _broadcast(durations: Sequence[int]) -> Iterable[int]:
     return durations if len(durations) > 1 else repeat(durations[0] if durations else 0)
 
 
-def _errors(answers: Sequence[Result]) -> Errors:
+def _errors(results: Sequence[Result]) -> Errors:
     return {
-        position: answer for position, answer in enumerate(answers) if isinstance(answer, CacheServiceError)
+        position: result for position, result in enumerate(results) if isinstance(result, CacheServiceError)
     }
 
 
@@ -226,11 +226,11 @@ def _spread(column: list[Cell], refused: Mapping[int, object], zero: Cell) -> li
     return [zero if row in refused else next(cells) for row in range(len(column) + len(refused))]
 
 
-def _places(rows: int, refused: Mapping[int, object]) -> list[int]:
+def _accepted_positions(rows: int, refused: Mapping[int, object]) -> list[int]:
     """Returns the positions in the whole batch of the rows that were not refused."""
     return [row for row in range(rows + len(refused)) if row not in refused]
 
 
 def _spread_errors(errors: Errors, rows: int, refused: Errors) -> Errors:
-    places = _places(rows, refused)
-    return refused | {places[row]: error for row, error in errors.items()}
+    positions = _accepted_positions(rows, refused)
+    return refused | {positions[row]: error for row, error in errors.items()}

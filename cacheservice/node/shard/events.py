@@ -23,7 +23,7 @@ MAX_BACKLOG_BYTES = 32 << 20
 """Maximum size of the messages that are queued for all watchers."""
 NOTIFICATION_BYTES = 350
 """Approximate size of a message without its key."""
-PLACE_BYTES = 8
+REFERENCE_BYTES = 8
 """Size of one queue's reference to a message, in bytes."""
 MAX_BACKLOG = 10_000
 """Maximum number of messages that are queued for one watcher."""
@@ -62,7 +62,7 @@ class BacklogAccount:
     def __init__(self, budget: Budget, account: str) -> None:
         self._budget = budget
         self._account = account
-        self._places: dict[int, int] = {}
+        self._references: dict[int, int] = {}
         """Number of queues that hold each message, by the message's identity."""
 
     def room(self) -> int:
@@ -70,11 +70,13 @@ class BacklogAccount:
 
     def count(self, notification: Notification, size: int, change: int) -> None:
         """Records that the message has entered a queue (`change` is 1) or left one (-1)."""
-        before = self._places.pop(id(notification), 0)
+        before = self._references.pop(id(notification), 0)
         if before + change:
-            self._places[id(notification)] = before + change
+            self._references[id(notification)] = before + change
         is_shared = before and before + change
-        self._budget.charge(self._account, change * (PLACE_BYTES if is_shared else PLACE_BYTES + size))
+        self._budget.charge(
+            self._account, change * (REFERENCE_BYTES if is_shared else REFERENCE_BYTES + size)
+        )
 
 
 class Backlog:
@@ -85,9 +87,9 @@ class Backlog:
     """
 
     def __init__(
-        self, on_news: Callable[[], object], memory: BacklogAccount, size: int = MAX_BACKLOG
+        self, on_ready: Callable[[], object], memory: BacklogAccount, size: int = MAX_BACKLOG
     ) -> None:
-        self._on_news = on_news
+        self._on_ready = on_ready
         self._memory = memory
         self._size = size
         self._bytes = 0
@@ -102,8 +104,8 @@ class Backlog:
         while len(self._waiting) > self._size or (
             len(self._waiting) > 1 and self._bytes > self._memory.room()
         ):
-            self._lose(self._pop())
-        self._on_news()
+            self._record_gap(self._pop())
+        self._on_ready()
 
     def clear(self) -> None:
         while self._waiting:
@@ -135,7 +137,7 @@ class Backlog:
         self._bytes += change * size
         self._memory.count(notification, size, change)
 
-    def _lose(self, notification: Notification) -> None:
+    def _record_gap(self, notification: Notification) -> None:
         match notification.event:
             case ChangeEvent():
                 count = 1
@@ -164,11 +166,11 @@ class Events:
         self._queued: dict[str, BacklogAccount] = {}
         """Memory accounting of the queued messages, by account name."""
 
-    def backlog(self, on_news: Callable[[], object], account: str = UNRESTRICTED) -> Backlog:
+    def backlog(self, on_ready: Callable[[], object], account: str = UNRESTRICTED) -> Backlog:
         """Returns a new queue, whose messages are charged to the account."""
         if account not in self._queued:
             self._queued[account] = BacklogAccount(self._backlogs, account)
-        return Backlog(on_news, self._queued[account])
+        return Backlog(on_ready, self._queued[account])
 
     @contextmanager
     def watched(
@@ -200,11 +202,11 @@ class Events:
 
     def alive(self) -> Notification:
         """Returns a heartbeat, which confirms that all events up to now have been reported."""
-        return self._news(None)
+        return self._notification(None)
 
     def invalidated(self, fence: Fence) -> None:
         """Reports an invalidation. Must be called when everything that the fence covers has been removed."""
-        notification = self._news(ChangeEvent(fence.kind, fence.pattern, fence.version))
+        notification = self._notification(ChangeEvent(fence.kind, fence.pattern, fence.version))
         for prefixes, backlogs in self._watchers.items():
             if fence.kind is FenceKind.TAG or any(_overlap(prefix, fence.pattern) for prefix in prefixes):
                 for backlog in backlogs:
@@ -214,11 +216,11 @@ class Events:
         notification = None
         for prefixes, backlogs in self._watchers.items():
             if key.startswith(prefixes):
-                notification = notification or self._news(ChangeEvent(None, key, version))
+                notification = notification or self._notification(ChangeEvent(None, key, version))
                 for backlog in backlogs:
                     backlog.add(notification)
 
-    def _news(self, event: ChangeEvent | None) -> Notification:
+    def _notification(self, event: ChangeEvent | None) -> Notification:
         return Notification(self._node_id, self._clock.now_ms(), self._ring_epoch(), event)
 
 

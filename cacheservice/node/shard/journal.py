@@ -29,14 +29,14 @@ class PendingRecords:
     that an earlier version was dropped.
     """
 
-    __slots__ = ("entries", "fences", "let_go", "on_disk", "removals", "size")
+    __slots__ = ("dropped", "entries", "fences", "on_disk", "removals", "size")
 
     def __init__(self) -> None:
         self.entries: dict[str, bytes] = {}
         """Packed entries by key."""
         self.removals: dict[str, int] = {}
         """Versions of the removals by key."""
-        self.let_go: dict[str, int] = {}
+        self.dropped: dict[str, int] = {}
         """Versions of entries that this node no longer owns, and has dropped, by key."""
         self.fences: list[Fence] = []
         self.size = 0
@@ -76,11 +76,11 @@ class Journal:
             self._pending.removals[key] = version
             self._account(mode, 0)
 
-    def let_go(self, key: str, version: int) -> None:
+    def dropped(self, key: str, version: int) -> None:
         """Records that an entry was dropped after a handoff, if its namespace has a journal."""
         if self._namespaces.of(key).journal:
             self._pending.entries.pop(key, None)
-            self._pending.let_go[key] = version
+            self._pending.dropped[key] = version
             self._pending.size += RECORD_BYTES
 
     def fenced(self, fence: Fence) -> None:
@@ -130,10 +130,10 @@ class Journal:
 
     def request_sync(self, keys: Sequence[str]) -> bool:
         """Requests an immediate sync if any of the keys is journaled, and returns whether it did."""
-        is_concerned = any(self._namespaces.of(key).journal for key in keys)
-        if is_concerned:
+        is_journaled = any(self._namespaces.of(key).journal for key in keys)
+        if is_journaled:
             self.sync_requested.set()
-        return is_concerned
+        return is_journaled
 
     def wait_durable(
         self, done: MaybeDeferred[T], timeout_ms: int, on_failure: Callable[[T, str], T]

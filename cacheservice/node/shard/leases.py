@@ -45,7 +45,7 @@ MAX_EARLIER_TOKENS = 4
 """Maximum number of expired tokens per key that may still store a value; the latest ones count."""
 LATE_MS = 600_000
 """How long the token of an expired lease may still store a value, if nobody requests the lease again."""
-DROPPED_AT_A_TIME = 500
+EXPIRATIONS_PER_STEP = 500
 """Maximum number of leases that one call of `maintain` drops."""
 
 _TOKEN_VERSION_BYTES = 8
@@ -68,7 +68,7 @@ class LeaseStats:
 
 
 @dataclass(slots=True)
-class _Held:
+class _ActiveLease:
     token: bytes
     until: int
     earlier: tuple[bytes, ...] = ()
@@ -82,7 +82,7 @@ class _Held:
 
 
 @dataclass(slots=True)
-class _Failed:
+class _FailedLoad:
     error: str
     times: int
     """Number of consecutive failures."""
@@ -101,10 +101,12 @@ class Leases:
         self._clock = clock
         self._random = random
         budgets = budgets or Budgets()
-        self._table: BudgetedTable[str, _Held] = BudgetedTable(budgets, "leases", MAX_LEASE_BYTES)
+        self._table: BudgetedTable[str, _ActiveLease] = BudgetedTable(budgets, "leases", MAX_LEASE_BYTES)
         self._held = self._table.rows
         """Leases by key, in the order in which they were last granted or renewed."""
-        self._failed: BudgetedTable[str, _Failed] = BudgetedTable(budgets, "failed loads", MAX_FAILURE_BYTES)
+        self._failed: BudgetedTable[str, _FailedLoad] = BudgetedTable(
+            budgets, "failed loads", MAX_FAILURE_BYTES
+        )
         self._delayed: BudgetedTable[str, None] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
         """Keys whose load is delayed by the rate limit, so that each is counted once."""
 
@@ -138,7 +140,7 @@ class Leases:
             self.stats.failed += 1
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
         token = next_version().to_bytes(_TOKEN_VERSION_BYTES) + random.to_bytes(_TOKEN_RANDOM_BITS // 8)
-        self._put(key, _Held(token, now + lease_ms, earlier))
+        self._put(key, _ActiveLease(token, now + lease_ms, earlier))
         self._delayed.remove(key)
         self.may_exist = True
         while self._table.is_overdrawn():
@@ -169,12 +171,12 @@ class Leases:
 
         Leases are checked in the order of granting, so a long lease can delay the removal of later ones.
         """
-        long_ago = self._clock.now_ms() - LATE_MS
-        for _ in range(DROPPED_AT_A_TIME):
+        cutoff = self._clock.now_ms() - LATE_MS
+        for _ in range(EXPIRATIONS_PER_STEP):
             if not self._held:
                 return False
             key = next(iter(self._held))
-            if self._held[key].until > long_ago:
+            if self._held[key].until > cutoff:
                 return False
             self._end(key)
         return True
@@ -198,7 +200,7 @@ class Leases:
         if held is None or held.token != token:
             return False
         if error:
-            self._note_failure(key, error, self._clock.now_ms(), retry_ms)
+            self._record_failure(key, error, self._clock.now_ms(), retry_ms)
         self._end(key)
         return True
 
@@ -225,7 +227,7 @@ class Leases:
         # 1 - random() is in (0, 1], so its logarithm is defined.
         return -load_ms * beta * math.log(1 - self._random.random()) >= ttl_ms
 
-    def _put(self, key: str, held: _Held) -> None:
+    def _put(self, key: str, held: _ActiveLease) -> None:
         self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + TOKEN_BYTES * len(held.earlier))
 
     def _delay(self, key: str, wait_ms: int) -> LoadFailure:
@@ -235,12 +237,12 @@ class Leases:
         self._delayed.trim()
         return LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
 
-    def _note_failure(self, key: str, error: str, now: int, retry_ms: int) -> None:
+    def _record_failure(self, key: str, error: str, now: int, retry_ms: int) -> None:
         before = self._failed.rows.get(key)
         times = before.times + 1 if before else 1
         pause_ms = FIRST_PAUSE_MS if times == 1 else retry_ms
         size = LEASE_BYTES + text_bytes(key) + text_bytes(error)
-        self._failed.put(key, _Failed(error, times, now + pause_ms), key, size)
+        self._failed.put(key, _FailedLoad(error, times, now + pause_ms), key, size)
         self._failed.trim()
         self.stats.failed += 1
 
@@ -271,28 +273,28 @@ class LoadLimit:
     The limit holds for every one-second window; the sustained rate is 5 % below it.
     """
 
-    def __init__(self, most: float) -> None:
+    def __init__(self, rate: float) -> None:
         """`rate` is the maximum number of loads per second on all nodes together."""
-        self._most = most
+        self._rate = rate
         self._pause_ms = 0.0
         self._last = _LONG_AGO
         """Scheduled time of the last load, which may have begun up to SLACK_MS earlier."""
-        self.give_share(1)
+        self.set_share(1)
 
-    def give_share(self, share: float) -> None:
+    def set_share(self, share: float) -> None:
         """Sets this node's fraction of the cluster-wide load rate, from 0 to 1."""
-        most = self._most * share
-        if most >= 1:
-            self._pause_ms = (_SECOND_MS + SLACK_MS) / int(most)
+        rate = self._rate * share
+        if rate >= 1:
+            self._pause_ms = (_SECOND_MS + SLACK_MS) / int(rate)
         else:
-            self._pause_ms = _SECOND_MS / most if most else math.inf
+            self._pause_ms = _SECOND_MS / rate if rate else math.inf
 
     def wait_ms(self, now: int) -> int:
         """Admits a load and returns 0, or returns the milliseconds until one is admitted, at most 1,000."""
-        turn = self._last + self._pause_ms
-        if now < turn - SLACK_MS:
-            return math.ceil(min(turn - SLACK_MS - now, _SECOND_MS))
-        self._last = max(turn, now)
+        scheduled = self._last + self._pause_ms
+        if now < scheduled - SLACK_MS:
+            return math.ceil(min(scheduled - SLACK_MS - now, _SECOND_MS))
+        self._last = max(scheduled, now)
         return 0
 
 
@@ -311,7 +313,7 @@ class LoadLimits:
         if self._all:
             share = ring.shares().get(node_id, 0.0)
             for limit in self._all:
-                limit.give_share(share)
+                limit.set_share(share)
 
     def of(self, key: str) -> LoadLimit | None:
         if not self._all:
@@ -319,5 +321,5 @@ class LoadLimits:
         return self._by_name.get(namespace_of(key), self._default)
 
 
-def _limit(most: float) -> LoadLimit | None:
-    return LoadLimit(most) if most else None
+def _limit(rate: float) -> LoadLimit | None:
+    return LoadLimit(rate) if rate else None

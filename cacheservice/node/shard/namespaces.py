@@ -82,12 +82,12 @@ class Namespaces:
         return max([self.default.journal, *named])
 
     @property
-    def most_early_refresh(self) -> float:
+    def max_early_refresh(self) -> float:
         """The highest `early_refresh` of all policies."""
         return max(policy.early_refresh for policy in (self.default, *self.by_name.values()))
 
     @property
-    def leave_terms_to_writers(self) -> bool:
+    def has_no_expiry_policy(self) -> bool:
         """Whether no policy changes the time to live or the stale periods that a write specifies."""
         return not any(
             policy.default_ttl_ms

@@ -12,7 +12,7 @@ from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.entry import cost_in_bytes
 
 PAUSE_SECONDS = 0.05
-COUNTS_ONE_IN = 50
+RECOUNT_PAUSE_FACTOR = 50
 """Unless urgent, the pause after measuring an application's usage is this many times the time it took."""
 URGENT_SHARE = 0.125
 """Measuring is urgent if an application may have exceeded its quota by this fraction of the store."""
@@ -78,7 +78,9 @@ class Quotas:
                 for freed in self._evict(quota, held):
                     held -= freed
                     yield
-            self._due[quota] = _Due(written + quota.max_bytes - held, now + (now - began) * COUNTS_ONE_IN)
+            self._due[quota] = _Due(
+                written + quota.max_bytes - held, now + (now - began) * RECOUNT_PAUSE_FACTOR
+            )
 
     def _evict(self, quota: Quota, held: int) -> Iterator[int]:
         """Evicts an equal fraction of the application's bytes from each segment; yields the bytes freed."""

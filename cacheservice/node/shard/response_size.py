@@ -1,4 +1,4 @@
-"""Limits the size of an answer: 10,000 keys may hold more than fits into a message, or into memory."""
+"""Limits the size of a response: 10,000 keys may hold more than fits into a message, or into memory."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from cacheservice.node.operations import (
 )
 
 MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
-"""Default maximum size of an answer, in bytes."""
+"""Default maximum size of a response, in bytes."""
 ROW_BYTES: Final = 256
 """Upper bound of the bytes that one key adds to a response, excluding its value but including any error."""
 
 
 def overflowing_positions(sizes: Sequence[int], max_bytes: int) -> list[int]:
-    """Returns the positions of the values that do not fit into one answer, given the sizes of all values.
+    """Returns the positions of the values that do not fit into one response, given the sizes of all values.
 
     The first value larger than ROW_BYTES always fits, so that a caller who asks again for the rest makes
     progress.
@@ -50,16 +50,16 @@ def is_pop(operation: Operation) -> bool:
     return isinstance(operation, WriteCollection) and operation.is_pop
 
 
-def result_bytes(operation: Operation, answer: Result) -> int:
+def result_bytes(operation: Operation, result: Result) -> int:
     """Returns the approximate size in bytes of the values or elements in an operation's result."""
-    if isinstance(answer, GetResult):
-        return len(answer.value)
-    if isinstance(answer, CollectionRead):
-        return answer.size
-    if isinstance(answer, ReleaseResult) and answer.fallback is not None:
-        return len(answer.fallback.value)
-    if isinstance(answer, CollectionWritten) and is_pop(operation):
-        return int(answer.response.ByteSize())
+    if isinstance(result, GetResult):
+        return len(result.value)
+    if isinstance(result, CollectionRead):
+        return result.size
+    if isinstance(result, ReleaseResult) and result.fallback is not None:
+        return len(result.fallback.value)
+    if isinstance(result, CollectionWritten) and is_pop(operation):
+        return int(result.response.ByteSize())
     return 0
 
 
@@ -98,14 +98,14 @@ def end_of_part(operations: Sequence[Operation], start: int, max_pops: int) -> i
     return len(operations)
 
 
-def fit_results(operations: Sequence[Operation], answers: list[Result], max_bytes: int) -> list[Result]:
-    """Replaces the reads that do not fit into one answer with errors. Popped elements always stay."""
-    sizes = [result_bytes(operation, answer) for operation, answer in zip(operations, answers, strict=True)]
+def fit_results(operations: Sequence[Operation], results: list[Result], max_bytes: int) -> list[Result]:
+    """Replaces the reads that do not fit into one response with errors. Popped elements always stay."""
+    sizes = [result_bytes(operation, result) for operation, result in zip(operations, results, strict=True)]
     if sum(sizes) + ROW_BYTES * len(sizes) > max_bytes:
-        reads = [row for row, answer in enumerate(answers) if isinstance(answer, (GetResult, CollectionRead))]
+        reads = [row for row, result in enumerate(results) if isinstance(result, (GetResult, CollectionRead))]
         read_sizes = [sizes[row] for row in reads]
         # The results of writes come first, counted as a single value.
-        room = max_bytes - ROW_BYTES * (len(answers) - len(reads) - 1)
+        room = max_bytes - ROW_BYTES * (len(results) - len(reads) - 1)
         for position in overflowing_positions([sum(sizes) - sum(read_sizes), *read_sizes], room):
-            answers[reads[position - 1]] = too_large()
-    return answers
+            results[reads[position - 1]] = too_large()
+    return results

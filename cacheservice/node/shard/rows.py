@@ -18,15 +18,15 @@ def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
     Layout: the row count, the total size of the keys, each key's length in characters, each value's length in
     bytes, the keys, the values. The keys are encoded as a single UTF-8 string, which is faster.
     """
-    texts: list[str] = []
-    parts: list[bytes] = []
-    for text, data in rows:
-        texts.append(text)
-        parts.append(data)
-    encoded = "".join(texts).encode()
-    lengths = [len(text) for text in texts] + [len(data) for data in parts]
-    sizes = _SIZES.pack(len(texts), len(encoded)) + pack(f"<{len(lengths)}I", *lengths)
-    return b"".join([sizes, encoded, *parts])
+    keys: list[str] = []
+    values: list[bytes] = []
+    for key, value in rows:
+        keys.append(key)
+        values.append(value)
+    encoded = "".join(keys).encode()
+    lengths = [len(key) for key in keys] + [len(value) for value in values]
+    sizes = _SIZES.pack(len(keys), len(encoded)) + pack(f"<{len(lengths)}I", *lengths)
+    return b"".join([sizes, encoded, *values])
 
 
 def unpack_rows(block: bytes) -> list[SnapshotRow]:
@@ -35,11 +35,11 @@ def unpack_rows(block: bytes) -> list[SnapshotRow]:
     count, size = sizes
     lengths: tuple[int, ...] = unpack_from(f"<{2 * count}I", block, _SIZES.size)
     start = _SIZES.size + 8 * count
-    texts = block[start : start + size].decode()
+    keys = block[start : start + size].decode()
     rows: list[SnapshotRow] = []
     begin, first = 0, start + size
     for row in range(count):
         end, last = begin + lengths[row], first + lengths[count + row]
-        rows.append((texts[begin:end], block[first:last]))
+        rows.append((keys[begin:end], block[first:last]))
         begin, first = end, last
     return rows

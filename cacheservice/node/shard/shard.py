@@ -88,8 +88,8 @@ from cacheservice.store import (
     is_plain,
     load_ms_of,
     pack,
-    parted,
     plain_values,
+    split_value,
     stored_values,
     tags_of,
     ttl_of,
@@ -103,7 +103,7 @@ from cacheservice.store import (
 
 MAX_COLLECTION_BYTES: Final = 1024 * 1024
 """Default maximum size of a collection, in bytes."""
-_LEFT_OUT = pack(Entry(b"", 0, 0))
+_OMITTED = pack(Entry(b"", 0, 0))
 _HIT = int(GetOutcome.HIT)
 
 
@@ -125,7 +125,7 @@ class Shard:
         compression: Compression | None = None,
         budgets: Budgets | None = None,
     ) -> None:
-        """`max_response_bytes` limits the size of the values in one answer."""
+        """`max_response_bytes` limits the size of the values in one response."""
         self.store = store
         self.compression = compression or Compression(store, namespaces)
         """Decompresses stored entries. Version, times and tags can be read without it."""
@@ -144,10 +144,14 @@ class Shard:
         self._node_id = node_id
         self.namespaces = namespaces
         self.load_limits = LoadLimits(namespaces)
-        self._leaves_terms_to_writers = namespaces.leave_terms_to_writers
-        self._most_early_refresh = namespaces.most_early_refresh
+        self._has_no_expiry_policy = namespaces.has_no_expiry_policy
+        self._max_early_refresh = namespaces.max_early_refresh
         self._collections = Collections(
-            self, clock, random, max_collection_bytes, lambda key, ttl, now: self._terms(key, ttl, 0, now)[0]
+            self,
+            clock,
+            random,
+            max_collection_bytes,
+            lambda key, ttl, now: self._expiry_times(key, ttl, 0, now)[0],
         )
         self._hot = HotKeyDetector(clock.now_ms(), lambda key: not namespaces.of(key).is_async)
         self._hourly_reads = HourlyReads(clock.now_ms())
@@ -160,13 +164,13 @@ class Shard:
             result = self._result(GetOutcome.HIT, packed, now, operation.known_version)
         else:
             if packed is not None and is_collection(packed):
-                if error := self._collections.no_plain_value(packed):
+                if error := self._collections.wrong_kind_error(packed):
                     raise error
                 packed = None
-            outcome, packed, granted = self._judge(operation.key, packed, now, wanted=operation.lease)
-            whole = None if packed is None else self.compression.decompress(packed)
-            result = self._result(outcome, whole, now, operation.known_version)
-            if packed is not None and whole is not packed:
+            outcome, packed, granted = self._classify(operation.key, packed, now, wanted=operation.lease)
+            original = None if packed is None else self.compression.decompress(packed)
+            result = self._result(outcome, original, now, operation.known_version)
+            if packed is not None and original is not packed:
                 result.held_bytes = value_size(packed)
             if isinstance(granted, LoadFailure):
                 result.load_failure = granted
@@ -174,7 +178,7 @@ class Shard:
                 result.lease = granted
         if self._traffic.sampled(1, now):
             saved_ms = 0 if packed is None or result.lease is not None else load_ms_of(packed)
-            self._traffic.note((operation.key,), (result.outcome,), (saved_ms,), now)
+            self._traffic.record((operation.key,), (result.outcome,), (saved_ms,), now)
         if self._hot.keys and packed is not None and self._hot.among((operation.key,), now):
             result.hot_ms = HOT_MS
         return result
@@ -187,37 +191,37 @@ class Shard:
         lease: bool = False,
         keep_compressed: bool = False,
     ) -> Reads:
-        """Reads the keys like `get` and returns columns, with as many values as fit into one answer.
+        """Reads the keys like `get` and returns columns, with as many values as fit into one response.
 
         With `keep_compressed`, values are returned as stored, but still count with their uncompressed size.
         """
         now = self._clock.now_ms()
-        held = self.store.get_many(keys, now)
-        size = (ROW_BYTES + self.compression.max_bytes_saved) * len(held)
-        for entry in held:
+        stored = self.store.get_many(keys, now)
+        size = (ROW_BYTES + self.compression.max_bytes_saved) * len(stored)
+        for entry in stored:
             if entry is not None:
                 size += len(entry)
-        left_out = self._leave_out(held) if size > self.max_response_bytes else []
+        omitted = self._omit_overflow(stored) if size > self.max_response_bytes else []
         if keep_compressed:
-            found, plain = cast("list[Packed | None]", held), stored_values(held)
+            found, plain = cast("list[Packed | None]", stored), stored_values(stored)
         else:
-            found = self.compression.decompress_all(held)
+            found = self.compression.decompress_all(stored)
             plain = plain_values(found)
         others = [row for row, value in enumerate(plain) if value is None] if not all(plain) else ()
         reads = Reads([_HIT] * len(found), cast("list[bytes]", plain))
-        far = EARLIEST_LOADS * self._most_early_refresh
+        refresh_horizon = EARLIEST_LOADS * self._max_early_refresh
         for row in others:
             packed = found[row]
             reads.values[row] = value_of(packed)
-            if packed and is_fresh_for_loads(packed, now, far if lease else 0):
+            if packed and is_fresh_for_loads(packed, now, refresh_horizon if lease else 0):
                 continue
             if packed and is_collection(packed):
                 reads.values[row] = b""
-                if error := self._collections.no_plain_value(packed):
+                if error := self._collections.wrong_kind_error(packed):
                     reads.outcomes[row], reads.errors[row], found[row] = 0, error, None
                     continue
                 packed = None
-            reads.outcomes[row], usable, granted = self._judge(
+            reads.outcomes[row], usable, granted = self._classify(
                 keys[row], packed, now, wanted=TO_LOAD if lease else 0
             )
             if usable is None:
@@ -233,7 +237,7 @@ class Shard:
                 for row in rows
             ]
             outcomes = [reads.outcomes[row] for row in rows]
-            self._traffic.note([keys[row] for row in rows], outcomes, saved_ms, now)
+            self._traffic.record([keys[row] for row in rows], outcomes, saved_ms, now)
         if not values_only:
             reads.versions = versions_of(found)
             reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
@@ -243,37 +247,37 @@ class Shard:
             reads.hot_ms = HOT_MS if reads.hot else 0
         if keep_compressed:
             reads.compressed = self.compression.dictionaries_of(found)
-        if left_out:
-            reads.leave_out(left_out)
+        if omitted:
+            reads.leave_out(omitted)
         return reads
 
     def traffic(self) -> Mapping[str, TrafficCounters]:
         """Returns the counters of reads, writes and deletions by namespace."""
-        return self._traffic.settle(self._clock.now_ms())
+        return self._traffic.flush(self._clock.now_ms())
 
     def traffic_by_caller(self) -> Mapping[str, TrafficCounters]:
         """Returns the counters of reads, writes and deletions by caller."""
-        self._traffic.settle(self._clock.now_ms())
+        self._traffic.flush(self._clock.now_ms())
         return self._traffic.by_caller
 
     def hot_keys(self, limit: int) -> list[tuple[str, float]]:
         """Returns up to `limit` keys with the most operations, each with its operations per second."""
         now = self._clock.now_ms()
-        self._traffic.settle(now)
+        self._traffic.flush(now)
         return self._hot.top(limit, now)
 
     def hourly_reads(self) -> HourlyReads:
         """Returns the keys that were read most in each of the last hours."""
-        self._traffic.settle(self._clock.now_ms())
+        self._traffic.flush(self._clock.now_ms())
         return self._hourly_reads
 
-    def _leave_out(self, found: list[bytes | None]) -> list[int]:
-        """Replaces entries that do not fit into one answer by an empty one, before they are copied; returns
+    def _omit_overflow(self, found: list[bytes | None]) -> list[int]:
+        """Replaces entries that do not fit into one response by an empty one, before they are copied; returns
         their positions."""
-        left_out = overflowing_positions(self.compression.sizes(found), self.max_response_bytes)
-        for row in left_out:
-            found[row] = _LEFT_OUT
-        return left_out
+        omitted = overflowing_positions(self.compression.sizes(found), self.max_response_bytes)
+        for row in omitted:
+            found[row] = _OMITTED
+        return omitted
 
     def sizes(self, operations: Sequence[Operation]) -> list[int]:
         """Returns approximately how many bytes each of the operations would read, at most."""
@@ -299,13 +303,13 @@ class Shard:
             version = versions[row]
             packed = pack(self._entry(key, value, version, now, ttl_ms, stale_ms))
             try:
-                held = self.put(key, version, packed, False)
+                stored = self.put(key, version, packed, False)
             except ResourceExhausted as error:
                 errors[row] = error.without_traceback()
                 versions[row] = 0
                 continue
             if with_changes:
-                changes.append(Change(key, version, held))
+                changes.append(Change(key, version, stored))
         return versions, errors, changes
 
     def apply(self, operation: Operation) -> tuple[Success, Change | None]:
@@ -339,13 +343,13 @@ class Shard:
                 return self._collections.write(operation)
 
     def _read_collection(self, operation: ReadCollection) -> CollectionRead:
-        answer = self._collections.read(operation)
+        result = self._collections.read(operation)
         if self._traffic.sampled(1, now := self._clock.now_ms()):
-            outcome = GetOutcome.HIT if answer.found else GetOutcome.MISS
-            self._traffic.note((operation.key,), (outcome,), (0,), now)
-        return answer
+            outcome = GetOutcome.HIT if result.found else GetOutcome.MISS
+            self._traffic.record((operation.key,), (outcome,), (0,), now)
+        return result
 
-    def _judge(
+    def _classify(
         self, key: str, packed: bytes | None, now: int, *, wanted: int
     ) -> tuple[GetOutcome, bytes | None, Lease | LoadFailure | None]:
         """Classifies a read of `packed`, and grants a lease if one is `wanted` (see Get.lease) and due.
@@ -387,7 +391,7 @@ class Shard:
             return GetResult(outcome, served_by=self._node_id)
         value: Value = b""
         if len(packed) >= VIEWED_BYTES:
-            packed, value = parted(packed)
+            packed, value = split_value(packed)
         entry = unpack(packed)
         return GetResult(
             outcome,
@@ -402,8 +406,8 @@ class Shard:
         key = operation.key
         now = self._clock.now_ms()
         packed = self.store.peek(key, now)
-        held = version_of(packed) if packed is not None and _is_present(packed, now) else 0
-        reason = self._why_not(operation, held)
+        stored = version_of(packed) if packed is not None and _is_present(packed, now) else 0
+        reason = self._rejection(operation, stored)
         ttl_ms = operation.ttl_ms
         if operation.absent:
             ttl_ms = ttl_ms or self.namespaces.of(key).absent_ttl_ms
@@ -411,7 +415,7 @@ class Shard:
         if reason is not None:
             if operation.lease_token:
                 self.leases.refuse(key, operation.lease_token)
-            return SetResult(False, held, reason=reason), None
+            return SetResult(False, stored, reason=reason), None
         entry = self._entry(
             key,
             b"",
@@ -431,12 +435,12 @@ class Shard:
             expire_with_fields(entry, value, len(NO_IDS), now, self._clock.wall_ms())
         return SetResult(True, entry.version), self._write(key, entry, value)
 
-    def _why_not(self, operation: Set, held: int) -> NotStored | None:
+    def _rejection(self, operation: Set, stored: int) -> NotStored | None:
         """Returns why the write's condition or lease fails at the `stored` version (0: absent), or None."""
         if (
-            (operation.if_absent and held)
-            or (operation.if_present and not held)
-            or (operation.if_version and held != operation.if_version)
+            (operation.if_absent and stored)
+            or (operation.if_present and not stored)
+            or (operation.if_version and stored != operation.if_version)
         ):
             return NotStored.CONDITION
         token = operation.lease_token
@@ -460,12 +464,12 @@ class Shard:
     def _delete(self, operation: Delete) -> tuple[DeleteResult, Change | None]:
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
-        held = version_of(packed) if packed is not None else 0
+        stored = version_of(packed) if packed is not None else 0
         outcome = DeleteOutcome.DELETED if packed and _is_present(packed, now) else DeleteOutcome.NOT_FOUND
         if operation.if_version and outcome is DeleteOutcome.NOT_FOUND:
             return DeleteResult(outcome, 0), None
-        if operation.if_version and held != operation.if_version:
-            return DeleteResult(DeleteOutcome.CONFLICT, held), None
+        if operation.if_version and stored != operation.if_version:
+            return DeleteResult(DeleteOutcome.CONFLICT, stored), None
         version = self._versions.next()
         self.remove(operation.key, version)
         return DeleteResult(outcome, version), Change(operation.key, version, None)
@@ -476,7 +480,7 @@ class Shard:
         current = unpack(self.compression.decompress(packed)) if packed else None
         if current is None or current.absent or not current.is_fresh(now):
             return TouchResult(False), None
-        expires, _, _ = self._terms(operation.key, operation.ttl_ms, 0, now)
+        expires, _, _ = self._expiry_times(operation.key, operation.ttl_ms, 0, now)
         version = self._versions.next()
         entry = replace(current, version=version, expires=expires)
         if entry.collection:
@@ -486,16 +490,16 @@ class Shard:
     def _increment(self, operation: Increment) -> tuple[IncrementResult, Change | None]:
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
-        if packed and is_collection(packed) and (error := self._collections.no_plain_value(packed)):
+        if packed and is_collection(packed) and (error := self._collections.wrong_kind_error(packed)):
             raise error
-        held = unpack(self.compression.decompress(packed)) if packed else None
-        current = held if held is not None and held.is_fresh(now) and not held.absent else None
+        stored = unpack(self.compression.decompress(packed)) if packed else None
+        current = stored if stored is not None and stored.is_fresh(now) and not stored.absent else None
         if current is None and operation.if_present:
             return IncrementResult(0, 0), None
         value = None if current is None else current.value
         total = added(operation.key, value, operation.initial, operation.delta)
         ttl_ms = 0 if operation.if_present else operation.ttl_ms
-        expires, _, _ = self._terms(operation.key, ttl_ms, 0, now)
+        expires, _, _ = self._expiry_times(operation.key, ttl_ms, 0, now)
         tags = current.tags if current else ()
         entry = Entry(
             str(total).encode(),
@@ -520,7 +524,9 @@ class Shard:
         absent: bool = False,
     ) -> Entry:
         """Returns the entry for a value that is written now; the arguments are those of Set."""
-        expires, stale_ms, stale_if_error_ms = self._terms(key, ttl_ms, stale_ms, now, stale_if_error_ms)
+        expires, stale_ms, stale_if_error_ms = self._expiry_times(
+            key, ttl_ms, stale_ms, now, stale_if_error_ms
+        )
         if absent:
             stale_ms = stale_if_error_ms = 0
         return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
@@ -529,11 +535,11 @@ class Shard:
         """Stores the entry, and returns the change to replicate. Passing `value` separately saves a copy."""
         return Change(key, entry.version, self.put(key, entry.version, Packed(pack(entry) + value)))
 
-    def _terms(
+    def _expiry_times(
         self, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0
     ) -> tuple[int, int, int]:
         """Applies the namespace's policy to a write; returns (expiry time, stale_ms, stale_if_error_ms)."""
-        if not self._leaves_terms_to_writers:
+        if not self._has_no_expiry_policy:
             policy = self.namespaces.of(key)
             ttl_ms = policy.ttl_ms(ttl_ms, self._random.random())
             stale_ms = stale_ms or policy.stale_ms
@@ -576,7 +582,7 @@ class Shard:
         removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0
         if removed_at >= version:
             return removed_at
-        if current is not None and not self._wins(version, packed, current):
+        if current is not None and not self._supersedes(version, packed, current):
             return version_of(current)
         if packed is None:
             self.remove(key, version)
@@ -601,12 +607,12 @@ class Shard:
     def changes_in(self, found: Sequence[tuple[str, bytes]]) -> list[Change]:
         """Converts stored (key, entry) pairs to changes for replication, skipping expired entries."""
         dead = dead_before(self._clock.now_ms() + 1)
-        held = [packed for _, packed in found]
-        versions = versions_of(held)
-        entries = self.compression.attach_dictionaries(held)
+        stored = [packed for _, packed in found]
+        versions = versions_of(stored)
+        entries = self.compression.attach_dictionaries(stored)
         return [
-            Change(item[0], versions[place], entries[place])
-            for place, item in enumerate(found)
+            Change(item[0], versions[index], entries[index])
+            for index, item in enumerate(found)
             if item[1] >= dead
         ]
 
@@ -649,27 +655,27 @@ class Shard:
 
     def version(self, key: str) -> int:
         """Returns the version of the key's entry or tombstone; 0 if there is neither."""
-        return self._held_version(key) or self.tombstones.version(key)
+        return self._stored_version(key) or self.tombstones.version(key)
 
     def versions(self, keys: Sequence[str]) -> list[int]:
         """Returns the version of each key's entry or tombstone; 0 where there is neither."""
         now = self._clock.now_ms()
         peek = self.store.peek
-        held = versions_of([peek(key, now) for key in keys])
-        return [version or self.tombstones.version(key) for key, version in zip(keys, held, strict=True)]
+        stored = versions_of([peek(key, now) for key in keys])
+        return [version or self.tombstones.version(key) for key, version in zip(keys, stored, strict=True)]
 
     def check_lease(self, key: str, token: bytes, tags: Sequence[str]) -> NotStored | None:
         """Returns why a value that was loaded with this lease must not be stored, or None."""
-        given = version_in(token)
-        if given <= max(
+        lease_version = version_in(token)
+        if lease_version <= max(
             self.version(key), self.fences.above(key, tags), self.fences.forgotten_for(key, tags)
         ):
-            return NotStored.LEASE_VOID if given else NotStored.LEASE_UNKNOWN
+            return NotStored.LEASE_VOID if lease_version else NotStored.LEASE_UNKNOWN
         return None if self.leases.is_held_with(key, token) else NotStored.LEASE_UNKNOWN
 
     def drop(self, key: str, version: int) -> bool:
         """Drops an entry that other nodes own, if it still has that version. Leaves no tombstone."""
-        return self._held_version(key) == version and self.store.drop(key)
+        return self._stored_version(key) == version and self.store.drop(key)
 
     def drop_unowned(self, key: str, version: int) -> bool:
         """Drops an entry that this node no longer owns, if it still has `version`; returns whether it did.
@@ -678,7 +684,7 @@ class Shard:
         """
         is_dropped = self.drop(key, version)
         if is_dropped and self.journal is not None:
-            self.journal.let_go(key, version)
+            self.journal.dropped(key, version)
         return is_dropped
 
     def accept_handoff(self, change: Change, *, if_room: bool, cold: bool = False) -> int:
@@ -688,9 +694,9 @@ class Shard:
             return 0
         return self.merge(change, cold=cold)
 
-    def holds(self, key: str, least_version: int = 0) -> bool:
+    def holds(self, key: str, min_version: int = 0) -> bool:
         """Whether this node holds an entry with at least that version."""
-        return self._held_version(key) >= max(1, least_version)
+        return self._stored_version(key) >= max(1, min_version)
 
     def knows(self, key: str) -> bool:
         """Whether this node holds an entry or a tombstone for the key."""
@@ -720,8 +726,8 @@ class Shard:
         `sent` is the entry as another node compressed it. Raises EntryTooLarge, and then has changed nothing.
         """
         compression = self.compression
-        held = compression.compress(key, packed, sent) if compression.is_on else packed
-        self.store.set(key, held, cold)
+        stored = compression.compress(key, packed, sent) if compression.is_on else packed
+        self.store.set(key, stored, cold)
         # The key has a value again, so its tombstone and a lease to load it are obsolete.
         if self.tombstones.may_exist:
             self.tombstones.forget(key)
@@ -732,7 +738,7 @@ class Shard:
         if self.journal is not None:
             self.journal.wrote(key, packed)
         self.changes.key_changed(key, version)
-        return packed if held is packed else compression.attach_dictionary(held)
+        return packed if stored is packed else compression.attach_dictionary(stored)
 
     def remove(self, key: str, version: int) -> None:
         """Deletes the key's entry, if any, and records a tombstone with `version`."""
@@ -748,16 +754,16 @@ class Shard:
         if self.leases.may_exist:
             self.leases.settle(key)
 
-    def _held_version(self, key: str) -> int:
+    def _stored_version(self, key: str) -> int:
         """Returns the version of the entry held here; 0 if there is none."""
         packed = self.store.peek(key, self._clock.now_ms())
         return version_of(packed) if packed is not None else 0
 
-    def _wins(self, version: int, packed: Packed | None, current: bytes) -> bool:
+    def _supersedes(self, version: int, packed: Packed | None, current: bytes) -> bool:
         """Whether a change supersedes the `current` entry: by version, then deletion first, then by value."""
-        held = version_of(current)
-        if version != held:
-            return version > held
+        stored = version_of(current)
+        if version != stored:
+            return version > stored
         return packed is None or value_of(packed) > value_of(self.compression.decompress(current))
 
 
@@ -783,13 +789,13 @@ class Collections:
         """Executes a read of one or more collections. Raises WrongKind if a key holds another data type."""
         now = self._clock.now_ms()
         store = self._shard.store
-        held = [self._held(store.get(operation.key, now), now)]
-        held += [self._held(store.get(key, now), now) for key in operation.others]
-        response, size = operation.read(held)
-        answer = CollectionRead(response, size, any(one.version for one in held))
-        if operation.for_copy and answer.found:
-            answer.copy_ttl_ms = _unchanged_ms(held[0])
-        return answer
+        stored = [self._open(store.get(operation.key, now), now)]
+        stored += [self._open(store.get(key, now), now) for key in operation.others]
+        response, size = operation.read(stored)
+        result = CollectionRead(response, size, any(one.version for one in stored))
+        if operation.for_copy and result.found:
+            result.copy_ttl_ms = _next_expiry_ms(stored[0])
+        return result
 
     def write(self, operation: WriteCollection) -> tuple[CollectionWritten, Change | None]:
         """Executes a write to a collection; returns its result, and the change to replicate, if any.
@@ -801,52 +807,54 @@ class Collections:
             bound = "above 0 to renew a time to live, unless the namespace has a default"
             raise InvalidArgument.of("terms.ttl_seconds", bound, "0")
         packed = self._shard.store.peek(operation.key, now)
-        held = self._held(packed, now)
-        skipped = self._why_not(operation, held)
-        if skipped is CollectionOutcome.CONFLICT and not held.version:
-            written = self._written(operation.show(held), skipped, held)
+        stored = self._open(packed, now)
+        skipped = self._rejection(operation, stored)
+        if skipped is CollectionOutcome.CONFLICT and not stored.version:
+            written = self._unchanged_result(operation.show(stored), skipped, stored)
             if packed is not None and is_absent(packed):
                 # The negative entry says that the origin has no elements, which may no longer be true.
                 return written, self._remove(operation.key)
-            return written, self._missed(operation, held, now)
+            return written, self._write_to_missing(operation, stored, now)
         if skipped is not None:
-            change = self._as_it_is(operation.key) if skipped is CollectionOutcome.ALREADY_DONE else None
-            return self._written(operation.show(held), skipped, held), change
+            change = (
+                self._current_change(operation.key) if skipped is CollectionOutcome.ALREADY_DONE else None
+            )
+            return self._unchanged_result(operation.show(stored), skipped, stored), change
         if operation.lease_token:
-            held = self._held(None, now)
-        edit, response = operation.write(held)
-        if edit is None and held.version and (operation.request_id or _sets_ttl(operation, held, now)):
-            edit = Edit(held.packed, [(held.start, len(held.packed))])
+            stored = self._open(None, now)
+        edit, response = operation.write(stored)
+        if edit is None and stored.version and (operation.request_id or _sets_ttl(operation, stored, now)):
+            edit = Edit(stored.packed, [(stored.start, len(stored.packed))])
         if edit is None:
-            change = None if held.version else self._missed(operation, held, now)
-            done = self._written(response, CollectionOutcome.DONE, held)
-            return done, change or self._as_it_is(operation.key)
+            change = None if stored.version else self._write_to_missing(operation, stored, now)
+            done = self._unchanged_result(response, CollectionOutcome.DONE, stored)
+            return done, change or self._current_change(operation.key)
         check_size(edit.size, self._max_bytes)
-        ids = held.ids_with(operation.request_id)
+        ids = stored.ids_with(operation.request_id)
         if edit.parts or ids:
-            change, size = self._put(operation, held, [*(ids or [NO_IDS]), *edit.parts], now)
+            change, size = self._put(operation, stored, [*(ids or [NO_IDS]), *edit.parts], now)
             return CollectionWritten(
                 response, CollectionOutcome.DONE, change.version if size else 0, size
             ), change
         return CollectionWritten(response, CollectionOutcome.DONE, 0, 0), self._remove(operation.key)
 
-    def no_plain_value(self, packed: Packed) -> WrongKind | None:
+    def wrong_kind_error(self, packed: Packed) -> WrongKind | None:
         """Returns the error for using this collection as a plain value; None if it is empty."""
         now = self._clock.now_ms()
-        held = self._held(packed, now)
-        if not held.version:
+        stored = self._open(packed, now)
+        if not stored.version:
             return None
-        error = wrong_kind(kind_at(packed, held.start), "value")
-        error.metadata["version"] = str(held.version)
-        error.metadata["age_ms"] = str(max(0, now - unpack(parted(packed)[0]).created))
+        error = wrong_kind(kind_at(packed, stored.start), "value")
+        error.metadata["version"] = str(stored.version)
+        error.metadata["age_ms"] = str(max(0, now - unpack(split_value(packed)[0]).created))
         return error
 
-    def _why_not(self, operation: WriteCollection, held: StoredCollection) -> CollectionOutcome | None:
+    def _rejection(self, operation: WriteCollection, stored: StoredCollection) -> CollectionOutcome | None:
         """Returns why the write is skipped (a duplicate, a failed condition or a void lease), or None."""
-        if held.has_done(operation.request_id):
+        if stored.is_duplicate(operation.request_id):
             return CollectionOutcome.ALREADY_DONE
-        is_other = operation.if_version is not None and operation.if_version != held.version
-        if is_other or (operation.if_present and not held.version):
+        version_differs = operation.if_version is not None and operation.if_version != stored.version
+        if version_differs or (operation.if_present and not stored.version):
             return CollectionOutcome.CONFLICT
         token = operation.lease_token
         if token and self._shard.check_lease(operation.key, token, operation.tags):
@@ -854,15 +862,17 @@ class Collections:
             return CollectionOutcome.LEASE_VOID
         return None
 
-    def _missed(self, operation: WriteCollection, held: StoredCollection, now: int) -> Change | None:
+    def _write_to_missing(
+        self, operation: WriteCollection, stored: StoredCollection, now: int
+    ) -> Change | None:
         """Handles a write that changed nothing because there is no collection.
 
         A load in progress may have read the origin before the write, so the key gets a version above that of
         the lease. Watchers are always notified: near caches may still hold an evicted collection.
         """
         if self._voids_load(operation):
-            ids = held.ids_with(b"")
-            return self._put(operation, held, ids, now)[0] if ids else self._remove(operation.key)
+            ids = stored.ids_with(b"")
+            return self._put(operation, stored, ids, now)[0] if ids else self._remove(operation.key)
         if self._shard.changes.listeners:
             self._shard.changes.key_changed(operation.key, self._shard.next_version())
         return None
@@ -884,19 +894,19 @@ class Collections:
         return Change(key, version, None)
 
     def _put(
-        self, operation: WriteCollection, held: StoredCollection, parts: list[Part], now: int
+        self, operation: WriteCollection, stored: StoredCollection, parts: list[Part], now: int
     ) -> tuple[Change, int]:
         """Stores the new value. Returns the change for the replicas, and the number of rows."""
         key = operation.key
-        edit = Edit(held.packed, parts)
+        edit = Edit(stored.packed, parts)
         version = version_in(operation.lease_token) or self._shard.next_version()
-        entry = self._entry(operation, held, version, now)
+        entry = self._entry(operation, stored, version, now)
         head = pack(entry)
         packed = Packed(edit.value(head))
         start = start_of(packed, len(head))
         size = count_in(packed, start)
         check_count(size)
-        if expire_with_fields(entry, packed, start, now, held.now):
+        if expire_with_fields(entry, packed, start, now, stored.now):
             head = pack(entry)
             packed = Packed(edit.value(head))
         if not size:
@@ -905,41 +915,41 @@ class Collections:
             packed = Packed(edit.value(head))
         self._shard.put(key, version, packed)
         change = Change(key, version, packed)
-        if held.entry_version:
-            patch = Patch.of(held.entry_version, parts, held.value_start)
+        if stored.entry_version:
+            patch = Patch.of(stored.entry_version, parts, stored.value_start)
             if patch.size < edit.size // 2:
                 change.delta = Change(key, version, head, patch)
         return change, size
 
-    def _entry(self, operation: WriteCollection, held: StoredCollection, version: int, now: int) -> Entry:
+    def _entry(self, operation: WriteCollection, stored: StoredCollection, version: int, now: int) -> Entry:
         """Returns the new entry without its value."""
-        if held.version and not _sets_ttl(operation, held, now):
-            expires = _own_expiry(held, now)
+        if stored.version and not _sets_ttl(operation, stored, now):
+            expires = _own_expiry(stored, now)
         else:
             expires = self._expires(operation.key, operation.ttl_ms, now)
-        tags = tags_of(held.packed) if held.version else operation.tags
+        tags = tags_of(stored.packed) if stored.version else operation.tags
         return Entry(b"", version, now, expires, tags=tags, collection=True)
 
-    def _as_it_is(self, key: str) -> Change | None:
+    def _current_change(self, key: str) -> Change | None:
         """Returns a change that replicates the key's current state, for a write that changed nothing.
 
         Such a write may be the retry of one that has not reached the replicas yet.
         """
         change = self._shard.change(key)
         if change is not None and change.packed is not None:
-            head, _ = parted(change.packed)
+            head, _ = split_value(change.packed)
             change.delta = Change(key, change.version, head, Patch(change.version, [(0, 0)], [b""]))
         return change
 
-    def _written(
-        self, response: object, outcome: CollectionOutcome, held: StoredCollection
+    def _unchanged_result(
+        self, response: object, outcome: CollectionOutcome, stored: StoredCollection
     ) -> CollectionWritten:
         """Builds the result of a write that left the collection unchanged."""
         return CollectionWritten(
-            response, outcome, held.version, count_in(held.packed, held.start) if held.version else 0
+            response, outcome, stored.version, count_in(stored.packed, stored.start) if stored.version else 0
         )
 
-    def _held(self, packed: bytes | None, now: int) -> StoredCollection:
+    def _open(self, packed: bytes | None, now: int) -> StoredCollection:
         wall_ms = self._clock.wall_ms()
         if packed is None or not (is_collection(packed) or _is_present(packed, now)):
             return StoredCollection(b"", 0, 0, wall_ms, self._random)
@@ -950,21 +960,21 @@ class Collections:
         )
 
 
-def _own_expiry(held: StoredCollection, now: int) -> int:
-    return own_expiry(now + held.ttl_ms if held.ttl_ms else 0, load_ms_of(held.packed))
+def _own_expiry(stored: StoredCollection, now: int) -> int:
+    return own_expiry(now + stored.ttl_ms if stored.ttl_ms else 0, load_ms_of(stored.packed))
 
 
-def _sets_ttl(operation: WriteCollection, held: StoredCollection, now: int) -> bool:
+def _sets_ttl(operation: WriteCollection, stored: StoredCollection, now: int) -> bool:
     """Whether the write's time to live applies to an existing collection: if it renews, or there is none."""
-    return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(held, now))
+    return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(stored, now))
 
 
-def _unchanged_ms(held: StoredCollection) -> int:
+def _next_expiry_ms(stored: StoredCollection) -> int:
     """Returns the time until the collection expires, or one of its fields; 0 for never."""
-    ttl_ms = held.ttl_ms
-    if held.packed[held.start] != HASH:
+    ttl_ms = stored.ttl_ms
+    if stored.packed[stored.start] != HASH:
         return ttl_ms
-    field_ms = PackedHash(held.packed, held.start, now=held.now).shortest_ttl_ms()
+    field_ms = PackedHash(stored.packed, stored.start, now=stored.now).shortest_ttl_ms()
     return min(ttl_ms, field_ms) if ttl_ms and field_ms else ttl_ms or field_ms
 
 

@@ -19,7 +19,7 @@ from cacheservice.store.entry import value_start
 MAX_NAMESPACES = 10_000
 OTHERS = "*"
 MANY_ENTRIES = 100_000
-COUNTS_ONE_IN = 100
+RECOUNT_PAUSE_FACTOR = 100
 """From MANY_ENTRIES on, usage figures are cached for this many times the time it took to count them."""
 FRAMING_BYTES = 128
 SEGMENTS_PER_PAGE = 32
@@ -94,19 +94,19 @@ class Sweeps:
         size = 0
         now = self._clock.now_ms()
         steps = self._store.scan(prefix, now, start)
-        for looked_through, (end, found) in enumerate(steps, 1):
+        for segments, (end, found) in enumerate(steps, 1):
             for position, key, packed in found:
                 if not lists(key):
                     continue
-                whole = self._compression.decompress(packed)
-                entry = unpack(whole)
+                original = self._compression.decompress(packed)
+                entry = unpack(original)
                 if entry.collection and start_of(entry.value, 0) == len(entry.value):
                     continue  # It has become empty, and only the ids of its last writes are left.
                 size += _listed_bytes(key, entry, limits.with_values)
                 if len(entries) == limits.entries or (entries and size > limits.size):
                     return Page(entries, position, now)
-                entries.append((key, entry, len(entry.value) - len(whole) + len(packed)))
-            if looked_through == SEGMENTS_PER_PAGE:
+                entries.append((key, entry, len(entry.value) - len(original) + len(packed)))
+            if segments == SEGMENTS_PER_PAGE:
                 return Page(entries, end, now)
             await asyncio.sleep(0)
         return Page(entries, None, now)
@@ -121,7 +121,7 @@ class Sweeps:
         if began >= self._counts_at or len(self._store) < MANY_ENTRIES:
             self._usage = await self._count()
             now = self._clock.now_ms()
-            self._counts_at = now + (now - began) * COUNTS_ONE_IN
+            self._counts_at = now + (now - began) * RECOUNT_PAUSE_FACTOR
         largest = nlargest(limit, self._usage.items(), key=lambda item: item[1][1])
         return {name: NamespaceSize(*map(round, numbers)) for name, numbers in largest}
 

@@ -18,9 +18,9 @@ MAX_TOMBSTONE_BYTES = 32 << 20
 """Maximum size of all tombstones; beyond it, the oldest of the largest account are dropped."""
 TOMBSTONE_BYTES = 400
 """Approximate size of a tombstone without its key."""
-MAX_KEPT_BYTES = 32 << 20
+MAX_RETAINED_BYTES = 32 << 20
 """Memory limit for the versions that are retained during a restore; see `Tombstones.retain`."""
-KEPT_BYTES = 100
+RETAINED_BYTES = 100
 """Approximate size of one retained version, without its key."""
 
 _NOTHING = (0, 0)
@@ -47,9 +47,9 @@ class Tombstones:
         """No tombstone expires before this time."""
         self.is_retaining = False
         """True between `retain` and `release`."""
-        self._kept: dict[str, int] = {}
+        self._retained: dict[str, int] = {}
         """By key: the version up to which entries are out of date."""
-        self._kept_bytes = 0
+        self._retained_bytes = 0
         self._since = 0
 
     def __len__(self) -> int:
@@ -70,12 +70,12 @@ class Tombstones:
 
     def version(self, key: str) -> int:
         """Returns the version of the key's removal; 0 if there is no tombstone."""
-        kept = self._kept.get(key, 0) if self.is_retaining else 0
+        retained = self._retained.get(key, 0) if self.is_retaining else 0
         if not self.may_exist:
-            return kept
+            return retained
         self._expire(self._clock.now_ms())
         self.may_exist = bool(self._found.rows)
-        return max(kept, self._found.rows.get(key, _NOTHING)[0])
+        return max(retained, self._found.rows.get(key, _NOTHING)[0])
 
     def forget(self, key: str) -> None:
         self._found.remove(key)
@@ -100,12 +100,12 @@ class Tombstones:
     def release(self) -> None:
         """Discards the versions that were retained for a restore, and stops retaining new ones."""
         self.is_retaining = False
-        self._kept, self._kept_bytes = {}, 0
+        self._retained, self._retained_bytes = {}, 0
 
     @property
     def has_retained_all(self) -> bool:
         """Whether every deletion and write since `retain` is remembered, within the memory limit."""
-        return self.is_retaining and self._kept_bytes <= MAX_KEPT_BYTES
+        return self.is_retaining and self._retained_bytes <= MAX_RETAINED_BYTES
 
     def written(self, key: str, version: int) -> None:
         """Marks the key's older versions as outdated. During a restore, call it even for rejected writes."""
@@ -114,10 +114,10 @@ class Tombstones:
 
     def mark_outdated(self, key: str, version: int) -> None:
         """Remembers until `release` that the key's entries up to that version are out of date."""
-        known = self._kept.get(key, 0)
+        known = self._retained.get(key, 0)
         if version > known and (known or self.has_retained_all):
-            self._kept[key] = version
-            self._kept_bytes += 0 if known else KEPT_BYTES + text_bytes(key)
+            self._retained[key] = version
+            self._retained_bytes += 0 if known else RETAINED_BYTES + text_bytes(key)
 
 
 FENCE_MS = 600_000
@@ -191,9 +191,9 @@ class Fences:
             return 0
         self._expire()
         highest = 0
-        most = len(key)
+        key_length = len(key)
         for length, versions in self._prefixes.items():
-            if length > most:
+            if length > key_length:
                 break
             highest = max(highest, versions.get(key[:length], 0))
         for tag in tags:

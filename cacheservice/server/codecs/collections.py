@@ -43,7 +43,7 @@ class MemberValues:
         members: list[str] = response.members[:]  # Faster than to iterate over the field.
         return [prefix + member for member in members]
 
-    def mark_lacking(
+    def mark_missing(
         self,
         response: pb.SortedSetRangeResponse,
         outcomes: Sequence[int],
@@ -80,11 +80,11 @@ def fill_operation(operation: pb.CollectionOperation, request: Any) -> None:
     getattr(operation, _FIELDS[type(request)]).CopyFrom(request)
 
 
-def fill_result(result: pb.CollectionResult, answer: CollectionRead | CollectionWritten) -> None:
+def fill_result(message: pb.CollectionResult, result: CollectionRead | CollectionWritten) -> None:
     """Encodes the result of a collection operation into an empty batch result."""
-    copy = getattr(result, _FIELDS[type(answer.response)])
-    copy.CopyFrom(answer.response)
-    _complete(copy, answer)
+    copy = getattr(message, _FIELDS[type(result.response)])
+    copy.CopyFrom(result.response)
+    _complete(copy, result)
 
 
 def result_from_proto(result: pb.CollectionResult) -> CollectionRead | CollectionWritten:
@@ -100,27 +100,27 @@ def result_from_proto(result: pb.CollectionResult) -> CollectionRead | Collectio
     )
 
 
-def response(answer: CollectionRead | CollectionWritten, ring_epoch: int = 0) -> Any:
+def response(result: CollectionRead | CollectionWritten, ring_epoch: int = 0) -> Any:
     """Builds the response to a collection operation. Call it only once per result, which it modifies."""
-    _complete(answer.response, answer)
+    _complete(result.response, result)
     if ring_epoch:
-        answer.response.ring_epoch = ring_epoch
-    return answer.response
+        result.response.ring_epoch = ring_epoch
+    return result.response
 
 
-def _complete(response: Any, answer: CollectionRead | CollectionWritten) -> None:
-    if isinstance(answer, CollectionWritten):
+def _complete(response: Any, result: CollectionRead | CollectionWritten) -> None:
+    if isinstance(result, CollectionWritten):
         state = response.state
-        state.outcome = answer.outcome.value
-        state.version = answer.version
-        state.size = answer.size
-        state.replicas = answer.replicas
+        state.outcome = result.outcome.value
+        state.version = result.version
+        state.size = result.size
+        state.replicas = result.replicas
         return
-    if answer.values is not None:
-        response.values.extend(answer.values)
-    if answer.owner_epoch:
-        response.copy_terms.ttl_ms = answer.copy_ttl_ms
-        response.copy_terms.ring_epoch = answer.owner_epoch
+    if result.values is not None:
+        response.values.extend(result.values)
+    if result.owner_epoch:
+        response.copy_terms.ttl_ms = result.copy_ttl_ms
+        response.copy_terms.ring_epoch = result.owner_epoch
 
 
 def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
@@ -130,8 +130,8 @@ def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
         raise InvalidArgument.of("rule", "a ScoreRule, 0 to 4", str(request.rule))
     rule, keep = AddRule(request.rule), _keep(request)
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, added, changed = _sorted_set(held).add(scores, rule, keep=keep)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        edit, added, changed = _sorted_set(stored).add(scores, rule, keep=keep)
         return edit, pb.SortedSetAddResponse(added=added, changed=changed)
 
     return _write(request, write, idempotent=True)
@@ -140,12 +140,12 @@ def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
 def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollection:
     member, delta, keep = _name("member", request.member), _score("delta", request.delta), _keep(request)
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, [score] = _sorted_set(held).increment({member: delta}, keep=keep)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        edit, [score] = _sorted_set(stored).increment({member: delta}, keep=keep)
         return edit, pb.SortedSetIncrementResponse(score=score)
 
-    def show(held: StoredCollection) -> Any:
-        [score] = _sorted_set(held).scores_of([member])
+    def show(stored: StoredCollection) -> Any:
+        [score] = _sorted_set(stored).scores_of([member])
         return pb.SortedSetIncrementResponse(score=score or 0.0)
 
     return _write(request, write, show=show, idempotent=False)
@@ -162,8 +162,8 @@ def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
     else:
         raise InvalidArgument.of("which", "members, ranks or scores", "none")
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, removed = remove(_sorted_set(held))
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        edit, removed = remove(_sorted_set(stored))
         return edit, pb.SortedSetRemoveResponse(removed=removed)
 
     return _write(request, write, idempotent=which != "ranks")
@@ -188,8 +188,8 @@ class _Range:
         self._scores = _score_range(request.scores) if which == "scores" else None
         self._start, self._stop = _ranks(request.ranks) if which == "ranks" else (0, None)
 
-    def read(self, held: Sequence[StoredCollection]) -> tuple[Any, int]:
-        found, descending = _sorted_set(held[0]), self._descending
+    def read(self, stored: Sequence[StoredCollection]) -> tuple[Any, int]:
+        found, descending = _sorted_set(stored[0]), self._descending
         response: Any = pb.SortedSetRangeResponse()
         if self._scores is None:
             stop = found.size if self._stop is None else min(self._stop, found.size)
@@ -205,21 +205,21 @@ class _Range:
             response.has_more = True
         if self._scored:
             response.scores.extend(scores)
-        response.size, response.version = found.size, held[0].version
+        response.size, response.version = found.size, stored[0].version
         return response, _size_of(members)
 
 
 def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
     members = _names("members", request.members)
 
-    def read(held: StoredCollection) -> tuple[Any, int]:
-        found = _sorted_set(held)
+    def read(stored: StoredCollection) -> tuple[Any, int]:
+        found = _sorted_set(stored)
         rows = zip(found.scores_of(members), found.ranks_of(members), strict=True)
         scores = [
             pb.MemberScore() if score is None else pb.MemberScore(found=True, score=score, rank=rank or 0)
             for score, rank in rows
         ]
-        response = pb.SortedSetScoresResponse(scores=scores, size=found.size, version=held.version)
+        response = pb.SortedSetScoresResponse(scores=scores, size=found.size, version=stored.version)
         return response, 2 * ROW_BYTES * len(members)
 
     return _read(request, read)
@@ -233,12 +233,12 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
     }
     if_absent = request.if_absent
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        now = held.now
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        now = stored.now
         values = {
             name: (value, now + ttl_ms if ttl_ms else NEVER) for name, (value, ttl_ms) in fields.items()
         }
-        edit, added = _hash(held).set(values, if_absent=if_absent)
+        edit, added = _hash(stored).set(values, if_absent=if_absent)
         return edit, pb.HashSetResponse(added=added)
 
     return _write(request, write, idempotent=True)
@@ -247,8 +247,8 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
 def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
     wanted = _names("names", request.names) if request.names else None
 
-    def read(held: StoredCollection) -> tuple[Any, int]:
-        found, now = _hash(held), held.now
+    def read(stored: StoredCollection) -> tuple[Any, int]:
+        found, now = _hash(stored), stored.now
         fields, size = [], 0
         for name, content in found.items() if wanted is None else found.get(wanted).items():
             value, expires = content
@@ -256,7 +256,7 @@ def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
             left = 0.0 if expires == NEVER else (expires - now) / 1_000
             fields.append(pb.HashField(name=text, value=value, ttl_seconds=left))
             size += 2 * ROW_BYTES + len(name) + len(value)
-        return pb.HashGetResponse(fields=fields, size=found.size, version=held.version), size
+        return pb.HashGetResponse(fields=fields, size=found.size, version=stored.version), size
 
     return _read(request, read)
 
@@ -264,8 +264,8 @@ def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
 def _hash_remove(request: pb.HashRemoveRequest) -> WriteCollection:
     names = _names("names", request.names)
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, removed = _hash(held).remove(names)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        edit, removed = _hash(stored).remove(names)
         return edit, pb.HashRemoveResponse(removed=removed)
 
     return _write(request, write, idempotent=True)
@@ -274,12 +274,12 @@ def _hash_remove(request: pb.HashRemoveRequest) -> WriteCollection:
 def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
     name, delta, initial = _name("name", request.name), request.delta, request.initial
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, [value] = _hash(held).increment({name: delta}, initial)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        edit, [value] = _hash(stored).increment({name: delta}, initial)
         return edit, pb.HashIncrementResponse(value=value)
 
-    def show(held: StoredCollection) -> Any:
-        _, [value] = _hash(held).increment({name: 0}, initial)
+    def show(stored: StoredCollection) -> Any:
+        _, [value] = _hash(stored).increment({name: 0}, initial)
         return pb.HashIncrementResponse(value=value)
 
     return _write(request, write, show=show, idempotent=False)
@@ -289,8 +289,8 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
     _check_length("elements", request.elements)
     elements, keep, at_front = list(request.elements), request.keep_newest, request.at_front
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        found = _list(held)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        found = _list(stored)
         push = found.push_front if at_front else found.push_back
         return push(elements, keep=keep), pb.ListPushResponse()
 
@@ -301,8 +301,8 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
     count, at_front = _limit("count", request.count or 1), request.at_front
     max_bytes: int = request.max_bytes or DEFAULT_POP_BYTES
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        found = _list(held)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        found = _list(stored)
         edit, elements = (found.pop_front if at_front else found.pop_back)(count)
         if not elements:
             return edit, pb.ListPopResponse()
@@ -310,9 +310,9 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
         has_more = fitting < len(elements)
         if has_more:
             edit, elements = (found.pop_front if at_front else found.pop_back)(fitting)
-        ttl = held.ttl_ms / 1_000
+        ttl = stored.ttl_ms / 1_000
         return edit, pb.ListPopResponse(
-            elements=elements, has_more=has_more, ttl_seconds=ttl, tags=tags_of(held.packed)
+            elements=elements, has_more=has_more, ttl_seconds=ttl, tags=tags_of(stored.packed)
         )
 
     pop = _write(request, write, idempotent=False)
@@ -335,11 +335,11 @@ def _count_fitting(elements: list[bytes], max_bytes: int) -> int:
 def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
     first, count = request.first, _limit("count", request.count, request.unlimited)
 
-    def read(held: StoredCollection) -> tuple[Any, int]:
-        found = _list(held)
+    def read(stored: StoredCollection) -> tuple[Any, int]:
+        found = _list(stored)
         start = first if first >= 0 else max(0, found.size + first)
         elements = found.elements(start, start + count)
-        response = pb.ListRangeResponse(elements=elements, size=found.size, version=held.version)
+        response = pb.ListRangeResponse(elements=elements, size=found.size, version=stored.version)
         response.has_more = start + count < found.size
         return response, _size_of(elements)
 
@@ -349,8 +349,8 @@ def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
 def _set_add(request: pb.SetAddRequest) -> WriteCollection:
     members = _names("members", request.members)
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, added = _set(held).add(members)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        edit, added = _set(stored).add(members)
         return edit, pb.SetAddResponse(added=added)
 
     return _write(request, write, idempotent=True)
@@ -359,8 +359,8 @@ def _set_add(request: pb.SetAddRequest) -> WriteCollection:
 def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
     members = _names("members", request.members)
 
-    def write(held: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, removed = _set(held).remove(members)
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        edit, removed = _set(stored).remove(members)
         return edit, pb.SetRemoveResponse(removed=removed)
 
     return _write(request, write, idempotent=True)
@@ -369,10 +369,10 @@ def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
 def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
     members = _names("members", request.members)
 
-    def read(held: StoredCollection) -> tuple[Any, int]:
-        found = _set(held)
+    def read(stored: StoredCollection) -> tuple[Any, int]:
+        found = _set(stored)
         response = pb.SetContainsResponse(
-            found=found.contains(members), size=found.size, version=held.version
+            found=found.contains(members), size=found.size, version=stored.version
         )
         return response, len(members)
 
@@ -384,13 +384,13 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
     if after and at_random:
         raise InvalidArgument.of("after", "empty where at_random is true", repr(request.after[:64]))
 
-    def read(held: StoredCollection) -> tuple[Any, int]:
-        found = _set(held)
-        members = found.sample(limit, held.random) if at_random else found.page(limit + 1, after)
+    def read(stored: StoredCollection) -> tuple[Any, int]:
+        found = _set(stored)
+        members = found.sample(limit, stored.random) if at_random else found.page(limit + 1, after)
         has_more = found.size > limit if at_random else len(members) > limit
         texts: Any = members[:limit]
         response = pb.SetMembersResponse(
-            members=texts, size=found.size, version=held.version, has_more=has_more
+            members=texts, size=found.size, version=stored.version, has_more=has_more
         )
         return response, _size_of(members)
 
@@ -407,8 +407,8 @@ def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
     combine: Any = union if request.combination == pb.SET_COMBINATION_ANY else intersection
     limit = _limit("limit", request.limit)
 
-    def read(held: Sequence[StoredCollection]) -> tuple[Any, int]:
-        members = combine([_set(one) for one in held])
+    def read(stored: Sequence[StoredCollection]) -> tuple[Any, int]:
+        members = combine([_set(one) for one in stored])
         response = pb.SetCombineResponse(
             members=members[:limit], size=len(members), has_more=len(members) > limit
         )
@@ -417,24 +417,26 @@ def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
     return ReadCollection(keys[0], read, request, tuple(keys[1:]))
 
 
-def _sorted_set(held: StoredCollection) -> PackedSortedSet:
-    return PackedSortedSet(held.packed, held.start)
+def _sorted_set(stored: StoredCollection) -> PackedSortedSet:
+    return PackedSortedSet(stored.packed, stored.start)
 
 
-def _hash(held: StoredCollection) -> PackedHash:
-    return PackedHash(held.packed, held.start, now=held.now)
+def _hash(stored: StoredCollection) -> PackedHash:
+    return PackedHash(stored.packed, stored.start, now=stored.now)
 
 
-def _list(held: StoredCollection) -> PackedList:
-    return PackedList(held.packed, held.start)
+def _list(stored: StoredCollection) -> PackedList:
+    return PackedList(stored.packed, stored.start)
 
 
-def _set(held: StoredCollection) -> PackedSet:
-    return PackedSet(held.packed, held.start)
+def _set(stored: StoredCollection) -> PackedSet:
+    return PackedSet(stored.packed, stored.start)
 
 
 def _read(request: Any, read: Callable[[StoredCollection], tuple[Any, int]]) -> ReadCollection:
-    return ReadCollection(key_(request.key), lambda held: read(held[0]), request, for_copy=request.for_copy)
+    return ReadCollection(
+        key_(request.key), lambda stored: read(stored[0]), request, for_copy=request.for_copy
+    )
 
 
 def _write(

@@ -33,7 +33,9 @@ MAX_DISTINCT_ERRORS: Final = 100
 
 An error takes longer than a valid row, so a message full of them would stop the node for seconds.
 """
-_SAME: Final = InvalidArgument("a key, value or duration is outside its bounds, like others of the batch")
+_SHARED_ERROR: Final = InvalidArgument(
+    "a key, value or duration is outside its bounds, like others of the batch"
+)
 
 
 class Keys:
@@ -172,25 +174,25 @@ def deletions(results: Sequence[Result]) -> pb.ExchangeResponse:
     return pb.ExchangeResponse(delete=columns, errors=_errors(errors))
 
 
-def results(answers: Iterable[Result]) -> pb.ExchangeResponse:
+def results(results: Iterable[Result]) -> pb.ExchangeResponse:
     """Encodes the results of a batch of mixed operations."""
     response = pb.ExchangeResponse()
     response.operations.SetInParent()
     errors: Errors = {}
     add = response.operations.results.add
-    for row, answer in enumerate(answers):
-        result = add()
-        if isinstance(answer, CacheServiceError):
-            errors[row] = answer
+    for row, result in enumerate(results):
+        message = add()
+        if isinstance(result, CacheServiceError):
+            errors[row] = result
         else:
-            encode.fill_operation_result(result, answer)
+            encode.fill_operation_result(message, result)
     if errors:
         response.errors.extend(_errors(errors))
     return response
 
 
 def read_rows(response: PeerServiceExchangeResponse) -> list[ReadRow]:
-    """Decodes a peer's answer to reads. Empty if the peer refused them.
+    """Decodes a peer's response to reads. Empty if the peer refused them.
 
     Each row has the outcome, value, version, time to live, for how long the key is hot, and error.
     """
@@ -218,7 +220,7 @@ def reads_of(rows: Sequence[ReadRow], *, values_only: bool) -> Reads:
 
 
 def written_rows(response: PeerServiceExchangeResponse) -> list[WrittenRow]:
-    """Decodes a peer's answer to writes. Empty if the peer refused them.
+    """Decodes a peer's response to writes. Empty if the peer refused them.
 
     Each row has the version, number of replicas, and error.
     """
@@ -266,7 +268,7 @@ def _refused(
                     got = str(column[row % len(column)])
                     raise InvalidArgument.of(field, f"at most {_MAX_TTL_MS}", got)
         except CacheServiceError as error:
-            refused[row] = error.without_traceback() if len(refused) < MAX_DISTINCT_ERRORS else _SAME
+            refused[row] = error.without_traceback() if len(refused) < MAX_DISTINCT_ERRORS else _SHARED_ERROR
     return refused
 
 

@@ -95,7 +95,7 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
     value: Value = request.value  # Each access makes a copy, unless it is a view.
     check_value(value, bounds)
     if request.HasField("if_version"):
-        _given_version(request.if_version)
+        _check_if_version(request.if_version)
     if request.min_replicas > bounds.replication_factor:
         bound = f"at most the replication factor, {bounds.replication_factor}"
         raise InvalidArgument.of("min_replicas", bound, str(request.min_replicas))
@@ -123,11 +123,11 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
 
 
 def renew(request: pb.HeldLease) -> Renew:
-    return Renew(key_(request.key), _held_token(request.lease_token))
+    return Renew(key_(request.key), _required_token(request.lease_token))
 
 
 def release(request: pb.ReleaseLeaseRequest) -> Release:
-    key, token = key_(request.key), _held_token(request.lease_token)
+    key, token = key_(request.key), _required_token(request.lease_token)
     if len(request.error.encode()) > MAX_ERROR_BYTES:
         bound = f"at most {MAX_ERROR_BYTES} bytes of UTF-8"
         raise InvalidArgument.of("error", bound, f"{len(request.error.encode())} bytes")
@@ -136,7 +136,7 @@ def release(request: pb.ReleaseLeaseRequest) -> Release:
 
 def delete(request: pb.DeleteRequest) -> Delete:
     if request.HasField("if_version"):
-        _given_version(request.if_version)
+        _check_if_version(request.if_version)
     return Delete(key_(request.key), request.if_version)
 
 
@@ -202,11 +202,11 @@ class Decoded:
                     _in_batch(error, field, position) if field else error.without_traceback()
                 )
 
-    def with_refusals(self, answers: Sequence[Result]) -> list[Result]:
+    def with_refusals(self, results: Sequence[Result]) -> list[Result]:
         """Merges the results of the valid operations with the errors of invalid ones, in batch order."""
         if not self._refused:
-            return list(answers)
-        done = iter(answers)
+            return list(results)
+        done = iter(results)
         return [
             self._refused[position] if position in self._refused else next(done)
             for position in range(self._size)
@@ -284,13 +284,13 @@ def token_(token: bytes) -> bytes:
     return token
 
 
-def _held_token(token: bytes) -> bytes:
+def _required_token(token: bytes) -> bytes:
     if not token:
         raise InvalidArgument.of("lease_token", "the token of a lease", "none")
     return token_(token)
 
 
-def _given_version(version: int) -> None:
+def _check_if_version(version: int) -> None:
     if not version:
         raise InvalidArgument.of("if_version", "a version, from 1", "0")
 

@@ -48,18 +48,18 @@ def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | Ser
     """Encodes a GetResponse; as serialised parts if the value is a memoryview, to avoid copying it."""
     if isinstance(result.value, bytes):
         return get(result, ring_epoch)
-    return [_up_to_value(result, ring_epoch), result.value]
+    return [_serialize_without_value(result, ring_epoch), result.value]
 
 
 def get_result_in_parts(result: GetResult) -> SerializedParts:
     """Serialises one element of BatchGetResponse.results in parts, without copying the value."""
     size = len(result.value)
-    others = _up_to_value(result)
+    others = _serialize_without_value(result)
     response = _RESPONSE + varint(len(others) + size) + others
     return [_RESULTS + varint(len(response) + size) + response, result.value]
 
 
-def _up_to_value(result: GetResult, ring_epoch: int = 0) -> bytes:
+def _serialize_without_value(result: GetResult, ring_epoch: int = 0) -> bytes:
     """Returns a serialised GetResponse with everything but the value's bytes, which come last."""
     others = get(replace(result, value=b""), ring_epoch)
     return others.SerializeToString() + _VALUE + varint(len(result.value))
@@ -146,26 +146,26 @@ def increment(result: IncrementResult, ring_epoch: int = 0) -> pb.IncrementRespo
     )
 
 
-def fill_operation_result(result: peer_pb2.OperationResult | pb.KeyResult, answer: Success) -> None:
+def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, result: Success) -> None:
     """Encodes the result of any successful operation into an empty batch result, in place."""
-    if isinstance(answer, (CollectionRead, CollectionWritten)):
-        collections.fill_result(result.collection, answer)
+    if isinstance(result, (CollectionRead, CollectionWritten)):
+        collections.fill_result(message.collection, result)
         return
-    match answer:
+    match result:
         case GetResult():
-            fill_get(result.get, answer)
+            fill_get(message.get, result)
         case SetResult():
-            fill_set(result.set, answer)
+            fill_set(message.set, result)
         case DeleteResult():
-            fill_delete(result.delete, answer)
+            fill_delete(message.delete, result)
         case TouchResult():
-            result.touch.CopyFrom(touch(answer))
+            message.touch.CopyFrom(touch(result))
         case IncrementResult():
-            result.increment.CopyFrom(increment(answer))
+            message.increment.CopyFrom(increment(result))
         case ReleaseResult():
-            result.release.CopyFrom(release(answer))
+            message.release.CopyFrom(release(result))
         case RenewResult(renewed):
-            result.renewed = renewed
+            message.renewed = renewed
 
 
 def page(page: Page, ring_epoch: int, *, with_values: bool) -> pb.ScanResponse:

@@ -61,7 +61,7 @@ def member_to_proto(member: Member, reason: str = "") -> cluster_pb2.Member:
 
 def member_from_proto(member: cluster_pb2.Member) -> Member:
     """Decodes a member. Raises InvalidArgument if a field is missing or exceeds its limit."""
-    if not _is_sound(member):
+    if not _is_valid(member):
         raise InvalidArgument.of(
             "member", "a node id, an address, a state, a phase and counters", repr(str(member))
         )
@@ -123,7 +123,7 @@ def message_from_proto(proto: peer_pb2.GossipMessage) -> gossip.Message:
                 raise InvalidArgument.of("ping_request", "a node id and HOST:PORT", repr(str(asked)))
             body = gossip.PingRequest(asked.sequence, asked.node_id, asked.address)
         case "sync":
-            members = tuple(map(member_from_proto, filter(_is_sound, proto.sync.members)))
+            members = tuple(map(member_from_proto, filter(_is_valid, proto.sync.members)))
             body = gossip.Sync(members, proto.sync.reply_wanted)
         case _:
             body = None
@@ -137,7 +137,7 @@ def _rumour_to_proto(rumour: gossip.Rumour) -> peer_pb2.Rumour:
 def _rumours(rumours: Iterable[peer_pb2.Rumour]) -> Iterable[gossip.Rumour]:
     """Decodes rumours, skipping invalid members, so that states added in later versions do no harm."""
     for rumour in rumours:
-        if _is_sound(rumour.member):
+        if _is_valid(rumour.member):
             accusers = [name for name in rumour.accusers[:_MAX_ACCUSERS] if len(name) <= _MAX_NAME]
             yield gossip.Rumour(member_from_proto(rumour.member), frozenset(accusers))
 
@@ -151,7 +151,7 @@ def _is_address(address: str) -> bool:
     return len(address) <= _MAX_NAME
 
 
-def _is_sound(member: cluster_pb2.Member) -> bool:
+def _is_valid(member: cluster_pb2.Member) -> bool:
     return (
         member.state in _STATES
         and member.phase in _PHASES

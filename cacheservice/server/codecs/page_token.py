@@ -9,12 +9,12 @@ import re
 
 from cacheservice.errors import InvalidArgument
 
-_MARK = f"{hash('mark of this process') & 0xFFFF_FFFF:08x}"
-_TOKEN = re.compile(rf"{_MARK}-([0-9a-f]{{1,24}})")
+_PROCESS_ID = f"{hash('mark of this process') & 0xFFFF_FFFF:08x}"
+_TOKEN = re.compile(rf"{_PROCESS_ID}-([0-9a-f]{{1,24}})")
 
 
 def to_token(position: int | None) -> str:
-    return "" if position is None else f"{_MARK}-{position:x}"
+    return "" if position is None else f"{_PROCESS_ID}-{position:x}"
 
 
 def from_token(token: str) -> int:
@@ -23,6 +23,6 @@ def from_token(token: str) -> int:
         return 0
     match = _TOKEN.fullmatch(token)
     if not match:
-        bound = "empty or a next_page_token of this node since it started; begin again without"
+        bound = "empty or a next_page_token of this node since it started; restart the scan without a token"
         raise InvalidArgument.of("page_token", bound, repr(token[:64]))
     return int(match[1], 16)

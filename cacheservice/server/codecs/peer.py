@@ -35,7 +35,6 @@ from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.server.codecs import collections, decode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 
 _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
@@ -153,7 +152,7 @@ def fence_from_proto(fence: peer_pb2.Fence) -> Fence:
     return Fence(FenceKind.PREFIX, fence.prefix, fence.version)
 
 
-def operation_from_proto(request: peer_pb2.Operation | pb.KeyOperation, bounds: Bounds) -> Operation:
+def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, bounds: Bounds) -> Operation:
     """Decodes one of a batch of operations, from a client or another node."""
     kind: str = request.WhichOneof("operation") or ""
     match kind:

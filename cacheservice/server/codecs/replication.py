@@ -35,9 +35,9 @@ from cacheservice.v1 import peer_pb2
 _log = logging.getLogger(__name__)
 
 
-def size_of(copies: peer_pb2.Copies) -> int:
+def size_of(batch: peer_pb2.Copies) -> int:
     """Returns the number of entries and tombstones in a replication batch."""
-    return len(copies.keys) + len(copies.others)
+    return len(batch.keys) + len(batch.others)
 
 
 def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
@@ -57,7 +57,7 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
             versions.append(change.version)
             plain.append(packed)
         else:
-            message.others.append(_other(change, now))
+            message.others.append(_entry_to_proto(change, now))
             message.other_positions.append(position)
     values, created, expires = unpack_all_plain(plain)
     message.keys.extend(keys)
@@ -69,22 +69,22 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
         message.age_ms.extend([now - time if time < now else 0 for time in created])
 
 
-def from_proto(copies: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
+def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
     """Decodes the changes in order, with None for each one that violates a limit and is therefore rejected.
 
     Raises InvalidArgument if the columns do not match each other.
     """
     changes: list[Change | None]
-    keys, versions, values = listed(copies.keys), listed(copies.versions), listed(copies.values)
-    ttl_ms = listed(copies.ttl_ms) or [0] * len(keys)
-    age_ms = listed(copies.age_ms) or [0] * len(keys)
+    keys, versions, values = listed(batch.keys), listed(batch.versions), listed(batch.values)
+    ttl_ms = listed(batch.ttl_ms) or [0] * len(keys)
+    age_ms = listed(batch.age_ms) or [0] * len(keys)
     for field, column in (("versions", versions), ("values", values), ("ttl_ms", ttl_ms), ("age_ms", age_ms)):
         if len(column) != len(keys):
             raise InvalidArgument.of(f"copies.{field}", f"as many as keys, {len(keys)}", str(len(column)))
-    positions = listed(copies.other_positions)
-    size = size_of(copies)
-    if len(positions) != len(copies.others) or len({at for at in positions if at < size}) != len(positions):
-        bound = f"{len(copies.others)} positions, from 0 to {size - 1}"
+    positions = listed(batch.other_positions)
+    size = size_of(batch)
+    if len(positions) != len(batch.others) or len({at for at in positions if at < size}) != len(positions):
+        bound = f"{len(batch.others)} positions, from 0 to {size - 1}"
         raise InvalidArgument.of("copies.other_positions", bound, str(positions[:10]))
     if keys and not (
         are_plain(keys)
@@ -103,7 +103,7 @@ def from_proto(copies: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list
         changes = [Change(key, versions[row], entries[row]) for row, key in enumerate(keys)]
     if not positions:
         return changes
-    others = dict(zip(positions, copies.others, strict=True))
+    others = dict(zip(positions, batch.others, strict=True))
     plain = iter(changes)
     return [
         _checked(others[position], now, bounds) if position in others else next(plain)
@@ -121,10 +121,10 @@ def _checked(replica: peer_pb2.ReplicaEntry, now: int, bounds: decode.Bounds) ->
     except InvalidArgument as error:
         _log.warning("rejected a replicated entry: %s", error)
         return None
-    return _from_other(replica, now)
+    return _entry_from_proto(replica, now)
 
 
-def _other(change: Change, now: int) -> peer_pb2.ReplicaEntry:
+def _entry_to_proto(change: Change, now: int) -> peer_pb2.ReplicaEntry:
     entry = change.entry
     if entry is None:
         return peer_pb2.ReplicaEntry(key=change.key, version=change.version, removed=True)
@@ -135,8 +135,8 @@ def _other(change: Change, now: int) -> peer_pb2.ReplicaEntry:
         collection=_collection(change, entry.value) if entry.collection else None,
         ttl_ms=max(0, entry.expires - now) if entry.expires else 0,
         stale=bool(entry.expires) and entry.expires <= now,
-        stale_ms=_left(entry, entry.stale_ms, now),
-        stale_if_error_ms=_left(entry, entry.stale_if_error_ms, now),
+        stale_ms=_remaining_ms(entry, entry.stale_ms, now),
+        stale_if_error_ms=_remaining_ms(entry, entry.stale_if_error_ms, now),
         absent=entry.absent,
         load_ms=entry.load_ms,
         age_ms=max(0, now - entry.created),
@@ -159,12 +159,12 @@ def _collection(change: Change, value: bytes) -> peer_pb2.CollectionCopy:
     )
 
 
-def _left(entry: Entry, past_expiry_ms: int, now: int) -> int:
+def _remaining_ms(entry: Entry, past_expiry_ms: int, now: int) -> int:
     """Returns how much is left of a period that begins when the entry expires."""
     return past_expiry_ms if entry.is_fresh(now) else max(0, entry.expires + past_expiry_ms - now)
 
 
-def _from_other(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
+def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
     if replica.removed:
         return Change(replica.key, replica.version, None)
     is_collection = replica.HasField("collection")
@@ -209,25 +209,25 @@ class ReplicaCompressor:
         positions: list[int] = []
         has_room = True
         for position, change in enumerate(changes):
-            held = change.compressed
-            if held is None:
+            stored = change.compressed
+            if stored is None:
                 continue
-            number, dictionary = held.number, held.dictionary
+            number, dictionary = stored.number, stored.dictionary
             if number not in used:
                 is_new = self._sent.get(number) != dictionary.id
                 if is_new and not has_room:
                     continue
-                message.dictionaries.append(_described(dictionary, number, is_new))
+                message.dictionaries.append(_dictionary_to_proto(dictionary, number, is_new))
                 used[number] = self._sent[number] = dictionary.id
                 has_room = has_room and not is_new
             if used[number] == dictionary.id:
-                sent[position] = Change(change.key, change.version, held.as_sent())
+                sent[position] = Change(change.key, change.version, stored.as_sent())
                 positions.append(position)
         message.positions.extend(positions)
         return sent
 
 
-def _described(dictionary: Dictionary, number: int, is_new: bool) -> pb.Dictionary:
+def _dictionary_to_proto(dictionary: Dictionary, number: int, is_new: bool) -> pb.Dictionary:
     message = pb.Dictionary(number=number, id=dictionary.id)
     if is_new:
         message.data = dictionary.data
@@ -265,7 +265,9 @@ class ReplicaDecompressor:
                 changes[position] = change = self._decompressed(change, dictionaries)
                 left -= 0 if change is None else change.size
             if left < 0:
-                raise InvalidArgument.of("copies", f"at most {self._max_bytes} bytes when expanded", "more")
+                raise InvalidArgument.of(
+                    "copies", f"at most {self._max_bytes} bytes when decompressed", "more"
+                )
 
     def _dictionary(self, message: pb.Dictionary) -> Dictionary:
         number, data = message.number, message.data
@@ -277,11 +279,13 @@ class ReplicaDecompressor:
             try:
                 new = self._known.get(name) or Dictionary(data, number, message.namespace, message.generation)
             except ZstdError as error:
-                raise InvalidArgument.of("compressed.dictionaries", "of zstandard", str(error)) from None
+                raise InvalidArgument.of(
+                    "compressed.dictionaries", "zstandard dictionaries", str(error)
+                ) from None
             self._received[number] = self._known[new.id, new.namespace, new.generation] = new
         dictionary = self._received.get(number)
         if dictionary is None or dictionary.id != message.id:
-            raise Unavailable(f"this stream has not brought the dictionary {message.id:x}")
+            raise Unavailable(f"dictionary {message.id:x} was not received on this stream")
         return dictionary
 
     def _decompressed(self, change: Change, dictionaries: dict[int, Dictionary]) -> Change | None:
@@ -298,5 +302,5 @@ class ReplicaDecompressor:
         except (ValueError, LookupError) as error:
             _log.warning("rejected a replicated entry that is compressed: %r", error)
             return None
-        held = CompressedEntry.of(Packed(packed[:start] + value), compressed, dictionary)
-        return Change(change.key, change.version, held)
+        stored = CompressedEntry.of(Packed(packed[:start] + value), compressed, dictionary)
+        return Change(change.key, change.version, stored)

@@ -67,7 +67,7 @@ class PeerServicer:
         self.requests.check(request.invalidate.header)
         decode.batch_size("fences", request.invalidate.fences)
         fences = list(map(peer_codec.fence_from_proto, request.invalidate.fences))
-        removed = await self._node.invalidations.take(fences)
+        removed = await self._node.invalidations.apply(fences)
         return _Response(invalidate=peer_pb2.InvalidateResponse(removed=removed))
 
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:

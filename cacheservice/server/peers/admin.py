@@ -30,7 +30,7 @@ async def relay(
         raise InvalidArgument.of("request", f"one of {', '.join(_METHODS)}", "none")
     member = next((each for each in gossip.members if each.node_id == request.node_id), None)
     if member is None or not member.is_reachable:
-        raise Unavailable(f"node_id {format_key(request.node_id)} is no member of the cluster at present")
+        raise Unavailable(f"node_id {format_key(request.node_id)} is not a reachable member of the cluster")
     rpc = getattr(admin_of(channels, member), _METHODS[field])
     try:
         return pb.RelayResponse(**{field: await rpc(getattr(request, field), timeout=seconds)})

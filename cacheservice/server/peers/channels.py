@@ -36,7 +36,7 @@ class PeerStream:
     def __init__(self, open_stream: OpenStream) -> None:
         self._open_stream = open_stream
         self._requests = RequestBatcher(self._start)
-        self.ask = self._requests.ask
+        self.submit = self._requests.submit
         self._task: asyncio.Task[None] | None = None
 
     def _start(self) -> None:
@@ -45,8 +45,8 @@ class PeerStream:
 
     async def finish(self, seconds: float) -> None:
         """Closes the stream once all requests have completed, or after `seconds`."""
-        if asked := self._requests.asked:
-            await asyncio.wait([request.answer for request in asked], timeout=seconds)
+        if outstanding := self._requests.outstanding:
+            await asyncio.wait([request.future for request in outstanding], timeout=seconds)
         await self.close()
 
     async def close(self) -> None:
@@ -54,7 +54,7 @@ class PeerStream:
             self._task.cancel()
             await asyncio.wait((self._task,))
             # A task that is cancelled before its first step does not run its `finally` block.
-            self._requests.is_kept = False
+            self._requests.is_running = False
             self._requests.ended("the connection was closed", maybe_executed=False)
 
     async def _run(self) -> None:
@@ -64,24 +64,24 @@ class PeerStream:
             while self._requests.are_waiting:
                 await self._serve()
         finally:
-            self._requests.is_kept = False
+            self._requests.is_running = False
 
     async def _serve(self) -> None:
         """Opens a stream, and sends and receives until it ends."""
         stream: ClientCall | None = None
-        why, was_done = "the connection was closed", True
+        reason, maybe_executed = "the connection was closed", True
         try:
             stream = await self._open_stream(self._requests.receive, self._requests.wake)
             self._requests.opened(stream)
             await stream.finished()
-            why, was_done = "it is about to stop", False
+            reason, maybe_executed = "it is about to stop", False
         except ConnectFailed as failure:
-            why = str(failure)
-            self._requests.refuse(why, REFUSAL_SECONDS)
+            reason = str(failure)
+            self._requests.refuse(reason, REFUSAL_SECONDS)
         except CallFailed as failure:
-            why = from_call(*failure.status).message
+            reason = from_call(*failure.status).message
         finally:
-            self._requests.ended(why, maybe_executed=was_done)
+            self._requests.ended(reason, maybe_executed=maybe_executed)
             if stream is not None:
                 await stream.close()
 
@@ -97,13 +97,13 @@ class PeerStreams(dict[tuple[str, str, str], PeerStream]):
         super().__init__()
         self._opener = opener
 
-    def __missing__(self, place: tuple[str, str, str]) -> PeerStream:
-        stream = self[place] = PeerStream(self._opener(place[0], place[1]))
+    def __missing__(self, key: tuple[str, str, str]) -> PeerStream:
+        stream = self[key] = PeerStream(self._opener(key[0], key[1]))
         return stream
 
     def take(self, address: str) -> list[PeerStream]:
         """Removes and returns the streams to the address."""
-        return [self.pop(place) for place in list(self) if place[0] == address]
+        return [self.pop(key) for key in list(self) if key[0] == address]
 
 
 class PeerChannels:

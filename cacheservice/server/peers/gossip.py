@@ -44,7 +44,7 @@ from cacheservice.v1 import peer_pb2
 from cacheservice.wire import from_call, lacks_tls
 
 REMEMBERED_MS = 60_000
-"""How long a refusal stays valid if the node then stops answering, since it may only be restarting.
+"""How long a refusal stays valid if the node then stops responding, since it may only be restarting.
 
 This is longer than the pause between two attempts to reach a node.
 """
@@ -69,26 +69,26 @@ class Refusals:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._heard: dict[str, tuple[int, CacheServiceError]] = {}
+        self._by_address: dict[str, tuple[int, CacheServiceError]] = {}
 
     def accepted(self, address: str) -> None:
-        self._heard.pop(address, None)
+        self._by_address.pop(address, None)
 
     def failed(self, address: str, error: CacheServiceError) -> None:
         """Records that a message to the address failed."""
         if not _advice(error):
             return
-        self._heard.pop(address, None)
+        self._by_address.pop(address, None)
         if error.metadata.get("serving") != "false":
-            self._heard[address] = (self._clock.now_ms(), error)
-        if len(self._heard) > MAX_REFUSALS:
-            del self._heard[next(iter(self._heard))]
+            self._by_address[address] = (self._clock.now_ms(), error)
+        if len(self._by_address) > MAX_REFUSALS:
+            del self._by_address[next(iter(self._by_address))]
 
     def by(self, addresses: Collection[str]) -> str:
         """Describes who refuses this node, why, and what to do about it; empty if nobody does."""
         since = self._clock.now_ms() - REMEMBERED_MS
-        for address, (heard_at, error) in self._heard.items():
-            if address in addresses and heard_at > since:
+        for address, (refused_at, error) in self._by_address.items():
+            if address in addresses and refused_at > since:
                 return f"{address} refuses this node: {error.message}; {_advice(error)}"
         return ""
 
@@ -102,7 +102,7 @@ _log = logging.getLogger(__name__)
 
 _SEND_TIMEOUT_SECONDS = 1.0
 _MAX_SENDS = 256
-_MAX_COMPLAINTS = 100
+_MAX_SEED_ERRORS = 100
 _ANNOUNCEMENT_SECONDS = 1.0
 
 
@@ -133,7 +133,7 @@ class Gossip:
         self._on_change = on_change
         self._on_name_taken = on_name_taken
         self._reasons: dict[str, str] = {}
-        self._complaints: dict[str, str] = {}
+        self._seed_errors: dict[str, str] = {}
         self._refusals = Refusals(clock)
         self._own_seeds: set[str] = set()
         """Seeds at which this node has reached itself, such as its address of the other IP family."""
@@ -151,9 +151,9 @@ class Gossip:
         loops = {"gossip": self._run_timer, "seeds": self._seeds.watch}
         self._loops = [asyncio.create_task(supervise(name, work)) for name, work in loops.items()]
 
-    def complaints(self) -> str:
-        """Describes why the seeds did not answer, for the log."""
-        problems = {**self._seeds.problems, **self._complaints}
+    def describe_seed_errors(self) -> str:
+        """Describes why the seeds did not respond, for the log."""
+        problems = {**self._seeds.problems, **self._seed_errors}
         return "".join(f"; {address}: {why}" for address, why in sorted(problems.items()))
 
     def other_seeds(self) -> list[str]:
@@ -196,7 +196,7 @@ class Gossip:
     async def refusal(self) -> str:
         """Describes which node refuses this one, why, and what to do about it; empty if none does.
 
-        Waits for the answers to messages in progress. Once a node in the ring has accepted this one, refusals
+        Waits for the responses to messages in flight. Once a node in the ring has accepted this one, refusals
         by seeds no longer count, because they may belong to another cluster.
         """
         if self._sends:
@@ -228,7 +228,7 @@ class Gossip:
         )
 
     def peer_failed(self, node_id: str) -> None:
-        """Reports that a data request to the node got no answer."""
+        """Reports that a data request to the node got no response."""
         self._handle(PeerFailed(node_id))
 
     def peer_differs(self, node_id: str) -> None:
@@ -352,12 +352,12 @@ class Gossip:
             messages=[gossip_codec.message_to_proto(send.message)],
             oldest_protocol=OLDEST_PROTOCOL,
         )
-        keep = self._is_at(send)
+        keep = self._is_member_address(send)
         # When a seed is contacted at its IP address, a certificate for its host name is sufficient.
         host = "" if send.to_node else self._seeds.host_of(send.address)
         try:
             async with self._channels.for_gossip(send.address, keep=keep, host=host) as channel:
-                response = await self._ask(channel, request)
+                response = await self._call(channel, request)
             sender = gossip_codec.member_from_proto(response.sender)
             local = self._core.local.node_id
             if sender.address == self._core.local.address:
@@ -369,21 +369,23 @@ class Gossip:
         except CacheServiceError as error:
             self._not_delivered(send, error)
 
-    async def _ask(self, channel: Channel, request: peer_pb2.GossipRequest) -> peer_pb2.GossipResponse:
+    async def _call(self, channel: Channel, request: peer_pb2.GossipRequest) -> peer_pb2.GossipResponse:
         """Sends a gossip request. The peer's certificate must match both the addressee and the responder."""
         began = self._clock.now_ms()
         names = (await channel.connect(_SEND_TIMEOUT_SECONDS)).connection.peer_names
-        has = f"it has a certificate for {', '.join(names)}"
+        certificate = f"it has a certificate for {', '.join(names)}"
         if not self._channels.is_node(names, request.to_node or None):  # A seed's id is not known yet.
-            raise NodeIdMismatch(f"{has}, not for node {request.to_node!r}")
+            raise NodeIdMismatch(f"{certificate}, not for node {request.to_node!r}")
         left = max(0.001, _SEND_TIMEOUT_SECONDS - (self._clock.now_ms() - began) / 1_000)
         peer = stub(channel, peer_pb2.DESCRIPTOR, "PeerService")
         response: peer_pb2.GossipResponse = await peer.Gossip(request, timeout=left)
         if not self._channels.is_node(names, response.sender.node_id):
-            raise PermissionDenied(f"{has}, but answers as node {format_key(response.sender.node_id)}")
+            raise PermissionDenied(
+                f"{certificate}, but answers as node {format_key(response.sender.node_id)}"
+            )
         return response
 
-    def _is_at(self, send: Send) -> bool:
+    def _is_member_address(self, send: Send) -> bool:
         """Whether the message goes to a known member at its address, not to a seed or an old address."""
         member = self._core.get(send.to_node)
         return member is not None and member.is_reachable and member.address == send.address
@@ -391,17 +393,17 @@ class Gossip:
     def _not_delivered(self, send: Send, error: CacheServiceError) -> None:
         self._refusals.failed(send.address, error)
         if not send.to_node:
-            self._complain(send.address, error)
+            self._record_seed_error(send.address, error)
         elif not isinstance(error, DeadlineExceeded):
             # The member is gone, or its address belongs to another process. A timeout would not prove that.
             self._handle(SendFailed(send.to_node))
 
-    def _complain(self, address: str, error: CacheServiceError) -> None:
+    def _record_seed_error(self, address: str, error: CacheServiceError) -> None:
         """Records why a seed address could not be contacted, for the log."""
-        self._complaints.pop(address, None)
-        self._complaints[address] = error.message
-        if len(self._complaints) > _MAX_COMPLAINTS:
-            del self._complaints[next(iter(self._complaints))]
+        self._seed_errors.pop(address, None)
+        self._seed_errors[address] = error.message
+        if len(self._seed_errors) > _MAX_SEED_ERRORS:
+            del self._seed_errors[next(iter(self._seed_errors))]
 
 
 def _log_change(member: Member, before: Member | None, reason: str) -> None:

@@ -40,14 +40,15 @@ from cacheservice.wire import from_status
 _log = logging.getLogger(__name__)
 
 EXPIRY_SECONDS = 0.01
-"""Time between two searches for requests that have timed out, while a peer does not answer."""
+"""Time between two searches for requests that have timed out, while a peer does not respond."""
 
 
 class StreamEnded(Exception):
-    """The stream ended before the answer arrived. With `was_sent`, the peer may have received the request."""
+    """The stream ended before the response arrived. With `was_sent`, the peer may have received the
+    request."""
 
-    def __init__(self, why: str, *, was_sent: bool) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, *, was_sent: bool) -> None:
+        super().__init__(reason)
         self.was_sent = was_sent
 
 
@@ -56,15 +57,15 @@ class PeerRequest:
 
     Requests with the same `kind` can be sent together; those with an empty `kind` are sent alone. `size` is
     the approximate payload in bytes. `to_request` creates the message from the rows of all requests in it,
-    and `rows_of` returns the answer to each row, in order (or the whole answer, if `kind` is empty).
-    `failed`, if given, handles errors instead of raising them from `answer`. With `has_changes`, the rows are
+    and `rows_of` returns the response to each row, in order (or the whole response, if `kind` is empty).
+    `failed`, if given, handles errors instead of raising them from `future`. With `has_changes`, the rows are
     changes, whose values may be sent compressed.
     """
 
     __slots__ = (
-        "answer",
         "deadline",
         "failed",
+        "future",
         "has_changes",
         "kind",
         "rows",
@@ -93,7 +94,7 @@ class PeerRequest:
         self.timeout_ms = timeout_ms
         self.to_request = to_request
         self.rows_of = rows_of
-        self.answer: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+        self.future: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
         self.was_sent = False
         self.traces = TRACES.get()
         self.failed = failed
@@ -101,20 +102,20 @@ class PeerRequest:
         self.deadline = 0.0
         """When the request times out, by the event loop's clock."""
 
-    def settle(self, rows: list[Any]) -> None:
-        if not self.answer.done():
-            self.answer.set_result(rows)
+    def succeed(self, rows: list[Any]) -> None:
+        if not self.future.done():
+            self.future.set_result(rows)
 
     def fail(self, error: Exception) -> None:
-        if not self.answer.done():
+        if not self.future.done():
             if self.failed is not None:
                 self.failed(self, error)
             else:
-                self.answer.set_exception(error)
+                self.future.set_exception(error)
 
 
 def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
-    """Converts errors that mean that the peer did not answer to PeerUnreachable, and returns all others."""
+    """Converts errors that mean that the peer did not respond to PeerUnreachable, and returns all others."""
     match error:
         case StreamEnded():
             return PeerUnreachable(node_id, str(error), maybe_executed=error.was_sent)
@@ -149,11 +150,11 @@ class OpenCall(Protocol):
 class RequestBatcher:
     """Queues, combines and times out the requests to one peer. Must be created within an event loop.
 
-    `connect` starts a task that keeps a stream open. `is_kept` is True while that task runs.
+    `connect` starts a task that keeps a stream open. `is_running` is True while that task runs.
     """
 
     def __init__(self, connect: Callable[[], None]) -> None:
-        self.is_kept = False
+        self.is_running = False
         self._connect = connect
         self._refuses_until = 0.0
         """Until this time, requests fail immediately because the last attempt to connect failed."""
@@ -162,7 +163,7 @@ class RequestBatcher:
         self._call: OpenCall | None = None
         self._pending: list[PeerRequest] = []
         self._in_flight: dict[int, list[PeerRequest]] = {}
-        self._counted: dict[int, tuple[str, float]] = {}
+        self._blocking: dict[int, tuple[str, float]] = {}
         """Kind and send time, by id, of messages that hold back others of their kind; the oldest first."""
         self._timer: asyncio.TimerHandle | None = None
         """Fires when the oldest blocking message has been in flight for SLOW_SECONDS."""
@@ -172,34 +173,34 @@ class RequestBatcher:
         self._compressor: ReplicaCompressor | None = None
         """Set once the peer has announced on this stream that it accepts compressed values."""
         self._last_id = 0
-        self._is_woken = False
+        self._is_scheduled = False
 
     @property
     def are_waiting(self) -> bool:
-        return any(not request.answer.done() for request in self._pending)
+        return any(not request.future.done() for request in self._pending)
 
     @property
-    def asked(self) -> list[PeerRequest]:
+    def outstanding(self) -> list[PeerRequest]:
         """All requests that are queued or in flight."""
-        return [*(each for some in self._in_flight.values() for each in some), *self._pending]
+        return [*(each for batch in self._in_flight.values() for each in batch), *self._pending]
 
-    def ask(self, request: PeerRequest) -> asyncio.Future[list[Any]]:
+    def submit(self, request: PeerRequest) -> asyncio.Future[list[Any]]:
         """Queues the request and returns a future of its results, one per row.
 
         The future raises StreamEnded if the stream ends first, TimeoutError after the request's timeout_ms,
         or the error in the peer's response.
         """
-        if not self.is_kept:
+        if not self.is_running:
             if self._loop.time() < self._refuses_until:
                 request.fail(StreamEnded(self._refusal, was_sent=False))
-                return request.answer
-            self.is_kept = True
+                return request.future
+            self.is_running = True
             self._connect()
         self._pending.append(request)
         request.deadline = self._loop.time() + request.timeout_ms / 1_000
         self._expire_by(request.deadline)
         self.wake()
-        return request.answer
+        return request.future
 
     def _expire_by(self, deadline: float) -> None:
         if deadline < self._expires_at:
@@ -212,17 +213,17 @@ class RequestBatcher:
         """Fails the requests that have timed out."""
         now = max(self._loop.time(), self._expires_at)
         self._expires_at = earliest = inf
-        for request in self.asked:
+        for request in self.outstanding:
             if request.deadline <= now:
                 request.fail(TimeoutError())
             else:
                 earliest = min(earliest, request.deadline)
-        self._pending = [request for request in self._pending if not request.answer.done()]
+        self._pending = [request for request in self._pending if not request.future.done()]
         self._expire_by(max(earliest, now + EXPIRY_SECONDS))
 
-    def refuse(self, why: str, seconds: float) -> None:
+    def refuse(self, reason: str, seconds: float) -> None:
         """Makes new requests fail immediately for `seconds`, unless a stream is being kept open."""
-        self._refusal = why
+        self._refusal = reason
         self._refuses_until = self._loop.time() + seconds
 
     def opened(self, call: OpenCall) -> None:
@@ -231,12 +232,12 @@ class RequestBatcher:
 
     def wake(self) -> None:
         """Schedules the waiting requests to be sent, together with those that other ready callbacks add."""
-        if not self._is_woken:
-            self._is_woken = True
+        if not self._is_scheduled:
+            self._is_scheduled = True
             self._loop.call_soon(self._send)
 
     def _send(self) -> None:
-        self._is_woken = False
+        self._is_scheduled = False
         call = self._call
         if call is None:
             return
@@ -248,9 +249,9 @@ class RequestBatcher:
                 for each in requests:
                     each.was_sent = True
                 if requests[0].kind:
-                    self._counted[self._last_id] = requests[0].kind, self._loop.time()
+                    self._blocking[self._last_id] = requests[0].kind, self._loop.time()
                     if self._timer is None:
-                        self._timer = self._loop.call_later(SLOW_SECONDS, self._look_for_slow)
+                        self._timer = self._loop.call_later(SLOW_SECONDS, self._unblock_slow)
                 message = self._message(requests[0], [row for each in requests for row in each.rows])
                 message.request_id = self._last_id
                 message.timeout_ms = max([each.timeout_ms for each in requests])
@@ -276,12 +277,12 @@ class RequestBatcher:
 
         Drops requests that have already timed out or been cancelled.
         """
-        busy = {kind for kind, _ in self._counted.values()}
+        busy = {kind for kind, _ in self._blocking.values()}
         requests: list[PeerRequest] = []
         left: list[PeerRequest] = []
         rows = size = 0
         for request in self._pending:
-            if request.answer.done():
+            if request.future.done():
                 continue
             kind = requests[0].kind if requests else request.kind
             rows += len(request.rows) if request.kind == kind else 0
@@ -302,7 +303,7 @@ class RequestBatcher:
     def receive(self, message: bytes) -> None:
         response = peer_pb2.PeerServiceExchangeResponse.FromString(message)
         requests = self._in_flight.pop(response.request_id, [])
-        self._let_others_pass(response.request_id)
+        self._unblock(response.request_id)
         error: CacheServiceError | None = None
         rows: list[Any] = []
         if response.HasField("error"):
@@ -320,35 +321,35 @@ class RequestBatcher:
             if error is not None:
                 request.fail(error)
             else:
-                request.settle(rows[start:end])
+                request.succeed(rows[start:end])
             start = end
 
-    def _let_others_pass(self, request_id: int) -> None:
-        if self._counted.pop(request_id, None) is not None and self._pending:
+    def _unblock(self, request_id: int) -> None:
+        if self._blocking.pop(request_id, None) is not None and self._pending:
             self.wake()
 
-    def _look_for_slow(self) -> None:
+    def _unblock_slow(self) -> None:
         self._timer = None
         slow_since = self._loop.time() - SLOW_SECONDS
-        for request_id, (_, since) in list(self._counted.items()):
+        for request_id, (_, since) in list(self._blocking.items()):
             if since > slow_since:
-                self._timer = self._loop.call_later(max(0.001, since - slow_since), self._look_for_slow)
+                self._timer = self._loop.call_later(max(0.001, since - slow_since), self._unblock_slow)
                 break
-            self._let_others_pass(request_id)
+            self._unblock(request_id)
 
-    def ended(self, why: str, *, maybe_executed: bool) -> None:
+    def ended(self, reason: str, *, maybe_executed: bool) -> None:
         """Fails all outstanding requests, because the stream has ended.
 
         `maybe_executed` is whether the peer may have processed the requests that were sent. It is false after
         a graceful shutdown, in which a node responds to every request that it has read.
         """
         self._call = self._compressor = None
-        requests = self.asked
+        requests = self.outstanding
         self._in_flight.clear()
-        self._counted.clear()
+        self._blocking.clear()
         self._pending.clear()
         for request in requests:
-            request.fail(StreamEnded(why, was_sent=request.was_sent and maybe_executed))
+            request.fail(StreamEnded(reason, was_sent=request.was_sent and maybe_executed))
 
 
 class PeerHeaders:
@@ -373,7 +374,7 @@ class PeerHeaders:
         header.ring_epoch = self.ring_epoch
 
 
-_COPIES = "replicate"
+_REPLICATE = "replicate"
 """Kind of the requests that replicate changes."""
 
 
@@ -394,7 +395,7 @@ class ReplicateRequests:
         for change in changes:
             size += change.size
         request, failed = partial(self._request, node_id), partial(_failed, node_id)
-        return PeerRequest(_COPIES, list(changes), size, timeout_ms, request, _versions, failed, True)
+        return PeerRequest(_REPLICATE, list(changes), size, timeout_ms, request, _versions, failed, True)
 
     def _request(self, node_id: str, rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
         request = peer_pb2.PeerServiceExchangeRequest()
@@ -409,19 +410,19 @@ def _versions(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
 
 
 def _failed(node_id: str, request: PeerRequest, error: Exception) -> None:
-    told = unreachable(node_id, error, was_sent=request.was_sent)
-    if isinstance(told, PeerUnreachable):
-        request.answer.set_exception(told)
+    converted = unreachable(node_id, error, was_sent=request.was_sent)
+    if isinstance(converted, PeerUnreachable):
+        request.future.set_exception(converted)
     else:
-        _log.warning("%s does not store replicas: %s", node_id, error)
-        request.answer.set_result([0] * len(request.rows))
+        _log.warning("%s rejected replicated writes: %s", node_id, error)
+        request.future.set_result([0] * len(request.rows))
 
 
-MAX_WAYS: Final = 1_000
+MAX_ROUTES: Final = 1_000
 """Maximum number of cached routes. The cache is then cleared, as some of its nodes will have left."""
 
 
-class _Way:
+class ForwardRoute:
     """Destination, hop limit, failed nodes and caller: operations that share them can share a message."""
 
     def __init__(
@@ -450,17 +451,17 @@ class _Way:
         return request
 
     def failed(self, request: PeerRequest, error: Exception) -> None:
-        told = unreachable(self._node_id, error, was_sent=request.was_sent)
-        if isinstance(told, CacheServiceError) and not isinstance(told, PeerUnreachable):
-            request.answer.set_result([told] * len(request.rows))
+        converted = unreachable(self._node_id, error, was_sent=request.was_sent)
+        if isinstance(converted, CacheServiceError) and not isinstance(converted, PeerUnreachable):
+            request.future.set_result([converted] * len(request.rows))
         else:
-            request.answer.set_exception(told)
+            request.future.set_exception(converted)
 
 
 class ForwardRequests:
     def __init__(self, headers: PeerHeaders) -> None:
         self._headers = headers
-        self._ways: dict[str, _Way] = {}
+        self._routes: dict[str, ForwardRoute] = {}
         """The last route to each node, which the next request is likely to reuse."""
 
     def of(
@@ -485,14 +486,19 @@ class ForwardRequests:
             elif isinstance(row, (ReadCollection, WriteCollection)):
                 size += row.request.ByteSize()
         caller: str = CALLER.get()
-        way = self._ways.get(node_id)
-        if way is None or way.caller != caller or way.hops_left != hops_left or way.tried is not tried:
-            if len(self._ways) >= MAX_WAYS:
-                self._ways.clear()
-            way = self._ways[node_id] = _Way(self._headers, node_id, hops_left, tried, caller)
-        kind = "" if alone else way.kind
-        return PeerRequest(kind, rows, size, timeout_ms, way.request, _answers, way.failed)
+        route = self._routes.get(node_id)
+        if (
+            route is None
+            or route.caller != caller
+            or route.hops_left != hops_left
+            or route.tried is not tried
+        ):
+            if len(self._routes) >= MAX_ROUTES:
+                self._routes.clear()
+            route = self._routes[node_id] = ForwardRoute(self._headers, node_id, hops_left, tried, caller)
+        kind = "" if alone else route.kind
+        return PeerRequest(kind, rows, size, timeout_ms, route.request, _results, route.failed)
 
 
-def _answers(response: peer_pb2.PeerServiceExchangeResponse) -> list[Result]:
+def _results(response: peer_pb2.PeerServiceExchangeResponse) -> list[Result]:
     return [result_from_proto(result) for result in listed(response.forward.results)]

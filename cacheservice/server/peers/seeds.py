@@ -12,7 +12,7 @@ from cacheservice.address import join_address, split_address
 
 _log = logging.getLogger(__name__)
 
-_SECONDS = 3.0
+_INTERVAL_SECONDS = 3.0
 _LOOKUP_SECONDS = 10.0
 
 
@@ -30,7 +30,7 @@ class Seeds:
         self._on_change = on_change
         self._found: dict[str, set[str]] = {}
         """Addresses by name, from the last successful lookup."""
-        self._told: tuple[str, ...] = ()
+        self._addresses: tuple[str, ...] = ()
         self.problems: dict[str, str] = {}
         """Errors by name, for names whose last lookup failed."""
         self.resolved = asyncio.Event()
@@ -41,11 +41,11 @@ class Seeds:
     @property
     def addresses(self) -> tuple[str, ...]:
         """All addresses found so far."""
-        return self._told
+        return self._addresses
 
     async def watch(self) -> None:
         """Reports every change of the addresses, forever. A slow lookup does not delay other names."""
-        self._tell()
+        self._notify()
         async with asyncio.TaskGroup() as group:
             for name in dict.fromkeys(self._names):
                 group.create_task(self._watch(name))
@@ -59,13 +59,13 @@ class Seeds:
         """Looks the name up repeatedly. Random pauses keep nodes from querying DNS at the same time."""
         while True:
             await self._resolve(name)
-            self._tell()
-            await asyncio.sleep(_SECONDS * random.uniform(0.7, 1.3))
+            self._notify()
+            await asyncio.sleep(_INTERVAL_SECONDS * random.uniform(0.7, 1.3))
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         addresses = tuple(sorted(self._siblings.union(*self._found.values())))
-        if addresses != self._told:
-            self._told = addresses
+        if addresses != self._addresses:
+            self._addresses = addresses
             self._on_change(addresses)
 
     async def _resolve(self, name: str) -> None:

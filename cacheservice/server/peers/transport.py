@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 
 _NO_ADDRESS = "has no known address"
 FORWARDS = "forwards"
-COPIES = "copies"
+REPLICATION = "copies"
 HANDOFF = "handoff"
 TOPICS = "topics"
 """Traffic classes, each of which has a stream of its own per peer.
@@ -76,7 +76,7 @@ class GrpcTransport:
         self._headers = PeerHeaders(cluster_id, node_id)
         self._replicate_requests = ReplicateRequests(self._headers, clock)
         self._forwards = ForwardRequests(self._headers)
-        self.topics = GrpcTopicTransport(self._headers, partial(self._ask_or_give_up, purpose=TOPICS))
+        self.topics = GrpcTopicTransport(self._headers, partial(self._call_or_unreachable, purpose=TOPICS))
 
     def route_by(self, ring_epoch: int) -> None:
         """Sets the ring epoch that all later requests to peers carry in their header."""
@@ -98,7 +98,7 @@ class GrpcTransport:
     ) -> asyncio.Future[list[Result]]:
         request = self._forwards.of(node_id, operations, hops_left, unreachable, timeout_ms, alone=alone)
         if self._awaits_disk is not None:
-            self._set_apart(request, [operation.key for operation in operations])
+            self._separate_durable(request, [operation.key for operation in operations])
         return self._send(node_id, FORWARDS, request)
 
     async def read(
@@ -112,7 +112,7 @@ class GrpcTransport:
         kind = f"read {values_only} {caller}"
         request = PeerRequest(kind, list(keys), 0, timeout_ms, to_request, column_codec.read_rows)
         try:
-            rows = await self._ask(node_id, FORWARDS, request)
+            rows = await self._call(node_id, FORWARDS, request)
         except CacheServiceError:
             return None
         return column_codec.reads_of(rows, values_only=values_only) if rows else None
@@ -126,9 +126,9 @@ class GrpcTransport:
         size = sum(len(row[1]) for row in rows)
         request = PeerRequest("write", list(rows), size, timeout_ms, to_request, column_codec.written_rows)
         if self._awaits_disk is not None:
-            self._set_apart(request, [row[0] for row in rows])
+            self._separate_durable(request, [row[0] for row in rows])
         try:
-            written = await self._ask(node_id, FORWARDS, request)
+            written = await self._call(node_id, FORWARDS, request)
         except CacheServiceError:
             return None
         return column_codec.writes_of(written) if written else None
@@ -144,8 +144,8 @@ class GrpcTransport:
     ) -> asyncio.Future[list[int]]:
         request = self._replicate_requests.of(node_id, changes, timeout_ms)
         if self._awaits_disk is not None:
-            self._set_apart(request, [change.key for change in changes])
-        return self._send(node_id, COPIES, request)
+            self._separate_durable(request, [change.key for change in changes])
+        return self._send(node_id, REPLICATION, request)
 
     async def fetch(
         self, node_id: str, keys: Sequence[str], versions: Sequence[int], *, timeout_ms: int
@@ -159,10 +159,10 @@ class GrpcTransport:
 
         request = PeerRequest("", list(keys), 0, timeout_ms, to_request, _fetch_rows)
         try:
-            [found] = await self._ask(node_id, COPIES, request)
+            [found] = await self._call(node_id, REPLICATION, request)
             changes = replication.from_proto(found, self._clock.now_ms(), self._bounds)
         except CacheServiceError as error:
-            _log.warning("%s does not return its copies: %s", node_id, error)
+            _log.warning("%s failed to return its entries: %s", node_id, error)
             return []
         return [change for change in changes if change is not None]
 
@@ -173,7 +173,7 @@ class GrpcTransport:
             )
 
         request = PeerRequest("", list(keys), 0, timeout_ms, to_request, _held_rows)
-        return await self._ask_or_give_up(node_id, request)
+        return await self._call_or_unreachable(node_id, request)
 
     async def hand_over(
         self,
@@ -195,7 +195,7 @@ class GrpcTransport:
             return request
 
         request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows, has_changes=True)
-        return await self._ask_or_give_up(node_id, request)
+        return await self._call_or_unreachable(node_id, request)
 
     async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
@@ -206,7 +206,7 @@ class GrpcTransport:
             )
 
         request = PeerRequest("", [], 0, timeout_ms, to_request, _no_rows)
-        await self._ask_or_give_up(node_id, request)
+        await self._call_or_unreachable(node_id, request)
 
     async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
@@ -215,7 +215,7 @@ class GrpcTransport:
             )
 
         request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.reading.version])
-        [version] = await self._ask_or_give_up(node_id, request, COPIES)
+        [version] = await self._call_or_unreachable(node_id, request, REPLICATION)
         return int(version)
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
@@ -228,7 +228,7 @@ class GrpcTransport:
         request = PeerRequest(
             "", rows, 0, timeout_ms, to_request, lambda response: [response.invalidate.removed]
         )
-        [removed] = await self._ask_or_give_up(node_id, request, COPIES)
+        [removed] = await self._call_or_unreachable(node_id, request, REPLICATION)
         return int(removed)
 
     async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:
@@ -240,7 +240,7 @@ class GrpcTransport:
         request = PeerRequest(
             "", [], 0, timeout_ms, to_request, lambda response: list(response.fences.fences)
         )
-        found = await self._ask_or_give_up(node_id, request, COPIES)
+        found = await self._call_or_unreachable(node_id, request, REPLICATION)
         return list(map(peer_codec.fence_from_proto, found))
 
     async def scan(
@@ -254,7 +254,7 @@ class GrpcTransport:
     ) -> cache_pb2.ScanResponse:
         """Requests a page of the entries whose primary is the node, in the ring with `ring_epoch`.
 
-        Raises PeerUnreachable if it does not answer.
+        Raises PeerUnreachable if it does not respond.
         """
 
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
@@ -268,10 +268,10 @@ class GrpcTransport:
             )
 
         request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.scan])
-        [page] = await self._ask(node_id, FORWARDS, request)
+        [page] = await self._call(node_id, FORWARDS, request)
         return cast("cache_pb2.ScanResponse", page)
 
-    def _set_apart(self, request: PeerRequest, keys: Sequence[str]) -> None:
+    def _separate_durable(self, request: PeerRequest, keys: Sequence[str]) -> None:
         """Batches requests that wait for a disk sync separately, so that they do not delay other requests."""
         if request.kind and self._awaits_disk is not None and any(map(self._awaits_disk, keys)):
             request.kind += " to disk"
@@ -281,25 +281,27 @@ class GrpcTransport:
         address = self._addresses.get(node_id)
         if address is None:
             request.fail(StreamEnded(_NO_ADDRESS, was_sent=False))
-            return request.answer
-        return self._channels.streams[address, node_id, _stream_for(purpose, request)].ask(request)
+            return request.future
+        return self._channels.streams[address, node_id, _stream_for(purpose, request)].submit(request)
 
-    async def _ask_or_give_up(self, node_id: str, request: PeerRequest, purpose: str = HANDOFF) -> list[Any]:
-        """Returns the peer's answer. Raises PeerUnreachable if there is none, or if the peer refuses."""
+    async def _call_or_unreachable(
+        self, node_id: str, request: PeerRequest, purpose: str = HANDOFF
+    ) -> list[Any]:
+        """Returns the peer's response. Raises PeerUnreachable if there is none, or if the peer refuses."""
         try:
-            return await self._ask(node_id, purpose, request)
+            return await self._call(node_id, purpose, request)
         except CacheServiceError as error:
             raise PeerUnreachable(node_id, error.message, maybe_executed=False) from None
 
-    async def _ask(self, node_id: str, purpose: str, request: PeerRequest) -> list[Any]:
-        """Returns the peer's answer. Raises the peer's error, or PeerUnreachable without an answer."""
+    async def _call(self, node_id: str, purpose: str, request: PeerRequest) -> list[Any]:
+        """Returns the peer's response. Raises the peer's error, or PeerUnreachable without a response."""
         address = self._addresses.get(node_id)
         if address is None:
             raise PeerUnreachable(node_id, _NO_ADDRESS, maybe_executed=False)
         try:
             with WaitingFor(OWNERS if purpose == FORWARDS else REPLICAS):
                 stream = self._channels.streams[address, node_id, _stream_for(purpose, request)]
-                return await stream.ask(request)
+                return await stream.submit(request)
         except (StreamEnded, TimeoutError, CacheServiceError) as error:
             raise unreachable(node_id, error, was_sent=request.was_sent) from None
 
@@ -327,10 +329,12 @@ def _no_rows(_: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
 class GrpcTopicTransport:
     """Sends publish/subscribe requests to other nodes over their gRPC streams."""
 
-    def __init__(self, headers: PeerHeaders, ask: Callable[[str, PeerRequest], Awaitable[list[Any]]]) -> None:
+    def __init__(
+        self, headers: PeerHeaders, call: Callable[[str, PeerRequest], Awaitable[list[Any]]]
+    ) -> None:
         """`call` sends a request to a node and returns the results; it raises only PeerUnreachable."""
         self._headers = headers
-        self._ask = ask
+        self._call = call
 
     async def publish(self, node_id: str, topic: str, value: bytes, *, timeout_ms: int) -> int:
         def to_request(messages: list[PublishRequest]) -> peer_pb2.PeerServiceExchangeRequest:
@@ -343,9 +347,9 @@ class GrpcTopicTransport:
             len(value),
             timeout_ms,
             to_request,
-            lambda answer: list(answer.topics.published),
+            lambda reply: list(reply.topics.published),
         )
-        [done] = await self._ask(node_id, request)
+        [done] = await self._call(node_id, request)
         if done.HasField("error"):
             raise from_status(done.error)
         return int(done.subscribers)
@@ -354,33 +358,33 @@ class GrpcTopicTransport:
         self, node_id: str, session: int, interests: Sequence[Interest], *, is_new: bool, timeout_ms: int
     ) -> list[str] | None:
         wanted = codec.session_to_proto(session, interests, is_new=is_new)
-        answer = await self._ask_alone(node_id, timeout_ms, subscribe=wanted)
-        return None if answer.is_unknown else list(answer.refused)
+        reply = await self._call_unbatched(node_id, timeout_ms, subscribe=wanted)
+        return None if reply.is_unknown else list(reply.refused)
 
     async def deliver(
         self, node_id: str, session: int, deliveries: Sequence[Delivery], *, timeout_ms: int
     ) -> bool:
-        told = codec.deliveries_to_proto(session, deliveries)
-        return not (await self._ask_alone(node_id, timeout_ms, deliver=told)).is_unknown
+        message = codec.deliveries_to_proto(session, deliveries)
+        return not (await self._call_unbatched(node_id, timeout_ms, deliver=message)).is_unknown
 
     async def hand_back(
         self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
     ) -> None:
-        await self._ask_alone(node_id, timeout_ms, hand_back=codec.positions_to_proto(positions))
+        await self._call_unbatched(node_id, timeout_ms, hand_back=codec.positions_to_proto(positions))
 
-    async def _ask_alone(self, node_id: str, timeout_ms: int, **what: Any) -> peer_pb2.TopicsResponse:
+    async def _call_unbatched(self, node_id: str, timeout_ms: int, **fields: Any) -> peer_pb2.TopicsResponse:
         request = PeerRequest(
             "",
             [],
             0,
             timeout_ms,
-            lambda _: self._request(node_id, **what),
-            lambda answer: [answer.topics],
+            lambda _: self._request(node_id, **fields),
+            lambda reply: [reply.topics],
         )
-        [answer] = await self._ask(node_id, request)
-        response: peer_pb2.TopicsResponse = answer
+        [reply] = await self._call(node_id, request)
+        response: peer_pb2.TopicsResponse = reply
         return response
 
-    def _request(self, node_id: str, **what: Any) -> peer_pb2.PeerServiceExchangeRequest:
-        topics = peer_pb2.TopicsRequest(header=self._headers.to(node_id), **what)
+    def _request(self, node_id: str, **fields: Any) -> peer_pb2.PeerServiceExchangeRequest:
+        topics = peer_pb2.TopicsRequest(header=self._headers.to(node_id), **fields)
         return peer_pb2.PeerServiceExchangeRequest(topics=topics)

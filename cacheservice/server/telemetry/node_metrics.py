@@ -17,7 +17,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.shard.stats.traffic import TrafficCounters
-from cacheservice.node.shard.sweeps import COUNTS_ONE_IN, NamespaceSize
+from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, NamespaceSize
 from cacheservice.otel import Labels
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.admission import Admission
@@ -132,7 +132,7 @@ class NodeMetrics:
         """Finds each namespace's largest value in the background, then sleeps to limit the rate of scans."""
         began = time.monotonic()
         self._largest = await self._node.sweeps.largest_by_namespace(MAX_NAMESPACES)
-        await asyncio.sleep(max(COUNT_SECONDS, (time.monotonic() - began) * COUNTS_ONE_IN))
+        await asyncio.sleep(max(COUNT_SECONDS, (time.monotonic() - began) * RECOUNT_PAUSE_FACTOR))
 
     def _traffic(self, series: Series, usage: Mapping[str, NamespaceSize]) -> None:
         by_namespace = self._node.shard.traffic()
@@ -326,7 +326,7 @@ class NodeMetrics:
             "cacheservice.topic.messages",
             "{message}",
             "Messages of the topics that this node owns.",
-            topics.owner.published,
+            topics.primary.published,
         )
         series.counter(
             "cacheservice.topic.dropped",

@@ -75,8 +75,8 @@ class Compressing:
         """Deletes the entries of a namespace, and has their dictionaries dropped."""
         for key in list(entries):
             self.shard.apply(Delete(key))
-        self.compression._similar.clear()
-        self.compression._wants_search = True
+        self.compression._trainers.clear()
+        self.compression._needs_sweep = True
         while self.compression.maintain():
             pass
         assert not self.compression.dictionaries

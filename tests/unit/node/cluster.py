@@ -150,7 +150,7 @@ class _Transport(NoTransport):
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
         self._call(node_id, len(fences))
-        removed = await self._cluster.nodes[node_id].invalidations.take(fences)
+        removed = await self._cluster.nodes[node_id].invalidations.apply(fences)
         self._answer(node_id)
         return removed
 

@@ -15,7 +15,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.rebalancing.ownership import Warmup
-from cacheservice.node.rebalancing.plan import KEYS_AT_A_TIME
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
 from cacheservice.node.rebalancing.transfer import Transfer
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -94,7 +94,7 @@ class Others(NoTransport):
         timeout_ms: int,
     ) -> list[int]:
         await self._travel(node_id)
-        assert len(changes) <= KEYS_AT_A_TIME
+        assert len(changes) <= MAX_BATCH_KEYS
         self.given.append((node_id, [change.key for change in changes], if_room))
         versions = [self[node_id].accept_handoff(change, if_room=if_room) for change in changes]
         self.on_given()
@@ -223,4 +223,4 @@ def value_of(shard: Shard, key: str) -> bytes | None:
 @pytest.fixture(name="_small_segments")
 def _small_segments_fixture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.store.store.MAX_ENTRIES", 32)
-    monkeypatch.setattr("cacheservice.node.rebalancing.handoff.KEYS_TOGETHER", 32)
+    monkeypatch.setattr("cacheservice.node.rebalancing.handoff.KEYS_PER_ROUND", 32)

@@ -18,10 +18,10 @@ from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import TO_LOAD, Delete, Get, Lease, NotStored, Release, Result, Set
 from cacheservice.node.pubsub.backlog import (
     Delivery,
+    DeliveryMemory,
     DeliveryQueue,
     MessagePosition,
     SessionQueue,
-    WaitingBytes,
 )
 from cacheservice.node.shard import events, leases, tombstones
 from cacheservice.node.shard.events import ChangeEvent, Events, Lost
@@ -141,7 +141,7 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
     "leases": lambda shard, key: shard.leases.take(key, shard.next_version, 1_000),
-    "failed loads": lambda shard, key: shard.leases._note_failure(key, key[::-1], 0, 1_000),
+    "failed loads": lambda shard, key: shard.leases._record_failure(key, key[::-1], 0, 1_000),
     "fences": invalidate,
     "tombstones": lambda shard, key: shard.add_tombstone(key, shard.next_version()),
 }
@@ -197,7 +197,7 @@ def test_an_event_for_many_watchers_is_charged_once(shard: Shard, budgets: Budge
         backlog.add(news)
     for backlog in backlogs[1:]:
         backlog.take()
-    assert budgets.by_resource["watch events"].total == events.NOTIFICATION_BYTES + events.PLACE_BYTES
+    assert budgets.by_resource["watch events"].total == events.NOTIFICATION_BYTES + events.REFERENCE_BYTES
 
 
 def test_long_prefixes_and_relays_take_more_room(shard: Shard, budgets: Budgets) -> None:
@@ -211,7 +211,7 @@ def message(topic: str, number: int, size: int = 1_000) -> Delivery:
 
 
 def test_slow_subscribers_lose_only_their_own_messages(budgets: Budgets) -> None:
-    memory = WaitingBytes(budgets, LIMIT)
+    memory = DeliveryMemory(budgets, LIMIT)
     slow = [DeliveryQueue(lambda: None, memory, "greedy") for _ in range(100)]
     for number in range(MANY):
         slow[number % 100].add(message("greedy:1", number))
@@ -221,14 +221,14 @@ def test_slow_subscribers_lose_only_their_own_messages(budgets: Budgets) -> None
 
 
 def test_a_flood_for_another_node_neither_drops_nor_delays_other_messages(budgets: Budgets) -> None:
-    queue = SessionQueue(lambda: None, WaitingBytes(budgets, LIMIT))
+    queue = SessionQueue(lambda: None, DeliveryMemory(budgets, LIMIT))
     for number in range(MANY):
         queue.add(message("shop:1" if number == 500 else "greedy:1", number))
     assert message("shop:1", 500) in queue.take(1, 1) + queue.take(1, 1)
 
 
 def test_messages_keep_their_order_when_their_topic_changes_its_account(budgets: Budgets) -> None:
-    queue = SessionQueue(lambda: None, WaitingBytes(budgets, LIMIT))
+    queue = SessionQueue(lambda: None, DeliveryMemory(budgets, LIMIT))
     for number in range(4):
         queue.add(message("shop:1", number))
         budgets.accounts = Accounts({"shop:": f"account {number}"})

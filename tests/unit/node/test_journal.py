@@ -175,7 +175,7 @@ def test_another_process_has_what_was_flushed_last(
                 case Fence():
                     fence = step._replace(version=node.shard.next_version())
                     # Its end waits for the disk.
-                    in_flight.add(asyncio.create_task(node.invalidations.take([fence])))
+                    in_flight.add(asyncio.create_task(node.invalidations.apply([fence])))
                     for _ in range(10):
                         await asyncio.sleep(0)
                 case str():

@@ -8,7 +8,7 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
-from cacheservice.node.rebalancing.ownership import READ_REPAIR_AFTER_PAUSE_MS, STILL_MS
+from cacheservice.node.rebalancing.ownership import READ_REPAIR_AFTER_PAUSE_MS, SUSPENSION_MS
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
@@ -100,10 +100,10 @@ async def test_a_replica_that_is_behind_the_caller_asks_the_primary(cluster: Clu
 
 
 async def test_a_replica_that_stood_still_asks_the_primary(cluster: Cluster) -> None:
-    cluster.clock.advance(STILL_MS + 1)
+    cluster.clock.advance(SUSPENSION_MS + 1)
     assert result(await cluster.one("n2", Get(KEY, nearest=True))).served_by == "n1"
-    for _ in range(READ_REPAIR_AFTER_PAUSE_MS // STILL_MS + 1):
-        cluster.clock.advance(STILL_MS)
+    for _ in range(READ_REPAIR_AFTER_PAUSE_MS // SUSPENSION_MS + 1):
+        cluster.clock.advance(SUSPENSION_MS)
         await cluster.nodes["n2"].catch_up()
     assert result(await cluster.one("n2", Get(KEY, nearest=True))).served_by == "n2"
 

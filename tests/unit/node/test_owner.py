@@ -19,7 +19,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
-from cacheservice.node.rebalancing.ownership import READ_REPAIR_AFTER_PAUSE_MS, REFUSE_MS, STILL_MS
+from cacheservice.node.rebalancing.ownership import READ_REPAIR_AFTER_PAUSE_MS, REFUSE_MS, SUSPENSION_MS
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry
@@ -46,8 +46,8 @@ def settle(node: Node, view: ClusterView = VIEW) -> None:
 async def run_for(cluster: Cluster, ms: int) -> None:
     """Lets time pass while all nodes run."""
     while ms > 0:
-        cluster.clock.advance(min(ms, STILL_MS // 2))
-        ms -= STILL_MS // 2
+        cluster.clock.advance(min(ms, SUSPENSION_MS // 2))
+        ms -= SUSPENSION_MS // 2
         for node in cluster.nodes.values():
             await node.repair.replay_hints()
 
@@ -64,7 +64,7 @@ def value(answer: Result) -> bytes:
 
 async def test_an_owner_that_stood_still_writes_nothing_for_a_moment(cluster: Cluster) -> None:
     await cluster.one("n2", Set(KEY, b"old"))
-    cluster.clock.advance(STILL_MS + 1)
+    cluster.clock.advance(SUSPENSION_MS + 1)
     answers = await do(cluster.nodes["n2"], Set(KEY, b"new"), Delete(KEY), Increment(KEY), Get(KEY))
     assert [type(answer) for answer in answers] == [NotReady, NotReady, NotReady, GetResult]
     assert value(answers[-1]) == b"old"
@@ -76,7 +76,7 @@ async def test_an_owner_that_stood_still_writes_nothing_for_a_moment(cluster: Cl
 
 async def test_and_gives_no_lease_for_what_could_not_be_filled_in_here(cluster: Cluster) -> None:
     await cluster.one("n2", Set(KEY, b"old"))
-    cluster.clock.advance(STILL_MS + 1)
+    cluster.clock.advance(SUSPENSION_MS + 1)
     missing = key_owned_by("n2", "n4")
     answers = await do(cluster.nodes["n2"], Get(KEY, lease=True), Get(missing, lease=True), Get(missing))
     assert [type(answer) for answer in answers] == [GetResult, NotReady, GetResult]
@@ -97,12 +97,12 @@ async def test_a_fill_gives_way_to_a_write_that_the_owner_missed(cluster: Cluste
 
 async def test_one_that_paused_for_less_goes_on(cluster: Cluster) -> None:
     for _ in range(3):
-        cluster.clock.advance(STILL_MS)
+        cluster.clock.advance(SUSPENSION_MS)
         assert isinstance((await do(cluster.nodes["n2"], Set(KEY, b"new")))[0], SetResult)
 
 
 async def test_whoever_passed_the_write_on_turns_to_another_owner(cluster: Cluster) -> None:
-    cluster.clock.advance(STILL_MS + 1)
+    cluster.clock.advance(SUSPENSION_MS + 1)
     for node_id in ("n1", "n3", "n4"):
         await cluster.nodes[node_id].repair.replay_hints()
         cluster.nodes[node_id].ownership._refuses_until = 0
@@ -113,26 +113,26 @@ async def test_whoever_passed_the_write_on_turns_to_another_owner(cluster: Clust
 
 async def test_a_node_alone_has_missed_nothing() -> None:
     alone = Cluster("n1", ring=Ring([RingMember("n1")]))
-    alone.clock.advance(10 * STILL_MS)
+    alone.clock.advance(10 * SUSPENSION_MS)
     assert isinstance(await alone.one("n1", Set("a", b"v")), SetResult)
 
 
 async def test_for_a_while_it_asks_the_others_what_it_missed(cluster: Cluster) -> None:
     await cluster.one("n2", Set(KEY, b"old"))
-    await run_for(cluster, STILL_MS)
+    await run_for(cluster, SUSPENSION_MS)
     cluster.calls.clear()
     assert value(await cluster.one("n2", Get(KEY))) == b"old"
     assert cluster.calls == []
-    cluster.clock.advance(STILL_MS + 1)
+    cluster.clock.advance(SUSPENSION_MS + 1)
     _, missed = cluster.nodes["n3"].shard.apply(Set(KEY, b"missed"))
     assert missed is not None
     assert value(await cluster.one("n2", Get(KEY))) == b"missed"
     assert ("n2", "n3", 1) in cluster.calls
-    await run_for(cluster, READ_REPAIR_AFTER_PAUSE_MS - STILL_MS)
+    await run_for(cluster, READ_REPAIR_AFTER_PAUSE_MS - SUSPENSION_MS)
     cluster.calls.clear()
     await cluster.one("n2", Get(KEY))
     assert cluster.calls == [("n2", "n3", 1)]
-    await run_for(cluster, STILL_MS)
+    await run_for(cluster, SUSPENSION_MS)
     cluster.calls.clear()
     assert value(await cluster.one("n2", Get(KEY))) == b"missed"
     assert cluster.calls == []
@@ -155,7 +155,7 @@ async def test_it_asks_also_when_it_has_not_settled_since_the_ring_changed(clust
     cluster.calls.clear()
     assert value((await do(cluster.nodes["n2"], Get(key)))[0]) == b"old"
     assert cluster.calls == []
-    cluster.clock.advance(STILL_MS + 1)
+    cluster.clock.advance(SUSPENSION_MS + 1)
     cluster.nodes["n3"].shard.apply(Set(key, b"missed"))
     assert value((await do(cluster.nodes["n2"], Get(key)))[0]) == b"missed"
 

@@ -106,7 +106,7 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
             node.shard.merge(Change.of(key, entry))
         for key, version in removals.items():
             node.shard.merge(Change(key, version, None))
-        await node.invalidations.take(fences)
+        await node.invalidations.apply(fences)
         held = [change for key in {*entries, *removals} if (change := node.shard.change(key))]
         expected = {change.key: moved(change.entry, began - NOW - away_ms) for change in held if change.entry}
         taken = SnapshotTime.of(clock)

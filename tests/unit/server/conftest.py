@@ -14,7 +14,7 @@ StartNode = Callable[..., Awaitable[grpc.aio.Channel]]
 LONG_LIMITS = {
     "client.batching.reconnect.CONNECT_SECONDS": 20.0,
     "rpc.http2.channel.CONNECT_SECONDS": 20.0,
-    "node.replication.invalidations.READING_MS": 20_000,
+    "node.replication.invalidations.VERSION_TIMEOUT_MS": 20_000,
     "node.pubsub.topics.SUBSCRIBE_MS": 20_000,
     "server.peers.channels.CONNECT_SECONDS": 20.0,
     "server.peers.gossip._SEND_TIMEOUT_SECONDS": 20.0,

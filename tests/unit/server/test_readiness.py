@@ -90,7 +90,7 @@ async def test_who_cannot_resolve_its_seeds_does_not_serve_alone(stack: AsyncExi
     server = await beginning(stack, node_id="n2", seeds=(UNRESOLVABLE,), join_timeout_seconds=0)
     joining = asyncio.create_task(server.join())
     async with asyncio.timeout(20):
-        while UNRESOLVABLE not in server._gossip.complaints():
+        while UNRESOLVABLE not in server._gossip.describe_seed_errors():
             await asyncio.sleep(0.01)
     assert not joining.done()
     assert await serving(server) == {LIVENESS}

@@ -53,7 +53,7 @@ def test_the_sample_stays_small_however_large_the_store() -> None:
     store = Store(1 << 40)
     for number in range(100_000):
         store.set(f"key{number}", ENTRY)
-    sizes = [size.entries.count for size in store.curve._sizes.values()]
+    sizes = [size.entries.count for size in store.curve._miniatures.values()]
     assert MAX_SAMPLED / 3 < sizes[1] <= MAX_SAMPLED
     assert max(sizes) <= 2 * MAX_SAMPLED
 
@@ -75,4 +75,4 @@ def test_what_is_gone_is_gone_from_the_sample(gone: str, monkeypatch: pytest.Mon
             assert sum(map(len, store.invalidate_tag("t", 2**64 - 1))) == len(keys)
     assert store.get_many(keys, now) == [None] * len(keys)
     assert store.curve.estimate(2.0, 0.0) == 0.0
-    assert [size.hits for size in store.curve._sizes.values()] == [0, 0, 0]
+    assert [size.hits for size in store.curve._miniatures.values()] == [0, 0, 0]

@@ -29,7 +29,7 @@ class ExpiryAgainstDict(RuleBasedStateMachine):
     @rule(slot=SLOTS, lifetime=LIFETIMES)
     def write(self, slot: int, lifetime: int) -> None:
         self.dies[slot] = self.now + lifetime
-        self.index.note(slot, dying_at(self.dies[slot]))
+        self.index.record(slot, dying_at(self.dies[slot]))
 
     @rule(slot=SLOTS)
     def remove(self, slot: int) -> None:
@@ -70,8 +70,8 @@ TestExpiryAgainstDict = ExpiryAgainstDict.TestCase
 
 def test_what_lives_beyond_the_last_tick_is_never_due() -> None:
     index = ExpiryIndex()
-    index.note(FIRST_SLOT, dying_at(MAX_TIME))
-    index.note(FIRST_SLOT + 2, pack(Entry(b"", 1, 0)))
-    index.note(FIRST_SLOT + 1, dying_at(1))
+    index.record(FIRST_SLOT, dying_at(MAX_TIME))
+    index.record(FIRST_SLOT + 2, pack(Entry(b"", 1, 0)))
+    index.record(FIRST_SLOT + 1, dying_at(1))
     assert index.due(MAX_TIME - 1, 10) == [FIRST_SLOT + 1]
     assert not index.has_due(MAX_TIME - 1)

@@ -18,7 +18,14 @@ from hypothesis.stateful import (
 from cacheservice.store import POLICIES
 from cacheservice.store.lfu import LFU
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
-from cacheservice.store.s3fifo import LARGEST_SHARE, LEAST_SHARE, MAX_TURNS, S3FIFO, SMALL, Adaptive
+from cacheservice.store.s3fifo import (
+    MAX_PROMOTIONS,
+    MAX_SMALL_SHARE,
+    MIN_SMALL_SHARE,
+    S3FIFO,
+    SMALL,
+    Adaptive,
+)
 from tests.effort import examples
 from tests.unit.store.keyed import Keyed, Policy
 from tests.unit.store.naive import NAIVE, NaiveS3FIFO, keys_that_do_not_collide, make_room
@@ -82,7 +89,7 @@ class PolicyAgainstNaive(RuleBasedStateMachine):
         assert len(self.keyed) == len(self.model)
         if isinstance(self.keyed.policy, S3FIFO) and isinstance(self.model, NaiveS3FIFO):
             assert self.keyed.policy._share == self.model.share
-            assert LEAST_SHARE <= self.keyed.policy._share <= LARGEST_SHARE
+            assert MIN_SMALL_SHARE <= self.keyed.policy._share <= MAX_SMALL_SHARE
 
     def teardown(self) -> None:
         for _ in range(len(self.model)):
@@ -281,5 +288,5 @@ def test_where_all_are_in_use_an_eviction_turns_over_some_and_not_all(make: Call
     for left in range(1_999, 1_900, -1):
         in_small = len(keyed.policy.last_to_first(SMALL))
         keyed.evict()
-        assert in_small - len(keyed.policy.last_to_first(SMALL)) <= MAX_TURNS + 1
+        assert in_small - len(keyed.policy.last_to_first(SMALL)) <= MAX_PROMOTIONS + 1
         assert len(keyed) == left

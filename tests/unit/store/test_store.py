@@ -11,7 +11,7 @@ import pytest
 from cacheservice.errors import EntryTooLarge, Overloaded
 from cacheservice.store import POLICIES, Entry, Packed, Store, cost_of_one, pack, unpack
 from cacheservice.store import store as store_module
-from cacheservice.store.bounds import BATCHES_PER_USE, EXPIRED_AT_A_TIME, MAX_EVICTIONS
+from cacheservice.store.bounds import BATCHES_PER_USE, EXPIRATIONS_PER_STEP, MAX_EVICTIONS
 from cacheservice.store.entry import cost_in_bytes
 from cacheservice.store.expiry import TICK_MS
 from cacheservice.store.segment import HASH_BITS, MAX_ENTRIES
@@ -239,12 +239,12 @@ def test_many_that_expire_at_once_are_removed_in_slices() -> None:
     slices = 0
     while store.maintain(TICK_MS):
         slices += 1
-        assert 0 < left - len(store) <= EXPIRED_AT_A_TIME
+        assert 0 < left - len(store) <= EXPIRATIONS_PER_STEP
         left = len(store)
     assert all(key.startswith("long") for key in store)
     assert len(store) == 20_000
     assert store.stats.expired_unseen == 19_999
-    least = 20_000 // EXPIRED_AT_A_TIME
+    least = 20_000 // EXPIRATIONS_PER_STEP
     assert least <= slices <= least + len(store._segments)
     check_books(store)
 
@@ -291,7 +291,7 @@ def test_there_is_nothing_to_do_in_an_idle_store_until_an_entry_dies() -> None:
 def test_upkeep_looks_at_so_many_segments_at_a_time_and_then_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(store_module, "LOOKED_AT_AT_A_TIME", 3)
+    monkeypatch.setattr(store_module, "SEGMENTS_PER_STEP", 3)
     store = Store(1 << 30)
     for number in range(20_000):
         store.set(str(number), PLAIN)

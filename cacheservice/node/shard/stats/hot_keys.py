@@ -15,32 +15,32 @@ from cacheservice.node.shard.stats.space_saving import SpaceSaving
 
 HOT_MS = 1_000
 """How long a client treats a key as hot after a response has marked it, in milliseconds."""
-LEAST_RATE = 1_000
+MIN_RATE = 1_000
 """Minimum rate of a hot key, in operations per second.
 
 A node serves about a hundred times as many, and would not notice a lower rate.
 """
-LEAST_SHARE = 0.05
+MIN_SHARE = 0.05
 """Minimum share of the node's operations that a hot key must have, in addition to MIN_RATE.
 
 Below it, spreading the reads relieves the node so little that the callers' smaller batches cost more. It also
-limits the number of hot keys: to 40, because of STAYS_AT.
+limits the number of hot keys: to 40, because of HYSTERESIS.
 """
-STAYS_AT = 0.5
+HYSTERESIS = 0.5
 """Hysteresis: a hot key stays hot down to this fraction of MIN_RATE and MIN_SHARE.
 
 The key then has fewer operations here, because its other owners take over reads, and callers share them.
 """
 
-FADES_IN_MS = 5_000
+DECAY_MS = 5_000
 """Time after which an operation counts for 1/e. 86 % of all weight is from the last ten seconds."""
 CAPACITY = 1_024
 """Number of keys that are counted. A count is too high by at most a fiftieth of the hot-key threshold."""
-LOOK_MS = 100
+UPDATE_MS = 100
 """Interval at which the hot keys are determined, as long as any keys are served."""
 
-_MOST_FADINGS = 100.0
-"""Multiple of FADES_IN_MS after which the weights are scaled: the latest is then e**100 times the first."""
+_MAX_EXPONENT = 100.0
+"""Multiple of DECAY_MS after which the weights are scaled: the latest is then e**100 times the first."""
 
 
 class HotKeyDetector:
@@ -56,19 +56,19 @@ class HotKeyDetector:
         self._counts = SpaceSaving(CAPACITY)
         self._since = now
         """Time at which an operation has the weight 1."""
-        self._looked_at = now
+        self._updated_at = now
 
     def count(self, keys: Iterable[str], each: int, now: int) -> None:
         """Counts sampled accesses; every key in `keys` represents `each` operations."""
         weight = each * self._weight(now)
         for key in keys:
             self._counts.add(key, weight)
-        if now - self._looked_at >= LOOK_MS:
-            self._look(now)
+        if now - self._updated_at >= UPDATE_MS:
+            self._update(now)
 
     def among(self, keys: Collection[str], now: int) -> frozenset[str]:
         """Returns the subset of `keys` that is currently hot."""
-        if self.keys and now - self._looked_at >= HOT_MS:
+        if self.keys and now - self._updated_at >= HOT_MS:
             # Nothing has been counted for so long that no key can be hot.
             self.keys = frozenset()
         return self.keys.intersection(keys)
@@ -84,31 +84,33 @@ class HotKeyDetector:
         seen = ((key, rate) for key, rate in rates if rate >= 0.1)
         return nlargest(limit, seen, key=lambda item: item[1])
 
-    def _look(self, now: int) -> None:
-        self._looked_at = now
+    def _update(self, now: int) -> None:
+        self._updated_at = now
         weight = self._weight(now)
-        least = max(LEAST_RATE, LEAST_SHARE * _rate(self._counts.total, weight))
-        enough = least / _rate(1.0, weight)
-        stays = enough * STAYS_AT
-        if self._counts.heaviest < stays:
+        min_rate = max(MIN_RATE, MIN_SHARE * _rate(self._counts.total, weight))
+        enter_threshold = min_rate / _rate(1.0, weight)
+        exit_threshold = enter_threshold * HYSTERESIS
+        if self._counts.heaviest < exit_threshold:
             self.keys = frozenset()
             return
         self.keys = frozenset(
             key
             for key, certain in self._counts.certain()
-            if certain >= stays and (certain >= enough or key in self.keys) and self._may_be_hot(key)
+            if certain >= exit_threshold
+            and (certain >= enter_threshold or key in self.keys)
+            and self._may_be_hot(key)
         )
 
     def _weight(self, now: int) -> float:
         """Returns the forward-decay weight of an operation at `now`; rescales counts before they overflow."""
-        fadings = (now - self._since) / FADES_IN_MS
-        if fadings > _MOST_FADINGS:
-            self._counts.scale(exp(-fadings))
+        exponent = (now - self._since) / DECAY_MS
+        if exponent > _MAX_EXPONENT:
+            self._counts.scale(exp(-exponent))
             self._since = now
             return 1.0
-        return exp(fadings)
+        return exp(exponent)
 
 
 def _rate(weight: float, weight_now: float) -> float:
     """Converts a key's accumulated forward-decay weight to operations per second."""
-    return weight / weight_now * 1_000 / FADES_IN_MS
+    return weight / weight_now * 1_000 / DECAY_MS

@@ -61,7 +61,7 @@ class HourlyReads:
 
     def hours(self) -> list[HourOfReads]:
         """Returns the read counts of all retained hours, the latest first."""
-        present = [self._present()] if len(self._counts) else []
+        present = [self._current_hour()] if len(self._counts) else []
         return [*present, *self._past]
 
     def most_read(self, hour: int) -> list[tuple[str, int]]:
@@ -72,7 +72,7 @@ class HourlyReads:
         before = hour - 1
         if len(self._counts):
             if not before:
-                return _unpacked(self._present())
+                return _unpacked(self._current_hour())
             before -= 1
         return _unpacked(self._past[before]) if before < len(self._past) else []
 
@@ -89,11 +89,11 @@ class HourlyReads:
 
     def _end_hour(self, now: int) -> None:
         if len(self._counts):
-            self._past.appendleft(self._present())
+            self._past.appendleft(self._current_hour())
             self._counts = SpaceSaving(self._counted)
         self._began = now - (now - self._began) % HOUR_MS
 
-    def _present(self) -> HourOfReads:
+    def _current_hour(self) -> HourOfReads:
         most = sorted(self._counts.certain(), key=itemgetter(1), reverse=True)[: self._kept]
         rows: list[SnapshotRow] = []
         left = KEPT_BYTES

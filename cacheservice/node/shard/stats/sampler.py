@@ -10,7 +10,7 @@ MAX_PER_SECOND: Final = 1_000
 """Target number of samples per second. Below this load, every operation is sampled."""
 WINDOW_MS: Final = 100
 """Interval at which the sampling rate is adjusted to the load."""
-_MOST_IN_WINDOW: Final = 2 * MAX_PER_SECOND * WINDOW_MS // 1_000
+_MAX_PER_WINDOW: Final = 2 * MAX_PER_SECOND * WINDOW_MS // 1_000
 """Number of samples in one window that triggers an immediate adjustment of the sampling rate."""
 
 
@@ -33,22 +33,22 @@ class Sampler:
 
     def places(self, size: int, now: int) -> Sequence[int]:
         """Returns the sampled positions in the batch of `size` operations that made `skip` negative."""
-        place = self.skip + size
-        if now - self._since >= WINDOW_MS or (self.weight > 1 and self._selected >= _MOST_IN_WINDOW):
-            place = self._adapted(place, now)
+        position = self.skip + size
+        if now - self._since >= WINDOW_MS or (self.weight > 1 and self._selected >= _MAX_PER_WINDOW):
+            position = self._adjust_rate(position, now)
         if self.weight == 1:
             self.skip = 0
             self._selected += size
             return range(size)
         places: list[int] = []
-        while place < size:
-            places.append(place)
-            place += 1 + int(self._random.random() * (2 * self.weight - 1))
-        self.skip = place - size
+        while position < size:
+            places.append(position)
+            position += 1 + int(self._random.random() * (2 * self.weight - 1))
+        self.skip = position - size
         self._selected += len(places)
         return places
 
-    def _adapted(self, distance: int, now: int) -> int:
+    def _adjust_rate(self, distance: int, now: int) -> int:
         """Adjusts the sampling rate to the load; returns the `distance` to the next sample, rescaled."""
         before = self.weight
         elapsed = max(now - self._since, WINDOW_MS // 4)

@@ -43,11 +43,11 @@ class SpaceSaving:
             heappush(self._lightest, (weight, key))
             return
         lightest = self._lightest
-        error, gives_way = lightest[0]
-        while (count := counts[gives_way]) != error:
-            heapreplace(lightest, (count, gives_way))
-            error, gives_way = lightest[0]
-        del counts[gives_way], self._errors[gives_way]
+        error, victim = lightest[0]
+        while (count := counts[victim]) != error:
+            heapreplace(lightest, (count, victim))
+            error, victim = lightest[0]
+        del counts[victim], self._errors[victim]
         counts[key], self._errors[key] = error + weight, error
         heapreplace(lightest, (error + weight, key))
 

@@ -23,10 +23,10 @@ OTHERS: Final = "*"
 """Name under which all namespaces or callers without counters of their own are counted."""
 WRITE: Final = -1
 DELETE: Final = -2
-MAX_NOTED: Final = 50
+MAX_BUFFERED_KEYS: Final = 50
 """Number of sampled keys that are buffered before they are counted, which blocks for half a millisecond."""
 
-Noted = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
+Sample = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
 """A buffered sample: its weight; the keys; for each key the GetOutcome, WRITE or DELETE; for each key the
 milliseconds of loading saved; and the caller."""
 
@@ -79,11 +79,11 @@ class Traffic(Sampler):
         super().__init__(random, now)
         self._hot = hot
         self._hourly = hourly
-        self._noted: list[Noted] = []
-        self._keys_noted = 0
+        self._buffer: list[Sample] = []
+        self._buffered_keys = 0
         self._by_name = {name: TrafficCounters() for name in names}
         self.by_caller: dict[str, TrafficCounters] = {}
-        """Counters by caller, as of the last `settle`."""
+        """Counters by caller, as of the last `flush`."""
 
     def sampled(self, size: int, now: int) -> Sequence[int]:
         """Returns the positions to record in a batch of `size` operations. Call it once per batch."""
@@ -92,24 +92,24 @@ class Traffic(Sampler):
             return ()
         return range(size) if self.weight == 1 else self.places(size, now)
 
-    def note(self, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int) -> None:
+    def record(self, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int) -> None:
         """Buffers sampled operations. `kinds` has the GetOutcome, WRITE or DELETE of each key."""
-        self._noted.append((self.weight, keys, kinds, saved_ms, CALLER.get()))
-        self._keys_noted += len(keys)
-        if self._keys_noted >= MAX_NOTED:
-            self.settle(now)
+        self._buffer.append((self.weight, keys, kinds, saved_ms, CALLER.get()))
+        self._buffered_keys += len(keys)
+        if self._buffered_keys >= MAX_BUFFERED_KEYS:
+            self.flush(now)
 
     def changed(self, keys: Sequence[str], kind: int, now: int) -> None:
         """Samples and records writes or deletions of the keys. `kind` is WRITE or DELETE."""
         if rows := self.sampled(len(keys), now):
-            self.note([keys[row] for row in rows], [kind] * len(rows), [0] * len(rows), now)
+            self.record([keys[row] for row in rows], [kind] * len(rows), [0] * len(rows), now)
 
-    def settle(self, now: int) -> Mapping[str, TrafficCounters]:
+    def flush(self, now: int) -> Mapping[str, TrafficCounters]:
         """Counts the buffered samples; returns all counters by namespace."""
         if self.skip < 0:
             # Every operation was recorded. Report their number, so that the sampler can adjust its rate.
             self.places(-self.skip, now)
-        for weight, keys, kinds, saved_ms, caller in self._noted:
+        for weight, keys, kinds, saved_ms, caller in self._buffer:
             self._hot.count(keys, weight, now)
             read = [key for key, kind in zip(keys, kinds, strict=True) if kind not in (WRITE, DELETE)]
             self._hourly.count(read, weight, now)
@@ -117,8 +117,8 @@ class Traffic(Sampler):
             for key, kind, saved in zip(keys, kinds, saved_ms, strict=True):
                 _counters(self._by_name, namespace_of(key)).count(weight, kind, saved)
                 own.count(weight, kind, saved)
-        self._noted.clear()
-        self._keys_noted = 0
+        self._buffer.clear()
+        self._buffered_keys = 0
         return self._by_name
 
 

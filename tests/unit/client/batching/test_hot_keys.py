@@ -179,7 +179,7 @@ async def test_what_changes_a_key_is_known_until_it_leaves() -> None:
 @pytest.fixture(autouse=True)
 def _are_soon_hot(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine may not manage the thousand reads a second that make a key hot."""
-    monkeypatch.setattr("cacheservice.node.shard.stats.hot_keys.LEAST_RATE", 200)
+    monkeypatch.setattr("cacheservice.node.shard.stats.hot_keys.MIN_RATE", 200)
 
 
 @pytest.fixture

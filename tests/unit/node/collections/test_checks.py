@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_COLLECTION_BYTES
 from cacheservice.node.collections.checks import check
-from cacheservice.node.collections.encoding import FORM, HASH, LIST, SET, SORTED_SET
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, LIST, SET, SORTED_SET
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
@@ -74,11 +74,13 @@ def test_what_is_accepted_after_damage_is_another_sound_value(value: bytes, data
 
 @given(st.sampled_from([SORTED_SET, HASH, LIST, SET]), st.binary())
 def test_anything_may_come(kind: int, columns: bytes) -> None:
-    value = bytes([kind, FORM, 0, 0]) + columns
+    value = bytes([kind, ENCODING_VERSION, 0, 0]) + columns
     assert not is_accepted(value) or written_anew(value) == value
 
 
-def value_of(kind: int, *columns: bytes, count: int = 2, flags: int = 0, form: int = FORM) -> bytes:
+def value_of(
+    kind: int, *columns: bytes, count: int = 2, flags: int = 0, form: int = ENCODING_VERSION
+) -> bytes:
     return pack("=BBHI", kind, form, flags, count) + b"".join(columns)
 
 
@@ -105,7 +107,7 @@ SOUND = {
 DAMAGED = {
     "nothing": b"",
     "another kind": value_of(SET + 1, strings([b"a", b"b"])),
-    "another form": value_of(SET, strings([b"a", b"b"]), form=FORM + 1),
+    "another form": value_of(SET, strings([b"a", b"b"]), form=ENCODING_VERSION + 1),
     "no rows": value_of(SET, offsets(0), count=0),
     "a column of times in a set": value_of(SET, pack("=2Q", 5, 5), strings([b"a", b"b"]), flags=1),
     "cut off": SOUND["list"][:-1],

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import CollectionTooLarge, WrongKind
-from cacheservice.node.collections.encoding import FORM, check_size
+from cacheservice.node.collections.encoding import ENCODING_VERSION, check_size
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
@@ -44,8 +44,10 @@ def test_another_kind_is_refused_with_the_kind_found(found: str, wanted: str) ->
 
 def test_a_later_form_is_refused() -> None:
     packed = PACKED["a set"]
-    with pytest.raises(WrongKind, match=f"a set in form {FORM + 1}, but this node knows form {FORM}"):
-        PackedSet(packed[:1] + bytes([FORM + 1]) + packed[2:])
+    with pytest.raises(
+        WrongKind, match=f"a set in form {ENCODING_VERSION + 1}, but this node knows form {ENCODING_VERSION}"
+    ):
+        PackedSet(packed[:1] + bytes([ENCODING_VERSION + 1]) + packed[2:])
 
 
 def test_a_collection_has_a_bound_in_bytes() -> None:

@@ -17,7 +17,7 @@ from cacheservice.errors import CounterOverflow, NotACounter
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, PackedHash
-from cacheservice.node.collections.strings import MANY
+from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD
 from tests.effort import examples
 from tests.unit.node.collections.edits import expiring, made
 from tests.unit.node.collections.in_redis import RedisHash
@@ -25,7 +25,7 @@ from tests.unit.node.collections.naive import NaiveHash
 
 FIELDS = st.one_of(
     st.sampled_from([text.encode() for text in ("a", "b", "aa", "ключ", "🔑")]),
-    st.integers(0, 2 * MANY).map(lambda number: b"%d" % number),
+    st.integers(0, 2 * BULK_LOOKUP_THRESHOLD).map(lambda number: b"%d" % number),
 )
 NUMBERS = st.sampled_from([b"7", b"-12", b"%d" % (2**63 - 1), b"%d" % -(2**63), b"%d" % 2**63])
 VALUES = st.one_of(NUMBERS, st.just(b""), st.binary(max_size=4).map(lambda value: b"v" + value))
@@ -52,9 +52,11 @@ class HashMachine(RuleBasedStateMachine):
         written = self.held.set(expiring(values, expires), if_absent=if_absent)
         self.write(written, self.other.set(values, if_absent, expires))
 
-    @rule(first=st.integers(0, MANY), value=VALUES)
+    @rule(first=st.integers(0, BULK_LOOKUP_THRESHOLD), value=VALUES)
     def set_many(self, first: int, value: bytes) -> None:
-        self.set({b"%d" % number: value for number in range(first, first + MANY)}, if_absent=False)
+        self.set(
+            {b"%d" % number: value for number in range(first, first + BULK_LOOKUP_THRESHOLD)}, if_absent=False
+        )
 
     @precondition(lambda self: isinstance(self.other, NaiveHash))
     @rule(values=st.dictionaries(FIELDS, VALUES, max_size=4), if_absent=st.booleans(), expires=TIMES)

@@ -37,7 +37,7 @@ def test_an_id_counts_for_its_time(writes: list[tuple[bytes, int]], wanted: byte
             noted[request_id] = now
         held = StoredCollection(HEAD + value, len(HEAD), 1, 1_000 * now, Random(0))
         is_noted = wanted in noted and noted[wanted] > now - ID_SECONDS
-        assert held.has_done(wanted) is is_noted
+        assert held.is_duplicate(wanted) is is_noted
         assert held.version == 0
         assert start_of(HEAD + value, len(HEAD)) == len(HEAD + value)
 
@@ -48,7 +48,7 @@ def test_the_latest_are_kept() -> None:
         value = after(value, now, b"%d" % number)
     assert len(value) == MAX_IDS_BYTES
     held = StoredCollection(value, 0, 1, now, Random(0))
-    assert [held.has_done(b"%d" % number) for number in (9, 10, MAX_IDS + 9)] == [False, True, True]
+    assert [held.is_duplicate(b"%d" % number) for number in (9, 10, MAX_IDS + 9)] == [False, True, True]
 
 
 def test_an_id_is_not_found_across_two_others() -> None:

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.sets import PackedSet, intersection, union
-from cacheservice.node.collections.strings import MANY
+from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD
 from tests.effort import examples
 from tests.unit.node.collections.edits import made
 from tests.unit.node.collections.in_redis import RedisSet
@@ -19,7 +19,7 @@ from tests.unit.node.collections.naive import NaiveSet
 
 MEMBERS = st.one_of(
     st.sampled_from([text.encode() for text in ("a", "b", "aa", "ключ", "🔑")]),
-    st.integers(0, 2 * MANY).map(lambda number: b"%d" % number),
+    st.integers(0, 2 * BULK_LOOKUP_THRESHOLD).map(lambda number: b"%d" % number),
 )
 SOME = st.lists(MEMBERS, max_size=5)
 HEAD = b"what lies before it"
@@ -42,9 +42,9 @@ class SetMachine(RuleBasedStateMachine):
     def add(self, members: list[bytes]) -> None:
         self.write(self.held.add(members), self.other.add(members))
 
-    @rule(first=st.integers(0, MANY))
+    @rule(first=st.integers(0, BULK_LOOKUP_THRESHOLD))
     def add_many(self, first: int) -> None:
-        self.add([b"%d" % number for number in range(first, first + MANY)])
+        self.add([b"%d" % number for number in range(first, first + BULK_LOOKUP_THRESHOLD)])
 
     @rule(members=SOME)
     def remove(self, members: list[bytes]) -> None:

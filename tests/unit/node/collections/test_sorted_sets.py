@@ -13,19 +13,19 @@ from cacheservice.errors import FailedPrecondition
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet, ScoreRange
-from cacheservice.node.collections.strings import MANY
+from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD
 from tests.effort import examples
 from tests.unit.node.collections.edits import made
 from tests.unit.node.collections.in_redis import RedisSortedSet
 from tests.unit.node.collections.naive import NaiveSortedSet
 
 FEW = st.sampled_from([text.encode() for text in ("a", "b", "aa", "ab", "ключ", "🔑", "1", "11", "111", "5")])
-MEMBERS = st.one_of(FEW, st.integers(0, 2 * MANY).map(lambda number: b"%d" % number))
+MEMBERS = st.one_of(FEW, st.integers(0, 2 * BULK_LOOKUP_THRESHOLD).map(lambda number: b"%d" % number))
 SCORES = st.one_of(
     st.integers(-3, 3).map(float), st.sampled_from([-0.0, inf, -inf]), st.floats(allow_nan=False)
 )
 RANGES = st.builds(ScoreRange, SCORES, SCORES, st.booleans(), st.booleans())
-KEEP = st.one_of(st.just(0), st.integers(-8, 8), st.integers(-MANY, MANY))
+KEEP = st.one_of(st.just(0), st.integers(-8, 8), st.integers(-BULK_LOOKUP_THRESHOLD, BULK_LOOKUP_THRESHOLD))
 RANKS = st.integers(-12, 12)
 STOPS = st.one_of(st.none(), RANKS)
 HEAD = b"what lies before it"
@@ -50,9 +50,9 @@ class SortedSetMachine(RuleBasedStateMachine):
         self.write(edit)
         assert tuple(counts) == self.other.add(scores, condition, keep)
 
-    @rule(start=st.integers(0, MANY), score=SCORES, keep=KEEP)
+    @rule(start=st.integers(0, BULK_LOOKUP_THRESHOLD), score=SCORES, keep=KEEP)
     def add_many(self, start: int, score: float, keep: int) -> None:
-        members = [b"%d" % number for number in range(start, start + MANY)]
+        members = [b"%d" % number for number in range(start, start + BULK_LOOKUP_THRESHOLD)]
         self.add({member: score + place % 7 for place, member in enumerate(members)}, AddRule.ALWAYS, keep)
 
     @rule(deltas=st.dictionaries(MEMBERS, st.integers(-2, 2).map(float), max_size=3), keep=KEEP)

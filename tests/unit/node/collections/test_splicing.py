@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.collections.edit import Cut, Edit, alters, growth, keeping, spliced
+from cacheservice.node.collections.edit import Cut, Edit, alters, growth, spliced, trim_to
 
 HEAD = b"what lies before it"
 Change = tuple[int, list[Cut], list[int]]
@@ -53,4 +53,4 @@ def test_a_change_that_keeps_the_last_or_the_first_rows(change: Change, keep: in
     size, cuts, new = change
     rows = changed(*change)
     expected = rows[-keep:] if keep >= 0 else rows[:-keep]
-    assert changed(size, *keeping(cuts, new, size, keep)) == expected
+    assert changed(size, *trim_to(cuts, new, size, keep)) == expected

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from cacheservice.node.collections import strings as strings_module
 from cacheservice.node.collections.edit import Cut, Edit
-from cacheservice.node.collections.strings import MANY, NO_STRINGS, PackedStrings, end_of
+from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD, NO_STRINGS, PackedStrings, end_of
 
 ROWS = st.one_of(
     st.lists(st.binary(max_size=4), min_size=1, max_size=12),
@@ -38,7 +38,7 @@ def test_reads(rows: list[bytes]) -> None:
         assert strings.slice(0, start) == rows[:start]
 
 
-@given(st.sets(st.binary(max_size=3)), st.lists(st.binary(max_size=3), max_size=2 * MANY))
+@given(st.sets(st.binary(max_size=3)), st.lists(st.binary(max_size=3), max_size=2 * BULK_LOOKUP_THRESHOLD))
 def test_searches(held: set[bytes], wanted: list[bytes]) -> None:
     rows = sorted(held)
     strings = PackedStrings(packed(rows) if rows else NO_STRINGS, 0, len(rows))

@@ -10,9 +10,9 @@ from cacheservice.node.pubsub.backlog import (
     MESSAGE_OVERHEAD,
     NO_POSITION,
     Delivery,
+    DeliveryMemory,
     DeliveryQueue,
     MessagePosition,
-    WaitingBytes,
     lost_since,
 )
 
@@ -31,7 +31,7 @@ steps = st.lists(
 @given(steps)
 def test_each_message_is_taken_or_counted_as_lost(steps: list[tuple[str, str, int]]) -> None:
     """Also if other gaps are among what is dropped."""
-    memory = WaitingBytes(Budgets(), LIMIT)
+    memory = DeliveryMemory(Budgets(), LIMIT)
     queue = DeliveryQueue(lambda: None, memory)
     numbers = {"a": 0, "b": 0}
     known = {"a": 0, "b": 0}
@@ -65,7 +65,7 @@ def test_each_message_is_taken_or_counted_as_lost(steps: list[tuple[str, str, in
 
 
 def test_a_slow_reader_leaves_half_to_others() -> None:
-    memory = WaitingBytes(Budgets(), LIMIT)
+    memory = DeliveryMemory(Budgets(), LIMIT)
     slow, quick = DeliveryQueue(lambda: None, memory), DeliveryQueue(lambda: None, memory)
     for number in range(1, 21):
         slow.add(Delivery("a", MessagePosition(1, number), b""))

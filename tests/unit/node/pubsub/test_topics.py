@@ -35,7 +35,7 @@ def test_topics_without_subscribers_are_forgotten_in_the_end(monkeypatch: pytest
             await asyncio.sleep(1)
             for number in range(100):
                 assert await topics.publish(f"t{number}", b"", 1_000) == 0
-            assert len(topics.owner._topics) <= 10
+            assert len(topics.primary._topics) <= 10
             assert await topics.publish("a", b"1", 1_000) == 1
             await asyncio.sleep(1)
             assert [delivery.value for delivery in subscriber.queue.take(1 << 20)] == [None, b"1"]

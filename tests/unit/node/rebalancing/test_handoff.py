@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from cacheservice.node.operations import Delete, Get, Set
-from cacheservice.node.rebalancing.handoff import HOT, QUARTERS
-from cacheservice.node.rebalancing.plan import BYTES_AT_A_TIME, ENTRY_BYTES
+from cacheservice.node.rebalancing.handoff import HOT_QUARTERS, QUARTERS
+from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_BYTES
 from tests.unit.node.giver import (
     KEYS,
     Giver,
@@ -80,7 +80,7 @@ async def test_new_owners_are_told_what_was_removed() -> None:
 @in_virtual_time
 async def test_the_hottest_go_first() -> None:
     giver = Giver()
-    giver.fill(value=bytes(BYTES_AT_A_TIME // 10))
+    giver.fill(value=bytes(MAX_BATCH_BYTES // 10))
     used = KEYS[::5]
     for key in used:
         giver.shard.apply(Get(key))
@@ -88,7 +88,7 @@ async def test_the_hottest_go_first() -> None:
     await giver.complete()
     worth = [*reversed(used), *reversed([key for key in KEYS if key not in used])]
     new = set(giver.owned("n2"))
-    hot = [key for key in worth[: len(KEYS) * HOT // QUARTERS] if key in new]
+    hot = [key for key in worth[: len(KEYS) * HOT_QUARTERS // QUARTERS] if key in new]
     assert giver.others.given_keys() == [key for key in worth if key in new]
     assert giver.others.given_keys(if_room=False) == hot
     assert 1 < max(len(keys) for _, keys, _ in giver.others.given) <= 10
@@ -295,7 +295,7 @@ async def test_it_keeps_to_its_rate() -> None:
     await giver.complete(600)
     took = asyncio.get_running_loop().time() - started
     given = sum(ENTRY_BYTES + len(key) + 5_000 for key in KEYS)
-    assert given - 2 * BYTES_AT_A_TIME < took * 100_000 < 1.1 * given
+    assert given - 2 * MAX_BATCH_BYTES < took * 100_000 < 1.1 * given
 
 
 @in_virtual_time

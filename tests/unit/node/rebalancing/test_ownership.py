@@ -147,7 +147,7 @@ def test_after_an_absence_a_node_is_sure_of_nothing_until_it_has_settled() -> No
 
 
 def test_of_too_many_who_gave_their_word_the_first_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(settling_module, "MAX_TELLERS", 2)
+    monkeypatch.setattr(settling_module, "MAX_HANDOFF_RECORDS", 2)
     seen = view("n1", "n2", "n3")
     warmup = Warmup("n1", view("n1"))
     for name in ("n2", "n3", "n2", "unknown"):

@@ -6,7 +6,7 @@ from collections import Counter
 from random import Random
 
 from cacheservice.node.operations import Set
-from cacheservice.node.rebalancing.spare_replicas import LOOKED_AT_PER_ENTRY, MOST_SEGMENTS, SpareReplicas
+from cacheservice.node.rebalancing.spare_replicas import MAX_SEGMENTS, SCANNED_PER_ENTRY, SpareReplicas
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import PartitionedStore, Store
@@ -84,4 +84,4 @@ def test_where_spare_copies_are_rare_few_entries_are_looked_at() -> None:
         if shard.store.has_room(f"new{number}", 1_000):
             shard.apply(Set(f"new{number}", bytes(1_000)))
     assert spare_replicas.dropped > 0
-    assert asked.total() < 5_000 * LOOKED_AT_PER_ENTRY + MOST_SEGMENTS * MAX_ENTRIES
+    assert asked.total() < 5_000 * SCANNED_PER_ENTRY + MAX_SEGMENTS * MAX_ENTRIES

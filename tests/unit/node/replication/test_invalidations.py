@@ -45,7 +45,7 @@ async def invalidate(cluster: Cluster, via: str, kind: FenceKind, pattern: str) 
 
 async def spread(cluster: Cluster, via: str) -> None:
     cluster.clock.advance(BREAKER_PAUSE_MS)
-    await cluster.nodes[via].invalidations.spread(TIMEOUT_MS)
+    await cluster.nodes[via].invalidations.propagate(TIMEOUT_MS)
 
 
 def held(cluster: Cluster) -> set[str]:
@@ -144,7 +144,7 @@ async def test_who_was_away_gets_all_that_is_remembered(cluster: Cluster) -> Non
 
 
 async def test_many_go_some_at_a_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(invalidations_module, "FENCES_AT_A_TIME", 2)
+    monkeypatch.setattr(invalidations_module, "FENCES_PER_REQUEST", 2)
     cluster.down.add("n4")
     for number in range(5):
         await invalidate(cluster, "n1", FenceKind.TAG, str(number))
@@ -218,7 +218,7 @@ async def test_who_is_back_may_have_an_older_entry_until_it_is_brought_level(clu
 
 async def test_after_the_loss_of_all_nodes_others_may_return_with_older_snapshots(cluster: Cluster) -> None:
     node = cluster.nodes["n1"]
-    node.invalidations.expect_returns()
+    node.invalidations.expect_rejoins()
     await brought_level(node)
     await invalidate(cluster, "n1", FenceKind.TAG, "t")
     assert sorted(node.shard.tombstones.keys()) == sorted(key for key in KEYS if "n1" in RING.owners(key, 2))
@@ -250,27 +250,27 @@ async def test_a_new_node_learns_from_the_first_that_answers(cluster: Cluster) -
     newcomer.shard.merge(old)
     cluster.calls.clear()
     cluster.down.add("n2")
-    assert await newcomer.invalidations.learn(TIMEOUT_MS)
+    assert await newcomer.invalidations.fetch_fences(TIMEOUT_MS)
     assert cluster.calls == [("n1", "n2", 1), ("n1", "n3", 1)]
     assert list(newcomer.shard.fences) == list(cluster.nodes["n3"].shard.fences)
     assert not newcomer.shard.holds(KEYS[0])
-    assert await newcomer.invalidations.learn(TIMEOUT_MS)
+    assert await newcomer.invalidations.fetch_fences(TIMEOUT_MS)
     assert cluster.calls[2:] == [("n1", "n3", 1)]
 
 
 async def test_with_nobody_who_answers_nothing_is_learnt(cluster: Cluster) -> None:
     cluster.down |= {"n2", "n3", "n4"}
-    assert not await cluster.nodes["n1"].invalidations.learn(TIMEOUT_MS)
+    assert not await cluster.nodes["n1"].invalidations.fetch_fences(TIMEOUT_MS)
     alone = ClusterView(Ring([RingMember("n1")]), membership_generations={"n1": 1}, absences={"n1": 0})
     cluster.nodes["n1"].set_view(alone)
-    assert await cluster.nodes["n1"].invalidations.learn(TIMEOUT_MS)
+    assert await cluster.nodes["n1"].invalidations.fetch_fences(TIMEOUT_MS)
 
 
 @pytest.mark.parametrize("told", [False, True], ids=["asked", "told"])
 async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Cluster, told: bool) -> None:
     invalidations = cluster.nodes["n1"].invalidations
     fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
-    work = invalidations.take([fence]) if told else invalidations.invalidate(FenceKind.TAG, "t", TIMEOUT_MS)
+    work = invalidations.apply([fence]) if told else invalidations.invalidate(FenceKind.TAG, "t", TIMEOUT_MS)
     caller = asyncio.create_task(work)
     while not len(cluster.nodes["n1"].shard.fences):
         await asyncio.sleep(0)
@@ -284,8 +284,8 @@ async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Clust
 async def test_the_same_fence_removes_nothing_twice(cluster: Cluster) -> None:
     fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
     here = sum(RING.owners(key, 1) == ("n1",) for key in KEYS)
-    assert await cluster.nodes["n1"].invalidations.take([fence]) == here > 0
-    assert await cluster.nodes["n1"].invalidations.take([fence]) == 0
+    assert await cluster.nodes["n1"].invalidations.apply([fence]) == here > 0
+    assert await cluster.nodes["n1"].invalidations.apply([fence]) == 0
 
 
 class Hanging(NoTransport):

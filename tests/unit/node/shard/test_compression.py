@@ -22,8 +22,8 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.compression import (
     MAX_NAMESPACES,
-    MOST_SAMPLED,
     OTHERS,
+    TOTAL_SAMPLES_FACTOR,
     Compression,
     TrainingJob,
     TrainingRunner,
@@ -56,7 +56,7 @@ class Fixture:
     ) -> None:
         self.clock = ManualClock()
         self.store = Store(max_bytes)
-        self.compression = Compression(self.store, namespaces, run_training, SAMPLE_BYTES, rarer=2)
+        self.compression = Compression(self.store, namespaces, run_training, SAMPLE_BYTES, backoff=2)
         self.shard = Shard("n1", self.store, self.clock, namespaces, Random(1), compression=self.compression)
 
     def write(self, namespace: str, numbers: range, kind: str = "person") -> None:
@@ -269,7 +269,7 @@ def test_samples_have_a_limit() -> None:
     at = Fixture(run_training=lambda job, _: waiting.append(job))
     for number in range(MAX_NAMESPACES):
         at.write(f"tenant{number}", range(5))
-    assert at.compression._sampled < (1 + MOST_SAMPLED) * SAMPLE_BYTES
+    assert at.compression._sampled < (1 + TOTAL_SAMPLES_FACTOR) * SAMPLE_BYTES
     assert waiting
 
 

@@ -14,17 +14,17 @@ from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.hot_keys import (
     CAPACITY,
-    FADES_IN_MS,
+    DECAY_MS,
     HOT_MS,
-    LEAST_RATE,
-    LEAST_SHARE,
-    STAYS_AT,
+    HYSTERESIS,
+    MIN_RATE,
+    MIN_SHARE,
     HotKeyDetector,
 )
 from cacheservice.store import Store
 
 STEP_MS = 20
-LONG = 4 * FADES_IN_MS
+LONG = 4 * DECAY_MS
 EACH = 8
 """Number of operations that each counted key stands for."""
 OTHERS = [f"other{number}" for number in range(10_000)]
@@ -88,7 +88,7 @@ def test_rates_are_those_of_about_the_last_ten_seconds(node: Served) -> None:
     node.serve({"a": 20_000})
     node.now += 10_000
     assert node.rate("a") == pytest.approx(20_000 * 0.135, rel=0.3)
-    node.now += 100 * FADES_IN_MS
+    node.now += 100 * DECAY_MS
     assert node.hot.top(10, node.now) == []
     node.serve({"b": 5_000})
     assert node.rate("b") == pytest.approx(5_000, rel=0.25)
@@ -105,7 +105,7 @@ def test_nothing_is_hot_where_nothing_has_been_served_for_a_while(node: Served) 
 
 @pytest.mark.parametrize(
     ("rate", "others"),
-    [(LEAST_RATE * 0.5, 0), (20_000 * LEAST_SHARE * 0.5, 20_000)],
+    [(MIN_RATE * 0.5, 0), (20_000 * MIN_SHARE * 0.5, 20_000)],
     ids=["below the rate", "below the share"],
 )
 def test_what_is_served_seldom_is_not_hot(node: Served, rate: float, others: float) -> None:
@@ -114,18 +114,18 @@ def test_what_is_served_seldom_is_not_hot(node: Served, rate: float, others: flo
 
 
 def test_a_hot_key_stays_so_with_half_as_much(node: Served) -> None:
-    enough, half = LEAST_RATE * 1.6, LEAST_RATE * (STAYS_AT + 0.3)
+    enough, half = MIN_RATE * 1.6, MIN_RATE * (HYSTERESIS + 0.3)
     node.serve({"a": enough, "b": half})
     assert node.hot.keys == {"a"}
     node.serve({"a": half, "b": half})
     assert node.hot.keys == {"a"}
-    node.serve({"a": LEAST_RATE * STAYS_AT * 0.5, "b": half})
+    node.serve({"a": MIN_RATE * HYSTERESIS * 0.5, "b": half})
     assert node.hot.keys == frozenset()
 
 
 def test_the_hot_keys_are_few(node: Served) -> None:
     node.serve({f"k{number}": 10_000 for number in range(50)}, ms=2_000)
-    assert len(node.hot.keys) <= 1 / (LEAST_SHARE * STAYS_AT)
+    assert len(node.hot.keys) <= 1 / (MIN_SHARE * HYSTERESIS)
 
 
 def test_what_may_not_be_hot_is_counted_and_not_hot(node: Served) -> None:
@@ -192,7 +192,7 @@ def test_operations_of_all_kinds_count(at: HotShard, operation: Operation) -> No
         at.shard.apply(operation)
     [(key, rate)] = at.shard.hot_keys(10)
     assert key == "a"
-    assert rate == pytest.approx(20_000 * 1_000 / FADES_IN_MS, rel=0.3)
+    assert rate == pytest.approx(20_000 * 1_000 / DECAY_MS, rel=0.3)
 
 
 def test_batches_of_all_kinds_count(at: HotShard) -> None:

@@ -12,7 +12,7 @@ import pytest
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import Lease
 from cacheservice.node.shard import leases as leases_module
-from cacheservice.node.shard.leases import DROPPED_AT_A_TIME, LATE_MS, Leases
+from cacheservice.node.shard.leases import EXPIRATIONS_PER_STEP, LATE_MS, Leases
 from cacheservice.server.process.background import maintain_store
 from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
 from tests.waiting import until
@@ -66,11 +66,11 @@ def test_a_late_token_counts_for_a_while_and_is_then_forgotten() -> None:
 async def test_upkeep_drops_long_expired_leases_in_short_steps() -> None:
     at = Fixture()
     leases = at.shard.leases
-    for number in range(3 * DROPPED_AT_A_TIME):
+    for number in range(3 * EXPIRATIONS_PER_STEP):
         leases.take(f"k{number}", lambda: 1, LEASE_MS)
     at.clock.advance(LEASE_MS + LATE_MS)
     assert leases.maintain()
-    assert leases.held == 2 * DROPPED_AT_A_TIME
+    assert leases.held == 2 * EXPIRATIONS_PER_STEP
     keeping = asyncio.create_task(maintain_store(at.shard, at.clock))
     await until(lambda: not leases.held)
     keeping.cancel()

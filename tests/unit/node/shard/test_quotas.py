@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from cacheservice.clock import ManualClock
-from cacheservice.node.shard.quotas import COUNTS_ONE_IN, Quota, Quotas
+from cacheservice.node.shard.quotas import RECOUNT_PAUSE_FACTOR, Quota, Quotas
 from cacheservice.store import Entry, PartitionedStore, Store, pack
 from cacheservice.store.entry import cost_in_bytes
 from cacheservice.store.store import POLICIES
@@ -53,7 +53,7 @@ def test_entries_are_counted_rarely_unless_much_is_written() -> None:
 
     fill(store, "a1", 5)
     assert counts()
-    clock.advance(COUNTS_ONE_IN)
+    clock.advance(RECOUNT_PAUSE_FACTOR)
     fill(store, "a2", 5)
     assert not counts(), "the quota cannot have been exceeded"
     fill(store, "a3", 1)

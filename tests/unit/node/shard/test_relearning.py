@@ -9,7 +9,12 @@ import pytest
 
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Delete, Get, Set
-from cacheservice.node.shard.compression import ENTRIES_PER_PAUSE, LEAST_PAUSE, MAX_NAMESPACES, TrainingJob
+from cacheservice.node.shard.compression import (
+    ENTRIES_PER_PAUSE,
+    MAX_NAMESPACES,
+    MIN_SWEEP_PAUSE,
+    TrainingJob,
+)
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.store import Dictionary, train
 from tests.unit.node.shard.test_adoption import after_training, dictionary_of
@@ -25,7 +30,7 @@ def never(_training: TrainingJob, _then: Callable[[bytes | None], None]) -> None
 
 
 def calls_until_search(at: Fixture) -> int | None:
-    return next((calls for calls in range(1, 3 * LEAST_PAUSE) if at.compression.maintain()), None)
+    return next((calls for calls in range(1, 3 * MIN_SWEEP_PAUSE) if at.compression.maintain()), None)
 
 
 def with_an_earlier_dictionary(entries: int) -> Fixture:
@@ -50,7 +55,7 @@ def test_an_earlier_dictionary_goes_some_time_after_its_last_entry_and_searches_
 
 def test_a_larger_store_is_searched_more_rarely() -> None:
     at = with_an_earlier_dictionary(10 * ENTRIES_PER_PAUSE)
-    assert calls_until_search(at) == pytest.approx(LEAST_PAUSE + 10, abs=1)
+    assert calls_until_search(at) == pytest.approx(MIN_SWEEP_PAUSE + 10, abs=1)
 
 
 def test_entries_give_up_earlier_dictionaries_when_numbers_run_short() -> None:

@@ -7,7 +7,7 @@ import pytest
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.sweeps import COUNTS_ONE_IN, SEGMENTS_PER_PAGE, Limits, Sweeps
+from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, SEGMENTS_PER_PAGE, Limits, Sweeps
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.stats import SEGMENTS_COUNTED
@@ -140,7 +140,7 @@ async def test_many_entries_are_not_counted_each_time(store: Store, monkeypatch:
     fill(store, 100)
     assert (await sweeps.usage(1))["key"][0] == 100
     fill(store, 200)
-    clock.now += 10 * COUNTS_ONE_IN - 11
+    clock.now += 10 * RECOUNT_PAUSE_FACTOR - 11
     assert (await sweeps.usage(1))["key"][0] == 100
     assert (await sweeps.usage(1))["key"][0] == 200
 

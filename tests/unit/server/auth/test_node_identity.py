@@ -68,14 +68,14 @@ def test_names_that_would_make_others_nodes_are_refused(name: str, words: str) -
 async def test_a_node_cannot_join_as_another(start: Start, files_of: FilesOf, stack: AsyncExitStack) -> None:
     one = await start(node_id="n1", **files_of("n1"))
     other, _ = await joining(stack, node_id="n2", seeds=(address_of(one),), **files_of("n3"))
-    await until(lambda: "certificate for node n3, not for 'n2'" in other._gossip.complaints())
+    await until(lambda: "certificate for node n3, not for 'n2'" in other._gossip.describe_seed_errors())
     assert len(one._gossip.members) == 1
 
 
 async def test_a_node_cannot_answer_as_another(files_of: FilesOf, stack: AsyncExitStack, rules: Path) -> None:
     impostor = address_of(await started(stack, node_id="n2", **files_of("n3")))
     one, _ = await joining(stack, node_id="n1", access_file=rules, seeds=(impostor,), **files_of("n1"))
-    await until(lambda: "but answers as node 'n2'" in one._gossip.complaints())
+    await until(lambda: "but answers as node 'n2'" in one._gossip.describe_seed_errors())
     assert len(one._gossip.members) == 1
 
 
@@ -86,7 +86,7 @@ async def test_a_node_cannot_answer_without_an_id(
     monkeypatch.setattr(impostor._gossip, "receive", lambda _: peer_pb2.GossipResponse())
     seeds = (address_of(impostor),)
     one, _ = await joining(stack, node_id="n1", access_file=rules, seeds=seeds, **files_of("n1"))
-    await until(lambda: "but answers as node ''" in one._gossip.complaints())
+    await until(lambda: "but answers as node ''" in one._gossip.describe_seed_errors())
 
 
 async def test_a_false_address_gets_nothing(start: Start, files_of: FilesOf, stack: AsyncExitStack) -> None:
@@ -95,7 +95,7 @@ async def test_a_false_address_gets_nothing(start: Start, files_of: FilesOf, sta
 
     async def gossip() -> None:
         async with one._channels.for_gossip(impostor, keep=False) as channel:
-            await one._gossip._ask(channel, peer_pb2.GossipRequest(to_node="n2"))
+            await one._gossip._call(channel, peer_pb2.GossipRequest(to_node="n2"))
 
     async def request() -> None:
         one._transport.set_addresses({"n2": impostor})

@@ -97,7 +97,7 @@ async def test_what_a_peer_that_leaves_is_at_work_on_is_waited_for(
     question = PeerRequest(
         "", ["row"], 0, 60_000, lambda _: peer_pb2.PeerServiceExchangeRequest(), lambda _: ["done"]
     )
-    asking = channels.streams[address, "n2", "forwards"].ask(question)
+    asking = channels.streams[address, "n2", "forwards"].submit(question)
     async with asyncio.timeout(20):
         await peer.was_asked.wait()
         channels.retain(())

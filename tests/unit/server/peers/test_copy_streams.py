@@ -45,7 +45,7 @@ class Link:
     def send(self, changes: list[Change]) -> None:
         request = ReplicateRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 600_000)
         request.kind = ""  # So that it does not wait for those before it, as if they were slow.
-        self.in_flight.append((changes, self.batcher.ask(request)))
+        self.in_flight.append((changes, self.batcher.submit(request)))
         self.batcher._send()
 
     def answer(self, refusal: CacheServiceError | None = None) -> list[Change] | None:

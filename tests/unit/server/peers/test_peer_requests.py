@@ -83,7 +83,7 @@ def copies(*versions: int, kind: str = "replicate", size: int = 0, timeout_ms: i
 
 
 async def asking(stream: PeerStream, *requests: PeerRequest) -> list[asyncio.Future[list[Any]]]:
-    tasks = [stream.ask(request) for request in requests]
+    tasks = [stream.submit(request) for request in requests]
     await asyncio.sleep(0)
     return tasks
 
@@ -228,7 +228,7 @@ async def test_a_peer_that_cannot_be_reached_is_not_tried_again_at_once(
     stream = PeerStream(refuse)
     for _ in range(3):
         with pytest.raises(StreamEnded, match="nobody there") as ended:
-            await stream.ask(copies(1))
+            await stream.submit(copies(1))
         assert not ended.value.was_sent
     assert attempts == 1
     await stream.close()
@@ -238,7 +238,7 @@ async def test_who_gives_up_is_not_sent_and_not_answered() -> None:
     calls = Calls()
     stream = PeerStream(calls)
     with pytest.raises(TimeoutError):
-        await stream.ask(copies(1, timeout_ms=1))
+        await stream.submit(copies(1, timeout_ms=1))
     first = await (await calls.last()).sent.get()
     cancelled, kept = await asking(stream, copies(2), copies(3))
     cancelled.cancel()
@@ -279,12 +279,12 @@ async def test_each_request_times_out_by_its_own_deadline(is_blocked: bool) -> N
     call.is_blocked = is_blocked
     batcher = requests.RequestBatcher(lambda: None)
     batcher.opened(call)
-    patient = batcher.ask(copies(1, timeout_ms=600_000))
+    patient = batcher.submit(copies(1, timeout_ms=600_000))
     for _ in range(2):
-        later, first, cancelled = [batcher.ask(copies(2, timeout_ms=ms)) for ms in (30, 2, 1)]
+        later, first, cancelled = [batcher.submit(copies(2, timeout_ms=ms)) for ms in (30, 2, 1)]
         cancelled.cancel()
         await asyncio.wait([first, later], timeout=20)
         assert [type(each.exception()) for each in (first, later)] == [TimeoutError] * 2
     assert not patient.done()
     if is_blocked:
-        assert [request.answer for request in batcher.asked] == [patient]
+        assert [request.future for request in batcher.outstanding] == [patient]
