@@ -16,6 +16,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.store import CompressedEntry, Entry, Packed, pack, unpack
+from cacheservice.store.record import Record
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,47 +72,57 @@ TO_COPY: Final = 2
 """Lease kind: the caller will copy the value from another cache, so load limits do not apply."""
 
 
-@dataclass(slots=True, init=False)
-class Get:
+class Get(Record):
     """A read of one key."""
-
-    key: str
-    known_version: int = 0
-    nearest: bool = False
-    """Whether a nearby replica may serve the read, although it may lack the latest write."""
-    lease: int = 0
-    """Whether the caller wants the lease if the value is missing: TO_LOAD, TO_COPY, or 0."""
 
     def __init__(self, key: str, known_version: int = 0, nearest: bool = False, lease: int = 0) -> None:
         self.key = key
         self.known_version = known_version
         self.nearest = nearest
+        """Whether a nearby replica may serve the read, although it may lack the latest write."""
         self.lease = lease
+        """Whether the caller wants the lease if the value is missing: TO_LOAD, TO_COPY, or 0."""
 
 
-@dataclass(slots=True)
-class Set:
-    key: str
-    value: Value
-    ttl_ms: int = 0
-    stale_ms: int = 0
-    load_ms: int = 0
-    tags: tuple[str, ...] = ()
-    if_absent: bool = False
-    if_present: bool = False
-    if_version: int = 0
-    min_replicas: int = 0
-    lease_token: bytes = b""
-    stale_if_error_ms: int = 0
-    absent: bool = False
-    collection: bool = False
-    """Whether the value is an encoded collection, without request ids."""
+class Set(Record):
+    def __init__(
+        self,
+        key: str,
+        value: Value,
+        ttl_ms: int = 0,
+        stale_ms: int = 0,
+        load_ms: int = 0,
+        tags: tuple[str, ...] = (),
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: int = 0,
+        min_replicas: int = 0,
+        lease_token: bytes = b"",
+        stale_if_error_ms: int = 0,
+        absent: bool = False,
+        collection: bool = False,
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.ttl_ms = ttl_ms
+        self.stale_ms = stale_ms
+        self.load_ms = load_ms
+        self.tags = tags
+        self.if_absent = if_absent
+        self.if_present = if_present
+        self.if_version = if_version
+        self.min_replicas = min_replicas
+        self.lease_token = lease_token
+        self.stale_if_error_ms = stale_if_error_ms
+        self.absent = absent
+        self.collection = collection
+        """Whether the value is an encoded collection, without request ids."""
 
 
-@dataclass(frozen=True, slots=True)
-class Delete:
-    key: str
-    if_version: int = 0
+class Delete(Record):
+    def __init__(self, key: str, if_version: int = 0) -> None:
+        self.key = key
+        self.if_version = if_version
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,13 +131,15 @@ class Touch:
     ttl_ms: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Increment:
-    key: str
-    delta: int = 1
-    initial: int = 0
-    ttl_ms: int = 0
-    if_present: bool = False
+class Increment(Record):
+    def __init__(
+        self, key: str, delta: int = 1, initial: int = 0, ttl_ms: int = 0, if_present: bool = False
+    ) -> None:
+        self.key = key
+        self.delta = delta
+        self.initial = initial
+        self.ttl_ms = ttl_ms
+        self.if_present = if_present
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,20 +170,8 @@ class ValueJoin(Protocol):
         """Marks the members without a value in the response, given each read's outcome or error."""
 
 
-@dataclass(slots=True, init=False)
-class ReadCollection:
+class ReadCollection(Record):
     """A read of one collection, or of several with the same hash tag."""
-
-    key: str
-    read: Callable[[Sequence[StoredCollection]], Any]
-    """Returns the response; its argument has the collections of `key` and `others`."""
-    request: Any
-    """The request, to be forwarded."""
-    others: tuple[str, ...] = ()
-    join: ValueJoin | None = None
-    """Values that the coordinator adds to the response."""
-    for_copy: bool = False
-    """Whether the caller wants to keep the response in its near cache."""
 
     def __init__(
         self,
@@ -183,36 +184,17 @@ class ReadCollection:
     ) -> None:
         self.key = key
         self.read = read
+        """Returns the response; its argument has the collections of `key` and `others`."""
         self.request = request
+        """The request, to be forwarded."""
         self.others = others
         self.join = join
+        """Values that the coordinator adds to the response."""
         self.for_copy = for_copy
+        """Whether the caller wants to keep the response in its near cache."""
 
 
-@dataclass(slots=True, init=False)
-class WriteCollection:
-    key: str
-    write: Callable[[StoredCollection], tuple[Edit | None, Any]]
-    """Returns the edit, None if nothing changes, and the response."""
-    show: Callable[[StoredCollection], Any]
-    """Builds the response for a write that is skipped."""
-    request: Any
-    """The request, to be forwarded."""
-    idempotent: bool
-    ttl_ms: int = 0
-    renews: bool = False
-    """Whether the write restarts the time to live of an existing collection."""
-    tags: tuple[str, ...] = ()
-    if_version: int | None = None
-    """Version that the collection must have; 0 if there must be none."""
-    request_id: bytes = b""
-    lease_token: bytes = b""
-    """If set, the contents were loaded with this lease, and replace the stored collection."""
-    if_present: bool = False
-    """Whether the collection must exist."""
-    is_pop: bool = False
-    """Whether the response has the only copy of removed elements, so that it must fit into its message."""
-
+class WriteCollection(Record):
     def __init__(
         self,
         key: str,
@@ -230,17 +212,26 @@ class WriteCollection:
     ) -> None:
         self.key = key
         self.write = write
+        """Returns the edit, None if nothing changes, and the response."""
         self.show = show
+        """Builds the response for a write that is skipped."""
         self.is_pop = False
+        """Whether the response has the only copy of removed elements, so that it must fit into its
+        message."""
         self.request = request
+        """The request, to be forwarded."""
         self.idempotent = idempotent
         self.ttl_ms = ttl_ms
         self.renews = renews
+        """Whether the write restarts the time to live of an existing collection."""
         self.tags = tags
         self.if_version = if_version
+        """Version that the collection must have; 0 if there must be none."""
         self.request_id = request_id
         self.lease_token = lease_token
+        """If set, the contents were loaded with this lease, and replace the stored collection."""
         self.if_present = if_present
+        """Whether the collection must exist."""
 
 
 Operation: TypeAlias = (
@@ -250,24 +241,7 @@ NO_WRITES: Final = (Get, Release, Renew, ReadCollection)
 """Operations that change no entry."""
 
 
-@dataclass(slots=True, init=False)
-class GetResult:
-    outcome: GetOutcome
-    value: Value = b""
-    version: int = 0
-    ttl_ms: int = 0
-    age_ms: int = 0
-    served_by: str = ""
-    hops: int = 0
-    from_replica: bool = False
-    """Whether the node that served the read is not the primary of the key."""
-    lease: Lease | None = None
-    load_failure: LoadFailure | None = None
-    hot_ms: int = 0
-    """Time for which the caller should spread its reads over all owners; 0 if the key is not hot."""
-    held_bytes: int = 0
-    """Size of the value in the store if it is compressed there; else 0."""
-
+class GetResult(Record):
     def __init__(
         self,
         outcome: GetOutcome,
@@ -291,10 +265,13 @@ class GetResult:
         self.served_by = served_by
         self.hops = hops
         self.from_replica = from_replica
+        """Whether the node that served the read is not the primary of the key."""
         self.lease = lease
         self.load_failure = load_failure
         self.hot_ms = hot_ms
+        """Time for which the caller should spread its reads over all owners; 0 if the key is not hot."""
         self.held_bytes = held_bytes
+        """Size of the value in the store if it is compressed there; else 0."""
 
     @property
     def is_awaited(self) -> bool:
@@ -304,31 +281,33 @@ class GetResult:
         return self.outcome is GetOutcome.MISS and self.lease is None and is_free
 
 
+class SetResult(Record):
+    def __init__(
+        self, stored: bool, version: int, replicas: int = 0, reason: NotStored | None = None
+    ) -> None:
+        self.stored = stored
+        self.version = version
+        self.replicas = replicas
+        self.reason = reason
+
+
+class DeleteResult(Record):
+    def __init__(self, outcome: DeleteOutcome, version: int) -> None:
+        self.outcome = outcome
+        self.version = version
+
+
 @dataclass(slots=True)
-class SetResult:
-    stored: bool
-    version: int
-    replicas: int = 0
-    reason: NotStored | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class DeleteResult:
-    outcome: DeleteOutcome
-    version: int
-
-
-@dataclass(frozen=True, slots=True)
 class TouchResult:
     touched: bool
     version: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class IncrementResult:
-    value: int
-    version: int
-    """0 if `if_present` found no counter."""
+class IncrementResult(Record):
+    def __init__(self, value: int, version: int) -> None:
+        self.value = value
+        self.version = version
+        """0 if `if_present` found no counter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,41 +331,24 @@ class CollectionOutcome(IntEnum):
     LEASE_VOID = 4
 
 
-@dataclass(slots=True, init=False)
-class CollectionRead:
+class CollectionRead(Record):
     """Result of a collection read: the rpc's `response`, and its approximate `size` in bytes."""
-
-    response: Any
-    size: int
-    found: bool = True
-    """Whether there is such a collection."""
-    copy_ttl_ms: int | None = None
-    """How long a near cache may keep the response: 0 for no limit, None for not at all."""
-    owner_epoch: int = 0
-    """With `copy_ttl_ms`: the ring epoch of this node, if it is the key's primary."""
-    values: list[bytes] | None = None
-    """The joined values. They are added to the response last, to avoid copying them."""
 
     def __init__(self, response: Any, size: int, found: bool = True) -> None:
         self.response = response
         self.size = size
         self.found = found
-        self.copy_ttl_ms = None
+        """Whether there is such a collection."""
+        self.copy_ttl_ms: int | None = None
+        """How long a near cache may keep the response: 0 for no limit, None for not at all."""
         self.owner_epoch = 0
-        self.values = None
+        """With `copy_ttl_ms`: the ring epoch of this node, if it is the key's primary."""
+        self.values: list[bytes] | None = None
+        """The joined values. They are added to the response last, to avoid copying them."""
 
 
-@dataclass(slots=True, init=False)
-class CollectionWritten:
+class CollectionWritten(Record):
     """Result of a collection write: the rpc's `response`, and the collection's state afterwards."""
-
-    response: Any
-    outcome: CollectionOutcome
-    version: int
-    """Version afterwards; 0 if there is no collection."""
-    size: int
-    """Number of rows of the collection."""
-    replicas: int = 0
 
     def __init__(
         self, response: Any, outcome: CollectionOutcome, version: int, size: int, replicas: int = 0
@@ -394,7 +356,9 @@ class CollectionWritten:
         self.response = response
         self.outcome = outcome
         self.version = version
+        """Version afterwards; 0 if there is no collection."""
         self.size = size
+        """Number of rows of the collection."""
         self.replicas = replicas
 
 
@@ -415,17 +379,10 @@ Result: TypeAlias = Success | CacheServiceError
 
 
 @mypyc_attr(acyclic=True)  # Thousands wait during a handoff, and the garbage collector need not see them.
-@dataclass(slots=True, init=False)
 class Change:
     """A write as it is sent to replicas: the packed entry, or None if the key was deleted."""
 
-    key: str
-    version: int
-    _packed: Packed | CompressedEntry | None
-    patch: Patch | None
-    """If set, `packed` has no value: applying the patch to the previous value produces it."""
-    delta: Change | None
-    """This change as a patch, which is sent first because it is smaller."""
+    __slots__ = ("_packed", "delta", "key", "patch", "version")
 
     def __init__(
         self,
@@ -439,7 +396,18 @@ class Change:
         self.version = version
         self._packed = packed
         self.patch = patch
+        """If set, `packed` has no value: applying the patch to the previous value produces it."""
         self.delta = delta
+        """This change as a patch, which is sent first because it is smaller."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Change) and self._fields() == other._fields()
+
+    def __repr__(self) -> str:
+        return f"Change({self._fields()})"
+
+    def _fields(self) -> list[object]:
+        return [self.key, self.version, self._packed, self.patch, self.delta]
 
     @property
     def packed(self) -> Packed | None:

@@ -7,7 +7,6 @@ reached. Every write of a key by a client ends in `Primary.commit`.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
@@ -269,7 +268,8 @@ def _acknowledged(operation: Operation, result: Result, version: int, replicas: 
         result.replicas = replicas
         return result
     if not isinstance(result, SetResult) or not isinstance(operation, Set):
-        return result if result.version == version else replace(result, version=version)
+        result.version = version
+        return result
     if operation.lease_token and version != result.version:
         return SetResult(False, version, reason=NotStored.LEASE_VOID)
     if replicas < operation.min_replicas:

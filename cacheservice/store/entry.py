@@ -13,7 +13,6 @@ Functions that read only metadata take `bytes`; functions that need the original
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from itertools import repeat
 from operator import add
@@ -23,6 +22,7 @@ from typing import Final, NewType, TypeGuard
 
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
+from cacheservice.store.record import Record
 from cacheservice.store.table import SMALL_BYTES
 
 _HEADER = Struct(">QQqB")
@@ -53,27 +53,8 @@ MAX_TIME = 2**63
 """Latest time, in ms, that an entry may contain."""
 
 
-@dataclass(slots=True, init=False)
-class Entry:
+class Entry(Record):
     """A value with its metadata. Times are readings of Clock.now_ms, durations are in milliseconds."""
-
-    value: bytes
-    version: int
-    created: int
-    """When the value was written; negative if that was before this machine's clock started."""
-    expires: int
-    """When the entry stops being fresh; 0 if it never expires."""
-    stale_ms: int
-    """How long after `expires` the entry is still served as stale."""
-    load_ms: int
-    """How long the writer took to load the value. Hashes reuse the field; see `expire_with_fields`."""
-    tags: tuple[str, ...]
-    stale_if_error_ms: int
-    """How long after `expires` the entry is kept for callers that fail to load the value (stale-if-error)."""
-    absent: bool
-    """Whether the entry records that the value does not exist (negative caching)."""
-    collection: bool
-    """Whether the value is a collection, encoded as node/collections describes."""
 
     def __init__(
         self,
@@ -91,13 +72,21 @@ class Entry:
         self.value = value
         self.version = version
         self.created = created
+        """When the value was written; negative if that was before this machine's clock started."""
         self.expires = expires
+        """When the entry stops being fresh; 0 if it never expires."""
         self.stale_ms = stale_ms
+        """How long after `expires` the entry is still served as stale."""
         self.load_ms = load_ms
+        """How long the writer took to load the value. Hashes reuse the field; see `expire_with_fields`."""
         self.tags = tags
         self.stale_if_error_ms = stale_if_error_ms
+        """How long after `expires` the entry is kept for callers that fail to load the value
+        (stale-if-error)."""
         self.absent = absent
+        """Whether the entry records that the value does not exist (negative caching)."""
         self.collection = collection
+        """Whether the value is a collection, encoded as node/collections describes."""
 
     @property
     def is_plain(self) -> bool:

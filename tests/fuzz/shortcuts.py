@@ -24,7 +24,7 @@ from cacheservice.rpc.http2.frames import (
 )
 from cacheservice.rpc.http2.header_reader import HeaderReader
 from cacheservice.rpc.http2.headers import CallStatus, encode_headers, timeout_header, trailers
-from cacheservice.rpc.http2.refused_streams import BULK_LOOKUP_THRESHOLD
+from cacheservice.rpc.http2.refused_streams import MANY
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire_format import ElementCount, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
@@ -99,7 +99,7 @@ def refusal_seeds() -> Iterator[bytes]:
         )
         return head + frame(FrameKind.DATA, Flag.END_STREAM, stream, bytes(5))
 
-    many = b"".join(call(stream, 0.5) for stream in range(1, 2 * BULK_LOOKUP_THRESHOLD + 3, 2))
+    many = b"".join(call(stream, 0.5) for stream in range(1, 2 * MANY + 3, 2))
     yield many
     yield frames.settings({Setting.HEADER_TABLE_SIZE: 0}) + many
     yield call(1, 0.5) + call(3, 2) + call(5, 0.5) + call(7, 2) + call(9, 0.5)

@@ -171,12 +171,12 @@ class ModelClient:
         """By itself, or, if it is plain, as a batch of columns."""
         by_columns = self._random.random() < 0.5
         match operation:
-            case Get(key) if by_columns:
+            case Get(key=key) if by_columns:
                 reads = await resolve(node.node.coordinator.get_many([key], TIMEOUT_MS))
                 assert reads.versions is not None
                 read = GetResult(GetOutcome(reads.outcomes[0] or 1), reads.values[0], reads.versions[0])
                 return [reads.errors.get(0, read)]
-            case Set(key, value, tags=()) if by_columns:
+            case Set(key=key, value=value, tags=()) if by_columns:
                 writes = await resolve(
                     node.node.coordinator.set_many(rows_of([key], [bytes(value)], [], []), TIMEOUT_MS)
                 )
@@ -216,11 +216,11 @@ def record(writer: str, number: int) -> bytes:
 
 def _shown(what: object) -> str:
     match what:
-        case Get(key):
+        case Get(key=key):
             return f"get {key}"
-        case Set(key, value):
+        case Set(key=key, value=value):
             return f"set {key} to {value!r}"
-        case Delete(key):
+        case Delete(key=key):
             return f"delete {key}"
         case ReadCollection() | WriteCollection():
             return f"{type(what.request).__name__} {what.request}".replace("\n", " ")

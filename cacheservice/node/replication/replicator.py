@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -14,19 +13,15 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store.record import Record
 
 
-@dataclass(slots=True, init=False)
-class ReplicaStatus:
+class ReplicaStatus(Record):
     """The replicas' responses to one change.
 
     `count` replicas hold the change or a later one, the nodes in `missed` did not respond, and `latest` is
     the highest version reported.
     """
-
-    count: int
-    missed: tuple[str, ...]
-    latest: int
 
     def __init__(self, count: int = 0, missed: tuple[str, ...] = (), latest: int = 0) -> None:
         self.count = count

@@ -1,14 +1,11 @@
 """Batches of one kind of operation as columns: one list per field, in the order of the keys.
 
 Where `errors` has an element, by position from 0, the other columns contain zero values.
-
-Reads and Writes define `__init__` themselves, because it is compiled then; that of a dataclass is not.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import repeat
 from typing import TypeVar
 
@@ -16,6 +13,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.operations import GetResult, Lease, LoadFailure, Result, SetResult
 from cacheservice.node.shard.response_size import ROW_BYTES, overflowing_positions, too_large
 from cacheservice.store import Dictionary
+from cacheservice.store.record import Record
 
 Errors = dict[int, CacheServiceError]
 Cell = TypeVar("Cell")
@@ -33,28 +31,8 @@ def rows_of(
     return list(zip(keys, values, _broadcast(ttl_ms), _broadcast(stale_ms), strict=False))
 
 
-@dataclass(slots=True, init=False)
-class Reads:
+class Reads(Record):
     """Results of a batch of reads, as one list per field."""
-
-    outcomes: list[int]
-    """GetOutcome of each key."""
-    values: list[bytes]
-    versions: list[int] | None
-    """None, like `ttl_ms`, if only the values were requested."""
-    ttl_ms: list[int] | None
-    errors: Errors
-    from_replica: list[bool] | None
-    """Whether each key was read from a replica; None if none was."""
-    leases: dict[int, Lease]
-    """Leases granted with the reads, by position from 0."""
-    load_failures: dict[int, LoadFailure]
-    hot: tuple[int, ...]
-    """Positions of the hot keys, from 0."""
-    hot_ms: int
-    """How long the keys in `hot` count as hot, in milliseconds."""
-    compressed: dict[int, Dictionary] | None
-    """Dictionary of each compressed value, by position; only for reads with `keep_compressed`."""
 
     def __init__(
         self,
@@ -71,16 +49,23 @@ class Reads:
         compressed: dict[int, Dictionary] | None = None,
     ) -> None:
         self.outcomes = outcomes
+        """GetOutcome of each key."""
         self.values = values
         self.versions = versions
+        """None, like `ttl_ms`, if only the values were requested."""
         self.ttl_ms = ttl_ms
-        self.errors = {} if errors is None else errors
+        self.errors: Errors = {} if errors is None else errors
         self.from_replica = from_replica
-        self.leases = {} if leases is None else leases
-        self.load_failures = {} if load_failures is None else load_failures
+        """Whether each key was read from a replica; None if none was."""
+        self.leases: dict[int, Lease] = {} if leases is None else leases
+        """Leases granted with the reads, by position from 0."""
+        self.load_failures: dict[int, LoadFailure] = {} if load_failures is None else load_failures
         self.hot = hot
+        """Positions of the hot keys, from 0."""
         self.hot_ms = hot_ms
+        """How long the keys in `hot` count as hot, in milliseconds."""
         self.compressed = compressed
+        """Dictionary of each compressed value, by position; only for reads with `keep_compressed`."""
 
     @classmethod
     def none(cls, size: int, *, values_only: bool) -> Reads:
@@ -164,18 +149,13 @@ class Reads:
         )
 
 
-@dataclass(slots=True, init=False)
-class Writes:
+class Writes(Record):
     """Results of a batch of unconditional writes, as one list per field."""
-
-    versions: list[int]
-    replicas: list[int]
-    errors: Errors
 
     def __init__(self, versions: list[int], replicas: list[int], errors: Errors | None = None) -> None:
         self.versions = versions
         self.replicas = replicas
-        self.errors = {} if errors is None else errors
+        self.errors: Errors = {} if errors is None else errors
 
     @classmethod
     def none(cls, size: int) -> Writes:

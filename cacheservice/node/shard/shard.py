@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from random import Random
 from typing import Final, cast
 
@@ -477,12 +476,11 @@ class Shard:
     def _touch(self, operation: Touch) -> tuple[TouchResult, Change | None]:
         now = self._clock.now_ms()
         packed = self.store.peek(operation.key, now)
-        current = unpack(self.compression.decompress(packed)) if packed else None
-        if current is None or current.absent or not current.is_fresh(now):
+        entry = unpack(self.compression.decompress(packed)) if packed else None
+        if entry is None or entry.absent or not entry.is_fresh(now):
             return TouchResult(False), None
         expires, _, _ = self._expiry_times(operation.key, operation.ttl_ms, 0, now)
-        version = self._versions.next()
-        entry = replace(current, version=version, expires=expires)
+        entry.version, entry.expires = self._versions.next(), expires
         if entry.collection:
             expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, self._clock.wall_ms())
         return TouchResult(True, entry.version), self._write(operation.key, entry)
@@ -716,7 +714,8 @@ class Shard:
         if entry is None:
             self.remove(change.key, newer)
             return Change(change.key, newer, None)
-        return Change(change.key, newer, self.put(change.key, newer, pack(replace(entry, version=newer))))
+        entry.version = newer
+        return Change(change.key, newer, self.put(change.key, newer, pack(entry)))
 
     def put(
         self, key: str, version: int, packed: Packed, cold: bool = False, sent: CompressedEntry | None = None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TypeAlias
 
 from cacheservice.node.collections.encoding import kind_at
@@ -61,15 +60,17 @@ def get_result_in_parts(result: GetResult) -> SerializedParts:
 
 def _serialize_without_value(result: GetResult, ring_epoch: int = 0) -> bytes:
     """Returns a serialised GetResponse with everything but the value's bytes, which come last."""
-    others = get(replace(result, value=b""), ring_epoch)
+    others = pb.GetResponse(ring_epoch=ring_epoch)
+    fill_get(others, result, with_value=False)
     return others.SerializeToString() + _VALUE + varint(len(result.value))
 
 
-def fill_get(response: pb.GetResponse, result: GetResult) -> None:
+def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = True) -> None:
     """Fills an empty GetResponse in place, because adding a finished message to a batch would copy it."""
     response.outcome = int(result.outcome)  # type: ignore[assignment]
-    value = result.value
-    response.value = value if isinstance(value, bytes) else bytes(value)
+    if with_value:
+        value = result.value
+        response.value = value if isinstance(value, bytes) else bytes(value)
     response.version = result.version
     response.age_seconds = result.age_ms / 1_000
     response.served_by = result.served_by

@@ -75,11 +75,11 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             elif operation.if_version:
                 request.if_version = operation.if_version
             message.set.CopyFrom(request)
-        case Delete(key, if_version):
+        case Delete(key=key, if_version=if_version):
             message.delete.CopyFrom(cache_pb2.DeleteRequest(key=key, if_version=if_version or None))
         case Touch(key, ttl_ms):
             message.touch.CopyFrom(cache_pb2.TouchRequest(key=key, ttl_seconds=ttl_ms / 1_000))
-        case Increment(key, delta, initial, ttl_ms, if_present):
+        case Increment(key=key, delta=delta, initial=initial, ttl_ms=ttl_ms, if_present=if_present):
             message.increment.CopyFrom(
                 cache_pb2.IncrementRequest(
                     key=key, delta=delta, initial=initial, ttl_seconds=ttl_ms / 1_000, if_present=if_present

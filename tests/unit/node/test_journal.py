@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from math import inf
 from random import Random
 
@@ -42,6 +41,7 @@ from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store
 from tests.unit.node.no_transport import NoTransport
+from tests.unit.store.entries import entry_with
 
 NAMESPACES = Namespaces(
     by_name={
@@ -145,7 +145,7 @@ def covers(fence: Fence, name: str, entry: Entry) -> bool:
 
 
 def later_on(entry: Entry, ms: int) -> Entry:
-    return replace(entry, created=entry.created + ms, expires=entry.expires and entry.expires + ms)
+    return entry_with(entry, created=entry.created + ms, expires=entry.expires and entry.expires + ms)
 
 
 def photograph(node: Node) -> Photograph:

@@ -44,6 +44,7 @@ from cacheservice.ring import Ring
 from cacheservice.store import Entry, Store
 from tests.unit.node.cluster import NO_NAMESPACES
 from tests.unit.node.no_transport import NoTransport
+from tests.unit.store.entries import entry_with
 
 NOW = 1_000_000
 KEYS = st.sampled_from(["a", "b", "grün:1", "grün:2", "c" * 300])
@@ -130,7 +131,7 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
 
 
 def moved(entry: Entry, ms: int) -> Entry:
-    return replace(entry, created=entry.created + ms, expires=entry.expires and entry.expires + ms)
+    return entry_with(entry, created=entry.created + ms, expires=entry.expires and entry.expires + ms)
 
 
 async def regrouped_from(

@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-from dataclasses import fields
-
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
@@ -20,6 +18,7 @@ from cacheservice.store import (
     version_of,
 )
 from cacheservice.store.entry import FLAGS, MAX_TIME, dead_at, dead_before, tags_of
+from cacheservice.store.record import fields_of
 
 NEVER = 2**64 - 1
 TIMES = st.integers(0, 2**63 - 1)
@@ -52,7 +51,9 @@ def test_packing_loses_nothing(entry: Entry) -> None:
     assert value_of(packed) == entry.value
 
 
-@pytest.mark.parametrize("name", [field.name for field in fields(Entry)][4:])
+@pytest.mark.parametrize(
+    "name", sorted(fields_of(Entry(b"", 1, 0)).keys() - {"value", "version", "created", "expires"})
+)
 def test_no_optional_field_is_lost_when_it_is_the_only_one(name: str) -> None:
     entry = Entry(b"value", 1, 0, 100)
     kind = type(getattr(entry, name))
@@ -145,3 +146,11 @@ def test_freshness() -> None:
     assert entry.is_fresh(99)
     assert not entry.is_fresh(100)
     assert Entry(b"", 1, created=0, stale_ms=50).is_fresh(10**15)
+
+
+def test_entries_are_equal_only_if_all_their_fields_are() -> None:
+    entry = Entry(b"value", 1, 2)
+    assert entry == Entry(b"value", 1, 2)
+    assert entry != Entry(b"value", 1, 2, collection=True)
+    assert entry != object()
+    assert "version=1" in repr(entry)

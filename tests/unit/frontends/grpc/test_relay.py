@@ -27,7 +27,11 @@ async def test_the_named_member_answers_or_refuses(stack: AsyncExitStack) -> Non
         (pb.RelayRequest(node_id="n2"), "INVALID_ARGUMENT", "request"),
         (pb.RelayRequest(node_id="n2", big_keys=pb.BigKeysRequest(limit=1_001)), "INVALID_ARGUMENT", "limit"),
         (pb.RelayRequest(node_id="n2", snapshot=pb.SnapshotRequest()), "FAILED_PRECONDITION", "data_dir"),
-        (pb.RelayRequest(node_id="n3", stats=pb.StatsRequest()), "UNAVAILABLE", "'n3' is no member"),
+        (
+            pb.RelayRequest(node_id="n3", stats=pb.StatsRequest()),
+            "UNAVAILABLE",
+            "'n3' is not a reachable member",
+        ),
     ):
         with pytest.raises(grpc.aio.AioRpcError, match=words) as refusal:
             await admin.Relay(request)

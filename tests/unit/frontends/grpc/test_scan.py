@@ -139,17 +139,17 @@ def view(count: int, before: int | None = None) -> ClusterView:
 def test_settled_rings() -> None:
     rings = SettledRings(view(1))
     first = rings.latest.epoch
-    rings.note(view(2, before=1), 0)
+    rings.view_changed(view(2, before=1), 0)
     assert rings.latest.epoch == first
-    rings.note(view(2), 5)
+    rings.view_changed(view(2), 5)
     second = rings.latest.epoch
     assert [rings.is_whole(first, let_go) for let_go in (5, 6)] == [True, False]
     assert rings.is_whole(second, 6)
-    rings.note(view(1), 7)
+    rings.view_changed(view(1), 7)
     assert rings.is_whole(first, 8)
     assert not rings.is_whole(second, 8)
     assert rings.find(12345) is None
     assert not rings.is_whole(12345, 0)
     for count in range(3, 4 + MAX_REMEMBERED):
-        rings.note(view(count), 8)
+        rings.view_changed(view(count), 8)
     assert rings.find(second) is None

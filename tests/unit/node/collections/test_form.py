@@ -45,7 +45,8 @@ def test_another_kind_is_refused_with_the_kind_found(found: str, wanted: str) ->
 def test_a_later_form_is_refused() -> None:
     packed = PACKED["a set"]
     with pytest.raises(
-        WrongKind, match=f"a set in form {ENCODING_VERSION + 1}, but this node knows form {ENCODING_VERSION}"
+        WrongKind,
+        match=f"a set in encoding {ENCODING_VERSION + 1}, but this node supports only {ENCODING_VERSION}",
     ):
         PackedSet(packed[:1] + bytes([ENCODING_VERSION + 1]) + packed[2:])
 

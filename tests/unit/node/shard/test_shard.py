@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import permutations
 from random import Random
 
@@ -37,6 +36,7 @@ from cacheservice.node.shard.tombstones import (
     FenceKind,
 )
 from cacheservice.store import Entry, Packed, Store, unpack
+from tests.unit.store.entries import entry_with
 
 
 class Fixture:
@@ -343,8 +343,8 @@ def test_what_a_fence_covers_is_not_taken_in_and_takes_older_entries_with_it(at:
     tagged = Entry(b"w", old + 5, 0, tags=("t",))
     assert at.shard.merge(Change.of("user:1", tagged)) == 0
     assert at.value("user:1") is None
-    assert at.shard.merge(Change.of("user:1", replace(tagged, version=old + 10))) == 0
-    assert at.shard.merge(Change.of("user:1", replace(tagged, version=old + 11))) == old + 11
+    assert at.shard.merge(Change.of("user:1", entry_with(tagged, version=old + 10))) == 0
+    assert at.shard.merge(Change.of("user:1", entry_with(tagged, version=old + 11))) == old + 11
 
 
 def test_writes_here_are_above_all_fences(at: Fixture) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -15,6 +14,7 @@ from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_AGE_MS, MAX_VERSION, Bounds
 from cacheservice.store import Entry
 from cacheservice.v1 import peer_pb2
+from tests.unit.store.entries import entry_with
 
 NOW = 1_000_000
 OTHER = peer_pb2.ReplicaEntry(key="a", version=1)
@@ -54,11 +54,11 @@ def expected(change: Change, later_ms: int) -> Change:
         # It is stale already; what is left of its windows counts from now.
         past = NOW - entry.expires
         stale_ms, kept_ms = max(0, entry.stale_ms - past), max(0, entry.stale_if_error_ms - past)
-        entry = replace(entry, expires=NOW, stale_ms=stale_ms, stale_if_error_ms=kept_ms)
+        entry = entry_with(entry, expires=NOW, stale_ms=stale_ms, stale_if_error_ms=kept_ms)
         shift = later_ms
     if entry is not None:
         expires = entry.expires + shift if entry.expires else 0
-        entry = replace(entry, created=entry.created + shift, expires=expires)
+        entry = entry_with(entry, created=entry.created + shift, expires=expires)
     return change if entry is None else Change.of(change.key, entry)
 
 

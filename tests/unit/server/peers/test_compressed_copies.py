@@ -99,7 +99,7 @@ def test_a_request_beyond_a_limit_is_refused(spoil: Callable[[pb.CompressedValue
 def test_limits_are_for_values_as_they_were_written() -> None:
     size = len(value(1))
     changes, message = sent([held_change("person", 0)] * 3)
-    with pytest.raises(InvalidArgument, match="when expanded"):
+    with pytest.raises(InvalidArgument, match="when decompressed"):
         ReplicaDecompressor({}, MiB, 2 * size).decompress(list(changes), message)
     ReplicaDecompressor({}, size - 1, MiB).decompress(changes, message)
     assert changes == [None] * 3
