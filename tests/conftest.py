@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
-import shutil
 import signal
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -32,11 +32,25 @@ settings.register_profile("quick", settings.get_profile("full"), max_examples=10
 settings.load_profile(os.environ.get("EXAMPLES", "quick"))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hides the imported modules and collected tests from the garbage collector, which would rescan them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks all but the first `seed` of each parametrised test as slow, so `make test` runs it once."""
+    """Marks tests as e2e by their folder, and all but the first `seed` of a parametrised test as slow."""
     first_seeds: dict[str, object] = {}
     for item in items:
+        if item.nodeid.startswith(("tests/e2e/", "benchmarks/")):
+            item.add_marker(pytest.mark.e2e)
         seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
         if seed != first_seeds.setdefault(item.nodeid.partition("[")[0], seed):
             item.add_marker(pytest.mark.slow)
@@ -66,15 +80,13 @@ def patient_connections(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session")
 def tool() -> Callable[[str], str]:
-    """Finds a tool that `make tools` builds; skips where there is no Go toolchain, but never in CI."""
+    """Returns the path of a program from `make tools`. If it is missing, skips the test, or fails in CI."""
 
     def find(name: str) -> str:
         path = ROOT / ".tools" / name
-        if path.exists():
-            return str(path)
-        if shutil.which("go") is None and "CI" not in os.environ:
-            pytest.skip(f"{name} is built with Go, which is not installed")
-        pytest.fail(f"{name} is missing: run `make tools`")
+        if not path.exists():
+            (pytest.fail if "CI" in os.environ else pytest.skip)(f"{name} is missing: run `make tools`")
+        return str(path)
 
     return find
 

@@ -1,9 +1,13 @@
-"""Scales property-based tests to the Hypothesis profile, which tests/conftest.py selects."""
+"""How much work randomised and repetitive tests do; see CONTRIBUTING.md."""
 
 from __future__ import annotations
 
+import os
+
 from hypothesis import settings
 
+SOAK = bool(os.environ.get("SOAK"))
+"""Whether tests run with more repetitions and longer faults than CI has time for."""
 FULL_EXAMPLES = 100
 """Examples per test in the profile `full`."""
 

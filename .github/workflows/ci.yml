@@ -15,7 +15,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     # The tests of network faults and pods need root, namespaces and Debian's packages.
     container:
       image: python:3.11-bookworm

@@ -176,7 +176,7 @@ def main() -> None:
 def report(results: dict[str, dict[str, float]], entries: int) -> None:
     how = "interpreted" if str(store_module.__file__).endswith(".py") else "compiled"
     print(f"ns an operation, median of {ROUNDS} rounds, {entries:,} entries; batch: us for {BATCH} reads")
-    print(f"(the store is {how}: see `make compiled`)")
+    print(f"(the store is {how}: `make bench` uses the compiled build)")
     print(f"{'':26}{'hit':>8}{'replace':>9}{'evict':>8}{'batch':>8}")
     for name, ns in results.items():
         batch = f"{ns['batch'] * BATCH / 1_000:8.1f}" if "batch" in ns else ""

@@ -23,7 +23,7 @@ def built(folder: Path, tools: Path, sources: Path = SOURCES, *packages: Path) -
     `tools` has protoc-gen-go and protoc-gen-go-grpc. Fails with the compiler's output if it finds a mistake.
     `packages` are folders from elsewhere that the sources import.
     """
-    assert PROTO_PYTHON.exists(), "protoc is missing: run `make unit`"
+    assert PROTO_PYTHON.exists(), "protoc is missing: run `make .venv-proto/done`"
     shutil.copytree(sources, folder)
     for package in packages:
         shutil.copytree(package, folder / package.name)

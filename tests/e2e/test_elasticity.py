@@ -20,6 +20,7 @@ from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.v1.cache_pb2 import InvalidateTagRequest, InvalidateTagResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.processes import patient_cluster, read_via, stored_versions
+from tests.effort import SOAK
 
 TIMEOUT = 5.0
 WORKERS = 4
@@ -93,6 +94,9 @@ class Load:
         while not self._is_over:
             await self._write(cache, random.choice(keys))
             await self._read(cache, random.choice(keys))
+            if not SOAK:
+                # Think time. Without it, the load would occupy every core while nodes start and stop.
+                await asyncio.sleep(random.uniform(0, 0.02))
 
     async def _write(self, cache: Client, key: str) -> None:
         self._written[key] += 1

@@ -24,6 +24,7 @@ from cacheservice.testing import NodeProcess, free_port, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e import doomed_node
 from tests.e2e.doomed_node import JOURNAL, SNAPSHOT, UNFINISHED
+from tests.effort import SOAK
 
 MODES = ("none", "second", "write")
 WRITERS_OF_A_MODE = 3
@@ -241,11 +242,6 @@ async def kill_often(folder: Path, times: int, seed: int) -> None:
     assert hits[SNAPSHOT] + hits[JOURNAL] >= times // 3
 
 
-async def test_a_kill_at_any_moment_loses_nothing_that_was_promised(tmp_path: Path) -> None:
-    await kill_often(tmp_path, len(KILLS), 0)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
-async def test_two_hundred_kills_lose_nothing_that_was_promised(tmp_path: Path, seed: int) -> None:
-    await kill_often(tmp_path, 50, seed)
+@pytest.mark.parametrize("seed", range(4 if SOAK else 1))
+async def test_a_kill_at_any_moment_loses_nothing_that_was_promised(tmp_path: Path, seed: int) -> None:
+    await kill_often(tmp_path, 50 if SOAK else 2 * len(KILLS), seed)

@@ -20,10 +20,15 @@ from cacheservice.v1.cache_pb2 import InvalidatePrefixRequest, InvalidatePrefixR
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.network import NodesOnHosts, require_privileges
 from tests.e2e.processes import read_via, stored_versions
+from tests.effort import SOAK
 
 TIMEOUT = 5.0
 COPIES = 2
 PAUSE_SECONDS = 0.2
+FAULT_SECONDS = 60 if SOAK else 35
+"""Longer than it takes to declare a node dead on an unconfirmed suspicion."""
+
+pytestmark = pytest.mark.network
 
 Versions = dict[str, tuple[int, bytes]]
 """The highest version of each key that a writer was told of, with its value."""
@@ -121,15 +126,6 @@ def stay_whole(nodes: NodesOnHosts, seconds: float) -> None:
 
 
 @pytest.mark.slow
-def test_a_parted_network_makes_two_clusters_that_become_one_again(nodes: NodesOnHosts) -> None:
-    nodes.network.part({1, 2}, {3, 4, 5})
-    two, three = {"n1", "n2"}, {"n3", "n4", "n5"}
-    wait_until(lambda: nodes.views() == [two, two, three, three, three], "two clusters")
-    nodes.network.heal()
-    nodes.wait_converged()
-
-
-@pytest.mark.slow
 def test_who_does_not_hear_one_other_hears_of_it_by_way_of_the_rest(nodes: NodesOnHosts) -> None:
     """For longer than a suspicion takes that nobody confirms."""
     nodes.network.deafen(1, 2)
@@ -148,13 +144,13 @@ def test_a_process_that_stands_still_for_three_seconds_is_forgiven(nodes: NodesO
 
 
 @pytest.mark.slow
-def test_a_process_that_stands_still_for_a_minute_is_dead_and_comes_back(nodes: NodesOnHosts) -> None:
+def test_a_process_that_stands_still_for_long_is_dead_and_comes_back(nodes: NodesOnHosts) -> None:
     stopped, *others = nodes.nodes[2], *nodes.nodes[:2], *nodes.nodes[3:]
     stopped.pause()
     started = time.monotonic()
     rest = {node.node_id for node in others}
     wait_until(lambda: all(node.in_ring() == rest for node in others), "the rest agree")
-    time.sleep(max(0, started + 60 - time.monotonic()))
+    time.sleep(max(0, started + FAULT_SECONDS - time.monotonic()))
     stopped.resume()
     nodes.wait_converged()
     assert "-> dead" not in stopped.log.read_text(), "it blames the others for the time it missed"
@@ -163,7 +159,7 @@ def test_a_process_that_stands_still_for_a_minute_is_dead_and_comes_back(nodes: 
 @pytest.mark.slow
 def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None:
     nodes.network.lose(20)
-    stay_whole(nodes, 60)
+    stay_whole(nodes, FAULT_SECONDS)
     nodes.network.heal()
     nodes.wait_converged()
 
@@ -182,7 +178,9 @@ async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterward
     nodes.network.part({1, 2}, {3, 4, 5})
     left = Writer("left", small, [*keys_of("left"), *shared])
     right = Writer("right", large, [*keys_of("right"), *shared])
-    parted_at, *_ = await asyncio.gather(until_parted(nodes), left.write(60), right.write(60))
+    parted_at, *_ = await asyncio.gather(
+        until_parted(nodes), left.write(FAULT_SECONDS), right.write(FAULT_SECONDS)
+    )
     assert left.failures(parted_at) == right.failures(parted_at) == []
     await Writer("right", large, removed).write()
     invalidated = invalidate_prefix(small[0], "removed:")
@@ -194,6 +192,7 @@ async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterward
     expected = latest(before, left, right, after)
     keys = [*latest(before, left, right), *removed]
     wait_until(lambda: all_agree(nodes.nodes, keys, expected), "all agree on every key")
+    nodes.wait_converged()
 
 
 @pytest.mark.slow

@@ -20,6 +20,8 @@ from tests.e2e.test_memory import write_at_a_time
 FILLING_BYTES = 500_000
 NO_WAIT_FOR_SEEDS = "settings.join_timeout_seconds=0"
 
+pytestmark = pytest.mark.network
+
 
 @pytest.fixture
 def kubernetes(tmp_path: Path) -> Iterator[Kubernetes]:
@@ -157,6 +159,7 @@ async def test_pods_with_ipv6_alone(tmp_path: Path, tool: Tool) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("value_bytes", "memory"), [(100, "8MiB"), (4_000, "64MiB")])
 async def test_a_rolling_update_of_full_pods_loses_only_what_is_hardly_read(
@@ -183,6 +186,7 @@ async def test_a_rolling_update_of_full_pods_loses_only_what_is_hardly_read(
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(600)
 async def test_full_pods_refuse_large_writes_rather_than_be_killed(
     kubernetes: Kubernetes, tool: Tool

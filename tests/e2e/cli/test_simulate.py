@@ -13,6 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
+from tests.effort import SOAK
 
 TRACES = Path(os.environ.get("TRACES_DIR", Path(__file__).resolve().parents[4] / "shared" / "traces"))
 """Real access logs, which are not part of the project; where they are missing their tests are skipped."""
@@ -157,14 +158,9 @@ ROWS = [
     Row("scarab_recs", 25_837, lru=39.4, fifo=42.91, pure_lfu=48.8, s3fifo=37.3, arc=37.7),
 ]
 
-LONG_RUN = (pytest.mark.slow, pytest.mark.timeout(600))
-
-
-def marks_of(row: Row) -> tuple[pytest.MarkDecorator, ...]:
-    """The longest log is replayed with one capacity in CI, and by `make simulate` with the other."""
-    if row.trace == "cache2k_web12":
-        return ()
-    return (*LONG_RUN, pytest.mark.simulation) if row.entries == 763 else LONG_RUN
+if not SOAK:
+    # One million requests for each policy, instead of fourteen million.
+    ROWS = ROWS[:2]
 
 
 on_real_logs = pytest.mark.parametrize(
@@ -176,7 +172,7 @@ on_real_logs = pytest.mark.parametrize(
             # One process runs all tests of a row, since they share results.
             marks=(
                 pytest.mark.xdist_group(f"{row.trace}-{row.entries}"),
-                *marks_of(row),
+                pytest.mark.timeout(600),
             ),
         )
         for row in ROWS
@@ -222,6 +218,7 @@ def test_adaptive_is_never_much_worse_than_lru(row: Row) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.xdist_group("arc_oltp-1869")
 def test_adaptive_is_better_than_arc_on_average() -> None:
     missed = [percent_missed(row.trace, row.entries, "adaptive") for row in ROWS]
     assert fmean(missed) < fmean(row.arc for row in ROWS)

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import ROOT
+from tests.effort import SOAK
 
 pytest.importorskip("django")
 
@@ -41,7 +42,19 @@ NOT_FOR_US = {"Culling isn't implemented."}
 
 
 def pip(python: str, *arguments: str) -> None:
-    subprocess.run([python, "-m", "pip", "--quiet", "--disable-pip-version-check", *arguments], check=True)
+    subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "pip",
+            "--python",
+            python,
+            "--quiet",
+            "--disable-pip-version-check",
+            *arguments,
+        ],
+        check=True,
+    )
 
 
 def python_for(version: str, folder: Path) -> str:
@@ -52,15 +65,15 @@ def python_for(version: str, folder: Path) -> str:
         found = shutil.which("python3.12") or ""
         if not found or subprocess.run([found, "--version"], capture_output=True, check=False).returncode:
             pytest.skip(f"there is no python3.12, which Django {version} needs")
-    subprocess.run([found, "-m", "venv", str(folder)], check=True)
+    subprocess.run([found, "-m", "venv", "--without-pip", str(folder)], check=True)
     python = str(folder / "bin" / "python")
-    pip(python, "install", "--editable", str(ROOT), f"django=={version}.*")
+    pip(python, "install", "--no-compile", "--editable", str(ROOT), f"django=={version}.*")
     return python
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", ["5.2", "6.0", "6.1"])
+@pytest.mark.parametrize("version", ["5.2", "6.0", "6.1"] if SOAK else ["5.2", "6.1"])
 def test_djangos_own_tests_pass(
     version: str, node: str, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:

@@ -103,7 +103,7 @@ class ControlPlane:
 def control_plane(folder: Path) -> Iterator[ControlPlane]:
     """Starts one with its files and logs in the folder. Skips the test if a program is not on the PATH."""
     if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
-        pytest.skip(f"{', '.join(missing)} not installed (.ci/run gets them from conda-forge)")
+        pytest.skip(f"{', '.join(missing)} not installed (`make tools` gets them from conda-forge)")
     tls = Authority().issue(folder)
     (folder / "tokens.csv").write_text(f"{_TOKEN},administrator,1,system:masters\n")
     etcd, peers, port = f"http://127.0.0.1:{free_port()}", f"http://127.0.0.1:{free_port()}", free_port()

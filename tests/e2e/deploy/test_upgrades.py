@@ -146,7 +146,7 @@ def kustomize_adds_volumes_and_scaling_retains_them(here: Installation) -> None:
 def test_operators_scale_upgrade_roll_back_and_add_volumes(tool: Tool, tmp_path: Path) -> None:
     helm_3, helm_4 = tool("helm"), shutil.which("helm")
     if helm_4 is None or not subprocess.check_output([helm_4, "version", "--short"]).startswith(b"v4."):
-        pytest.skip("Helm 4 is not installed (.ci/run gets it from conda-forge)")
+        pytest.skip("Helm 4 is not installed (`make tools` gets it from conda-forge)")
     scenarios: list[tuple[Callable[[Installation], None], str]] = [
         (helm_adds_volumes_to_a_scaled_set, helm_4),
         (kustomize_adds_volumes_and_scaling_retains_them, helm_4),

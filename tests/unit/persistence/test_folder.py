@@ -18,6 +18,7 @@ import pytest
 
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
 from cacheservice.persistence.files import DataFolder
+from tests.effort import SOAK
 
 _RANDOM = Random(1)
 ROWS = [(f"key:{number}", _RANDOM.randbytes(1_000)) for number in range(1_000)]
@@ -165,10 +166,6 @@ def kill_often(path: Path, times: int) -> None:
         assert set(suffixes(path)) == {".snapshot"}
 
 
-def test_a_kill_at_any_moment_costs_the_unfinished_snapshot_alone(tmp_path: Path) -> None:
-    kill_often(tmp_path, 5)
-
-
 @pytest.mark.slow
-def test_two_hundred_kills(tmp_path: Path) -> None:
-    kill_often(tmp_path, 200)
+def test_a_kill_at_any_moment_costs_the_unfinished_snapshot_alone(tmp_path: Path) -> None:
+    kill_often(tmp_path, 200 if SOAK else 10)

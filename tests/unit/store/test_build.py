@@ -9,6 +9,7 @@ import pytest
 from cacheservice.store import store
 
 
+@pytest.mark.slow  # Only `make compiled` can run it.
 @pytest.mark.skipif(not store.__file__.endswith(".so"), reason="this build is not compiled")
 def test_the_assertions_of_pythons_headers_are_left_out() -> None:
     [library] = Path(store.__file__).parents[2].glob("*__mypyc.*.so")

@@ -38,7 +38,6 @@ def no_frames_in_cycles() -> Iterator[None]:
         frames = [each for each in gc.garbage if isinstance(each, FrameType)]
     finally:
         gc.set_debug(0)
-        gc.unfreeze()
         gc.garbage.clear()
     ours = [frame for frame in frames if frame.f_globals["__name__"].startswith("cacheservice.")]
     assert not sorted({frame.f_code.co_qualname for frame in ours})

@@ -162,7 +162,8 @@ def test_the_collector_no_longer_sees_what_was_made_before() -> None:
         configure_gc()
         assert gc.get_freeze_count() >= before + len(kept)
     finally:
-        gc.unfreeze()
+        if not before:
+            gc.unfreeze()
 
 
 KERNEL = [int(number) for number in re.findall(r"\d+", platform.release())[:2]]
