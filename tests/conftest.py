@@ -65,7 +65,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture
 def no_doubts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests with nodes in this process, which a busy machine may let stand still for a second.
+    """Keeps in-process nodes from treating a stall of a busy machine as a suspension.
 
     These would then ask each other before they answer, and refuse writes for a moment.
     """
@@ -74,7 +74,7 @@ def no_doubts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def patient_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever its timeout is, a call to a single address fails if connecting twice takes over a second."""
+    """Raises the connect timeout from one second, which applies whatever a call's own timeout is."""
     monkeypatch.setattr("cacheservice.rpc.http2.channel.CONNECT_SECONDS", 3.0)
 
 
@@ -93,14 +93,14 @@ def tool() -> Callable[[str], str]:
 
 @pytest.fixture
 async def stack() -> AsyncIterator[AsyncExitStack]:
-    """What the test has opened; closed in the end."""
+    """An exit stack that is closed when the test ends."""
     async with AsyncExitStack() as opened:
         yield opened
 
 
 @pytest.fixture
 async def steady_time() -> SteadyTime:
-    """The clock of the test's event loop, from now until that is closed. Threads keep the real one."""
+    """Gives the test's event loop a clock that ignores stalls. Threads keep the real clock."""
     steady = SteadyTime()
     vars(asyncio.get_running_loop())["time"] = steady.now
     return steady

@@ -1,4 +1,4 @@
-"""The documents' code blocks, and a reader who follows them: who runs each as it is written.
+"""Parses the code blocks in the documentation, and runs them as a reader would.
 
 What a block is for follows from its language:
 
@@ -31,7 +31,7 @@ from cacheservice.testing.processes import DEADLINE_SECONDS
 
 ROOT = Path(__file__).resolve().parents[1]
 PORTS = 20
-"""Documents have nodes at ports from 7700 on; so many of them are others when they are run."""
+"""Number of ports from 7700 on that are replaced by free ones when samples run."""
 
 _BLOCK = re.compile(
     r"^(?:<!-- (?P<mark>[^\n]+) -->\n)?```(?P<language>\w*)\n(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL
@@ -223,13 +223,13 @@ class Reader:
         )
 
     def _here(self, code: str) -> str:
-        """The code with the addresses and numbers that are true here."""
+        """Replaces the sample's addresses, versions and process ids with those of this run."""
         code = re.sub(r"\b10\.0\.0\.(\d+)\b", r"127.0.0.\1", code)
         code = re.sub(r"\b77([01]\d)\b", lambda port: str(self._first_port + int(port[1])), code)
         return re.sub(r"\b\d{5,}\b", lambda number: self._numbers.get(number[0], number[0]), code)
 
     def _compare(self, what: str, expected: str, printed: str) -> None:
-        """Whether that was printed, but for spaces and what differs each time; see `_pattern`."""
+        """Asserts that the output matches, ignoring whitespace and numbers that vary; see `_pattern`."""
         plain = _plain(self._here(expected))
         found = re.fullmatch(_pattern(plain), _plain(printed))
         assert found, f"{what}\nshould print\n{expected}\nand prints\n{printed}"
@@ -237,7 +237,7 @@ class Reader:
 
 
 def _copy_repository(folder: Path) -> None:
-    """So that samples change nothing here. Only what `make` has installed is the same."""
+    """Copies the repository, so that samples cannot change it. Installed tools are linked."""
     for entry in ROOT.iterdir():
         if entry.name in (".venv", ".venv-proto", ".tools"):
             (folder / entry.name).symlink_to(entry)

@@ -1,4 +1,4 @@
-"""Clients that use grpcio: their channels, and what they see as errors of cacheservice."""
+"""Opens grpcio channels, and converts grpcio's errors to those of cacheservice."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import pytest
 
 
 def installed(name: str, package: str = "") -> str:
-    """Where the program is. Skips the test without it, but never in CI."""
+    """Returns the path of a program. If it is missing, skips the test, or fails in CI."""
     path = shutil.which(name)
     if path is None and "CI" not in os.environ:
         pytest.skip(f"{name} is not installed (Debian's package {package or name} has it)")

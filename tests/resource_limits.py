@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def limited(what: int, most: int) -> Iterator[None]:
-    """This process may use no more than that of a resource."""
+    """Lowers a resource limit of this process until the block ends."""
     limits = resource.getrlimit(what)
     resource.setrlimit(what, (most, limits[1]))
     try:

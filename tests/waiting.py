@@ -1,4 +1,4 @@
-"""Waits for what happens in the same event loop."""
+"""Polls for a condition without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Returns once the condition is fulfilled, which is to be soon."""
+    """Polls until the condition is true. Raises TimeoutError after 20 seconds."""
     async with asyncio.timeout(20):
         while not condition():
             await asyncio.sleep(0.01)

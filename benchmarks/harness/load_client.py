@@ -123,7 +123,7 @@ async def load(
     warm_up: float = _WARM_UP_SECONDS,
     into: list[float] | None = None,
 ) -> tuple[int, float, list[float]]:
-    """Each caller asks again as soon as it is answered; keys done, seconds, and every latency.
+    """Runs a closed-loop load. Returns the number of keys, the elapsed seconds, and all latencies.
 
     The latencies are added to `into`, if given, where they can be counted meanwhile.
     """
@@ -192,7 +192,7 @@ async def fill(cache: Cache, value_bytes: int) -> None:
 
 
 def load_threads(system: str, address: str, threads: int, seconds: float) -> tuple[int, float, list[float]]:
-    """As `load`, of reads by threads that share one client."""
+    """Runs a closed-loop load of reads from threads that share one client."""
     host, port = address.rsplit(":", 1)
     with ExitStack() as stack:
         match system:
@@ -246,7 +246,7 @@ def fill_memcached(address: str, value_bytes: int) -> None:
 
 
 async def turns() -> AsyncIterator[float]:
-    """The seconds of each load, as they come in."""
+    """Yields the duration of each round of load, in seconds, as it is requested."""
     while line := await asyncio.to_thread(sys.stdin.readline):
         yield float(line)
 

@@ -24,7 +24,7 @@ from benchmarks.harness.steady_load import decoded, encoded, until
 MASTERS = 3
 TIMEOUT_SECONDS = 1.0
 _WAIT_MS = 500
-"""As long as a node of ours waits for the replicas of a write."""
+"""Timeout of WAIT; equal to cacheservice's default replication timeout."""
 
 
 class NotReplicated(Exception):
@@ -70,7 +70,7 @@ class RedisCache:
 
 @dataclass(frozen=True)
 class Shard:
-    """A range of slots, and who serves it."""
+    """A range of hash slots, and the master that serves it."""
 
     first_slot: int
     last_slot: int
@@ -126,7 +126,7 @@ class RedisCluster:
         return f"killed {shard.master}, master of slots {shard.first_slot} to {shard.last_slot}"
 
     async def restart(self) -> str:
-        """Starts what was killed last, at the same port."""
+        """Starts the most recently killed server again, on the same port."""
         port, slot = self._killed.master, self._killed.first_slot
         [now] = [shard.master for shard in await self._shards() if shard.first_slot == slot]
         self._start(port)
@@ -160,7 +160,7 @@ class RedisCluster:
         return "cluster_state:ok" in state and has_all
 
     async def _shards(self) -> list[Shard]:
-        """By slots, as the server that has run longest sees them."""
+        """Returns the shards ordered by slot, as the longest-running server sees them."""
         port = next(port for port, server in self._servers.items() if server.poll() is None)
         answer = json.loads(await _redis_cli("-p", str(port), "--json", "cluster", "slots"))
         return [Shard(first, last, master[1]) for first, last, master, *_ in sorted(answer)]

@@ -1,4 +1,4 @@
-"""A real redis-server whose clock is the log's, for measurements beside our own store.
+"""A redis-server whose clock follows an access log, to compare its hit ratio with our store's.
 
 Redis tells how long an entry was not used by a clock that moves once a second. A log that took hours is
 replayed in seconds, in which all entries would have been used at the same moment, and Redis would
@@ -75,7 +75,7 @@ command of its own to the server, which evicts before a command and never during
 
 
 class RedisCache:
-    """What the benchmark does with a server: a bound for its entries, and a log."""
+    """Limits the memory of a Redis server, and replays access logs against it."""
 
     def __init__(self, client: redis.Redis, set_clock: Callable[[int], None]) -> None:
         self.client = client
@@ -89,7 +89,7 @@ class RedisCache:
         self.client.config_set("maxmemory", self._empty_bytes + extra_bytes)
 
     def miss_ratio(self, workload: Workload, *, ms_per_request: int) -> float:
-        """Replays the log, with so much time between its requests; only gets count."""
+        """Replays an access log, and returns the fraction of its gets that miss."""
         hits = 0
         rows = workload.rows()
         while part := list(islice(rows, REQUESTS_AT_A_TIME)):
@@ -121,7 +121,7 @@ class RedisCache:
 
 @contextmanager
 def redis_server(policy: str) -> Iterator[RedisCache]:
-    """A server of its own with that maxmemory-policy, which ends with the block; it stores nothing on disk.
+    """Runs a Redis server with the given maxmemory-policy and no persistence, until the block ends.
 
     BenchmarkImpossible when there is no redis-server or no C compiler here.
     """

@@ -1,4 +1,4 @@
-"""A steady load on a cache that is disturbed meanwhile, and what its callers notice.
+"""Applies a constant load during a fault, and records errors, lost writes and latencies.
 
 Open loop: operations are due at a fixed rate, whether those before them are done or not, and each latency
 counts from when the operation was due. None is left out: what cannot start in time is done later, and counted
@@ -34,7 +34,7 @@ class Cache(Protocol):
     async def read(self, key: str) -> int | None: ...
 
     async def write(self, key: str, counter: int) -> bool:
-        """Whether the cache has promised to keep it when a node dies."""
+        """Writes a counter, and returns whether the cache promises that it survives a node failure."""
         ...
 
 
@@ -48,7 +48,7 @@ def decoded(value: bytes | None) -> int | None:
 
 @dataclass
 class Entry:
-    """A key, with what was written to it and what of that has to be found again."""
+    """A key, with its last written and last acknowledged counters."""
 
     key: str
     written: int = 0
@@ -58,7 +58,7 @@ class Entry:
 
 @dataclass
 class Figures:
-    """What the callers noticed from `begin` to `end`, in seconds of time.perf_counter."""
+    """Errors, lost writes and latencies from `begin` to `end`, in seconds of time.perf_counter."""
 
     rate: float
     """Operations that were due in a second."""
@@ -71,7 +71,7 @@ class Figures:
     """Reads that found less than the last acknowledged counter; each loss counts once."""
     late: int = 0
     failed: Counter[str] = field(default_factory=Counter)
-    """By the exception's name."""
+    """Number of failed operations, by exception name."""
     _good: Counter[int] = field(default_factory=Counter)
     """By window: the operations that succeeded in it."""
     _bad: set[int] = field(default_factory=set)
@@ -107,7 +107,7 @@ class Figures:
         return sum(latency > seconds for latency in self.latencies)
 
     def latency_ms(self, part: float) -> float:
-        """The latency within which that part of the operations ended, failed ones included."""
+        """Returns a quantile of the latency in milliseconds, including failed operations."""
         ordered = sorted(self.latencies)
         return 1_000 * ordered[min(len(ordered) - 1, int(len(ordered) * part))] if ordered else math.nan
 
@@ -126,7 +126,7 @@ class Load:
         seed: int,
         counter: int = 0,
     ) -> None:
-        """`writes` is the part of the operations that write, `counter` what all keys already have."""
+        """`writes` is the fraction of operations that write; `counter` is the keys' initial value."""
         self._cache = cache
         self._entries = [Entry(key, counter, counter) for key in keys]
         self._rate = rate
@@ -151,7 +151,7 @@ class Load:
         return figures
 
     async def during(self, work: Awaitable[None]) -> Figures:
-        """What is noticed until `work` is done."""
+        """Applies the load until `work` is done, and returns the measurements."""
         figures = Figures(self._rate)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._pace(figures, group))
@@ -208,7 +208,7 @@ class Load:
 
 @dataclass
 class Outcome:
-    """What was noticed before a disturbance, during it, and of all keys after it."""
+    """Measurements before and during a fault, and the check of all keys afterwards."""
 
     before: Figures
     during: Figures
@@ -260,7 +260,7 @@ def print_table(columns: Mapping[str, Mapping[str, str]]) -> None:
 
 
 def _merged(lists: Sequence[Sequence[str]]) -> list[str]:
-    """All names once; one that is new stands where it stands in its own list."""
+    """Merges lists of row names without duplicates, keeping each list's order."""
     merged: list[str] = []
     for names in lists:
         place = 0

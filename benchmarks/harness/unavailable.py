@@ -1,4 +1,4 @@
-"""What a benchmark raises that cannot be run here."""
+"""The error for a benchmark that cannot run on this machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the benchmarks of the hit ratio replay: recorded access logs, and some made after Twitter's."""
+"""Access logs for the hit ratio benchmarks: recorded ones, and synthetic ones modelled on Twitter's."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from cacheservice.tools.traces.formats import read_trace
 
 DEFAULT_VALUE_BYTES = 100
-"""The size of a value where the log does not tell it."""
+"""The size of a value if the access log has no sizes."""
 TRACES = ("arc_oltp", "cache2k_orm_busy", "cache2k_web12", "scarab_recs", "adaptsize")
 _DEFAULT_TRACES = Path(__file__).resolve().parents[3] / "shared" / "traces"
 
@@ -86,13 +86,13 @@ class Preset:
     name: str
     cluster: int
     alpha: float
-    """Of Zipf's law: the key of rank r is asked for in proportion to r ** -alpha."""
+    """Zipf exponent: the key of rank r is requested in proportion to r ** -alpha."""
     key_bytes: int
     value_bytes: int
-    """The mean."""
+    """Mean size of a value."""
     part_written: float
     ttls: tuple[tuple[float, float], ...]
-    """Seconds, and the part of the keys that live so long."""
+    """Pairs of a TTL in seconds and the fraction of keys that have it."""
     keys: int
     requests: int
     lifetimes: float
@@ -152,7 +152,7 @@ PRESETS = (
 
 
 def make(preset: Preset, seed: int = 1) -> Workload:
-    """The log of a preset; the same one for the same seed.
+    """Generates the access log for a preset, deterministically from the seed.
 
     A key keeps its size and its time to live. Requests are independent of one another.
     """

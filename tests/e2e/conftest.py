@@ -15,7 +15,7 @@ from tests.e2e.processes import patient_cluster
 
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    """Three nodes for tests that leave them as they were."""
+    """Three node processes shared by all tests that do not stop or reconfigure them."""
     cluster = patient_cluster(tmp_path_factory.mktemp("cluster"), 3)
     wait_until(lambda: all(map(_replicates, cluster.addresses)), "every node to reach every other")
     yield cluster
@@ -25,7 +25,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process
 
 @pytest.fixture
 def own_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
-    """Three nodes for a test that does them harm."""
+    """Three node processes for a single test, which may kill or stop them."""
     cluster = patient_cluster(tmp_path, 3)
     yield cluster
     cluster.stop()

@@ -33,7 +33,7 @@ TIMEOUT_SECONDS = 10.0
 
 
 class Readers:
-    """They read keys by Zipf's law, and write those that are missing."""
+    """Cache-aside readers with Zipf-distributed keys."""
 
     def __init__(self, client: Client, keys: int, value: bytes) -> None:
         self.keys = [f"key:{rank}" for rank in range(keys)]
@@ -59,14 +59,14 @@ class Readers:
             await asyncio.wait(tasks)
 
     async def hit_ratio_of(self, reads: int) -> float:
-        """That of so many reads, from now on."""
+        """Returns the hit ratio of the next `reads` reads."""
         began, hits = self._reads, self._hits
         while self._reads < began + reads:
             await asyncio.sleep(0.05)
         return (self._hits - hits) / (self._reads - began)
 
     async def hit_ratio_during(self, work: Callable[[], object]) -> float:
-        """That of the reads while the work is done, in a thread."""
+        """Runs `work` in a thread, and returns the hit ratio during that time."""
         began, hits = self._reads, self._hits
         await asyncio.to_thread(work)
         return (self._hits - hits) / (self._reads - began)
@@ -92,7 +92,7 @@ class Readers:
 
 @dataclass(frozen=True)
 class Loss:
-    """What readers no longer find that they found before."""
+    """The entries lost in a rolling update."""
 
     entries: int
     of: int
@@ -104,14 +104,14 @@ class Loss:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Of two rolling updates of full pods: one under load, one while nobody reads."""
+    """Results of two rolling updates of full pods: one under load, one idle."""
 
     before: float
     """The hit ratio before the first update."""
     during: float
     after: float
     loss: Loss
-    """By the second update."""
+    """The entries lost in the second update."""
     failures: list[str]
 
 
@@ -132,7 +132,7 @@ async def update_full_pods(pods: StatefulSet, objects: Sequence[Object], value_b
 
 
 def _lost_by_update(pods: StatefulSet, objects: Sequence[Object], keys: Sequence[str]) -> Loss:
-    """`keys`: the most popular first."""
+    """Performs a rolling update and counts the lost entries. `keys` are ordered by popularity."""
     before = _held(pods, keys)
     pods.roll_out(objects, ready_within=600)
     found = _found(before)

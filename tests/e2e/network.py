@@ -42,7 +42,7 @@ def require_privileges() -> None:
 
 
 def remove_leftovers() -> None:
-    """Takes away what a test run that was killed has left."""
+    """Removes the network namespaces left by a test run that was killed."""
     listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout
     for name, prefix, pid in re.findall(r"^((cs(\d+)n\d+)-\w+)", listed, re.MULTILINE):
         if not Path("/proc", pid).exists():
@@ -95,7 +95,7 @@ class NetworkOfHosts:
         return join_address(self.ip(host), _PORT)
 
     def part(self, *groups: Iterable[int]) -> None:
-        """Nothing passes between the groups."""
+        """Partitions the network: drops all packets between the groups."""
         for group in map(set, groups):
             for host in group:
                 for other in set(self._hosts) - group:
@@ -106,7 +106,7 @@ class NetworkOfHosts:
         self._add_rule(host, f"{self._family} saddr {self.ip(other)} drop")
 
     def lose(self, percent: int) -> None:
-        """Each host loses so much of what the others send it."""
+        """Drops the given percentage of the packets between hosts."""
         for host in self._hosts:
             among = f"{self._family} saddr {self.ip(1)}-{self.ip(len(self._hosts))}"
             self._add_rule(host, f"{among} numgen random mod 100 < {percent} drop")
@@ -162,7 +162,7 @@ class NodesOnHosts:
             raise
 
     def views(self) -> list[set[str]]:
-        """Whom each of the nodes has in its ring."""
+        """Returns the ids in each node's ring."""
         return [node.in_ring() for node in self.nodes]
 
     def wait_converged(self) -> None:
@@ -170,7 +170,7 @@ class NodesOnHosts:
         wait_until(lambda: all(node.alive() == everybody for node in self.nodes), "all see all")
 
     def deaths(self) -> list[str]:
-        """What the nodes have logged about members that died."""
+        """Returns the log lines in which a node declares a member dead."""
         lines = (line for node in self.nodes for line in node.log.read_text().splitlines())
         return [line for line in lines if "-> dead" in line]
 

@@ -1,4 +1,4 @@
-"""The command `cacheservice` for the nodes of a patient_cluster: changes the limits that are no settings."""
+"""Runs `cacheservice` for a `patient_cluster`, with longer values for timeouts that have no setting."""
 
 from __future__ import annotations
 

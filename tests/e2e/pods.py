@@ -77,7 +77,7 @@ class Pod(NodeProcess):
 
     @property
     def is_ready(self) -> bool:
-        """What its readiness probe finds."""
+        """Whether the pod's readiness probe succeeds."""
         address = f"{f'[{self.ip}]' if ':' in self.ip else self.ip}:{self._probe['port']}"
         with grpc.insecure_channel(address) as channel:
             request = HealthCheckRequest(service=self._probe["service"])
@@ -207,7 +207,7 @@ class StatefulSet:
 
 
 class Kubernetes:
-    """What pods have in common: addresses, of which there are `hosts`, and DNS. Use it as a context manager.
+    """A simulated Kubernetes cluster, with DNS and `hosts` pod addresses. Use it as a context manager.
 
     The test is skipped where it cannot be made.
     """

@@ -12,5 +12,5 @@ def _commands_connect_patiently(patient_connections: None) -> None:
 
 @pytest.fixture
 def no_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A patient_cluster that starts now keeps silent nodes in its ring. So answers keep lacking them."""
+    """Keeps unresponsive nodes in the ring of a later `patient_cluster`, so results stay incomplete."""
     monkeypatch.setenv(NO_DEATHS, "1")

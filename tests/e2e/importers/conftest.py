@@ -13,7 +13,7 @@ from tests.e2e.processes import emptied_client
 
 @pytest.fixture
 def cache(node: NodeProcess) -> Iterator[SyncClient]:
-    """A service that uses the node. Each file has a `node` with the settings that it needs."""
+    """A client of the `node` fixture, which each test module defines with its own settings."""
     yield from emptied_client(node)
 
 

@@ -19,7 +19,7 @@ Connect = Callable[..., Awaitable[Client]]
 
 
 class Way(NamedTuple):
-    """How clients reach nodes: with which options, and with which settings of the nodes."""
+    """Client options and node settings for one combination of routing and TLS."""
 
     options: dict[str, Any]
     settings: dict[str, Any]
@@ -32,7 +32,7 @@ def _are_sure(no_doubts: None) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_stalls(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the process stalls, that ends no timeout, lease or time to live, and no copy of a near cache."""
+    """Keeps a stall of this process from expiring timeouts, leases, TTLs and near cache entries."""
     monkeypatch.setattr("cacheservice.clock.monotonic_ns", lambda: int(steady_time.now() * 1e9))
     monkeypatch.setattr("cacheservice.client.near_cache.watch.LIVE_SECONDS", 3_600)
 
@@ -79,7 +79,7 @@ def start(stack: AsyncExitStack, way: Way) -> Start:
 
 @pytest.fixture
 async def address(start: Start) -> str:
-    """That of a node."""
+    """The address of a new node."""
     return await start()
 
 
