@@ -59,7 +59,7 @@ class Pems(NamedTuple):
 
 
 class _Contexts(NamedTuple):
-    """The same certificates for connections that gRPC does not open itself."""
+    """The SSL contexts for outgoing and incoming connections, built from one set of PEM files."""
 
     client: ssl.SSLContext
     server: ssl.SSLContext
@@ -74,9 +74,10 @@ def _token_in(field: str, file: BinaryIO) -> str:
 
 
 def names_in(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
-    """Returns the names in a certificate: its DNS names, addresses and URIs, and its common name as CN=NAME.
+    """Returns the DNS names, IP addresses and URIs of a certificate, and its common name as CN=NAME.
 
-    Others, such as mail addresses, may read the same but be checked less strictly by those who sign.
+    `certificate` is a result of `getpeercert`. Email addresses and other kinds of names are omitted: CAs may
+    verify them less strictly.
     """
     if not certificate:
         return ()
@@ -107,7 +108,10 @@ def expiry_of(pem: bytes) -> float:
 
 @lru_cache(maxsize=256)
 def names_in_pem(pem: bytes) -> tuple[str, ...]:
-    """Returns `names_in` for a verified certificate in PEM format, which the module ssl cannot decode."""
+    """Returns the DNS names, IP addresses, URIs and CN=NAME of a verified certificate in PEM format.
+
+    The result equals that of `names_in`. The module ssl has no public function to decode a certificate.
+    """
     fields = _fields(_PEM_CERTIFICATE.findall(pem)[0])
     names = []
     for _, extensions in _der_elements(dict(fields).get(_EXTENSIONS_TAG, b"")):
@@ -200,7 +204,7 @@ class Certificates:
         return self._pems
 
     def expiry(self) -> Mapping[str, float]:
-        """Returns `expiry_of` the files in use, by field: "ca", and "cert" if there is one."""
+        """Returns when the certificates in use expire, in seconds since 1970, by "ca" and "cert"."""
         pems = self.current()
         if self._expiry is None or self._expiry[0] is not pems:
             files = {"ca": pems.ca, "cert": pems.cert}
@@ -223,9 +227,9 @@ class Certificates:
         return self._contexts.client
 
     def server_context(self, clients: ssl.VerifyMode) -> ssl.SSLContext:
-        """Returns the context for a new connection from a client or a node.
+        """Returns the SSL context for a new incoming connection.
 
-        `clients` tells whether it must present a certificate, which the CA must have signed.
+        `clients` selects whether the peer must present a certificate signed by the CA.
         """
         self.current()
         context = self._contexts.server
@@ -233,9 +237,9 @@ class Certificates:
         return context
 
     def own(self) -> Mapping[str, Any] | None:
-        """Returns this side's own certificate as ssl describes it to the other side of a connection.
+        """Returns this side's certificate in the format of `getpeercert`, using an in-memory handshake.
 
-        None if there is none, or if nobody would accept it.
+        Returns None if there is no certificate, or if it fails verification against the CA.
         """
         self.current()
         reader = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -271,7 +275,7 @@ class Certificates:
         return Pems(found["ca"], found.get("cert"), found.get("key")), contexts
 
     def _check(self, found: Mapping[str, bytes]) -> _Contexts:
-        """Creates the contexts, to check the files by OpenSSL: gRPC refuses bad ones without saying why."""
+        """Builds the SSL contexts. Raises ValueError, which names the file, if OpenSSL rejects one."""
         client, server = ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER
         return _Contexts(self._context(client, found), self._context(server, found))
 

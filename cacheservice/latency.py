@@ -14,20 +14,19 @@ LOAD: Final = 1
 OWNERS: Final = 2
 """Waiting for other nodes that own the keys."""
 REPLICAS: Final = 3
-"""Waiting for other nodes that hold copies."""
+"""Waiting for replicas."""
 DISK: Final = 4
-"""Waiting until this node's disk has what was written."""
+"""Waiting until a write is durable on this node's disk."""
 EVENT_LOOP: Final = 5
 """Everything else: this node works on the call, or on others before it gets back to it."""
 REASONS: Final = ("queue", "load", "owners", "replicas", "disk", "event loop")
-"""The names of these reasons."""
+"""The names of the wait reasons, indexed by the constants QUEUE to EVENT_LOOP."""
 
 
 class CallWaits:
-    """Measures what a call waits for after it has begun.
+    """Accumulates the time that one call spends waiting, by reason.
 
-    Each moment counts once: if a call waits for several things at a time, for the first of them in REASONS.
-    Without any of them this costs nothing.
+    Overlapping waits count once, for the reason that comes first in REASONS.
     """
 
     __slots__ = ("_now", "_open", "_since", "_waited")
@@ -38,12 +37,12 @@ class CallWaits:
         self._open: list[int] | None = None
         """How many waits are in progress, by reason; None before the first one."""
         self._waited: list[float] = []
-        """Seconds by reason."""
+        """Seconds waited so far, by reason."""
         self._since = 0.0
-        """When one of the two has changed."""
+        """When a wait last began or ended."""
 
     def begin(self, reason: int) -> None:
-        """Records that the call waits for one more thing."""
+        """Records the start of a wait. `reason` is an index into REASONS."""
         if self._open is None:
             self._open = [0] * len(REASONS)
             self._waited = [0.0] * len(REASONS)
@@ -51,13 +50,13 @@ class CallWaits:
         self._open[reason] += 1
 
     def end(self, reason: int) -> None:
-        """Records that one of these waits is over."""
+        """Records the end of a wait that was started with `begin`."""
         if self._open is not None:
             self._settle(self._open)
             self._open[reason] -= 1
 
-    def divided(self, queued: float, total: float) -> list[float]:
-        """Returns by reason what the call has spent `total` seconds on, `queued` of them before it began."""
+    def breakdown(self, queued: float, total: float) -> list[float]:
+        """Splits a latency of `total` seconds by reason. `queued` is the time before the call began."""
         if self._open is None:
             spent = [0.0] * len(REASONS)
         else:
@@ -68,7 +67,7 @@ class CallWaits:
         return spent
 
     def _settle(self, open_waits: list[int]) -> None:
-        """Counts the time since the last change."""
+        """Adds the time since a wait last began or ended to the first reason with an open wait."""
         now = self._now()
         for reason, count in enumerate(open_waits):
             if count:
@@ -78,11 +77,11 @@ class CallWaits:
 
 
 CALL_WAITS: Final[ContextVar[CallWaits | None]] = ContextVar("call_waits", default=None)
-"""Those of the call that the current code runs for; None if nobody wants to know."""
+"""The CallWaits of the call that the current code runs for; None if its latency is not tracked."""
 
 
 class WaitingFor:
-    """What runs within `with` counts as waiting for this reason."""
+    """A context manager that attributes its duration to a wait reason of the current call."""
 
     __slots__ = ("_reason", "_waits")
 

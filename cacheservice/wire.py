@@ -37,8 +37,8 @@ _HINTS: Final = {
 }
 
 
-def explained(details: str) -> str:
-    """Returns the details, with a hint if they describe a failed attempt to connect with a known cause."""
+def with_hint(details: str) -> str:
+    """Appends a troubleshooting hint to the message of a failed connection attempt, if one is known."""
     if not details.startswith("failed to connect"):
         return details
     return next((f"{details} ({hint})" for sign, hint in _HINTS.items() if sign in details), details)
@@ -54,10 +54,10 @@ _log = logging.getLogger(__name__)
 DOMAIN: Final = "cacheservice"
 STATUS_DETAILS_KEY: Final = "grpc-status-details-bin"
 CLUSTER_HEADER = "cacheservice-cluster"
-"""Names the cluster that a call is meant for, percent-encoded. Nodes of others refuse the call."""
+"""Header with the percent-encoded id of the intended cluster. Nodes of other clusters refuse the call."""
 DICTIONARIES_HEADER: Final = "cacheservice-dictionaries"
 ZSTANDARD: Final = "zstd"
-"""The header and its value with which the caller of Exchange says that it expands compressed values."""
+"""The header and value with which a caller of Exchange offers to decompress values itself."""
 EXCHANGE: Final = "/cacheservice.v1.CacheService/Exchange"
 PEER_EXCHANGE: Final = "/cacheservice.v1.PeerService/Exchange"
 """Full names of the two methods that stream batches."""
@@ -114,7 +114,7 @@ def from_status(status: Status) -> CacheServiceError:
 
 
 def from_call(code: int, message: str, details: bytes) -> CacheServiceError:
-    """Converts a call's final status. `details` is a serialised google.rpc.Status, or empty."""
+    """Converts a call's final status to an error. `details` is a serialised google.rpc.Status, or empty."""
     if details:
         try:
             return from_status(Status.FromString(details))
@@ -124,7 +124,7 @@ def from_call(code: int, message: str, details: bytes) -> CacheServiceError:
         # The server stopped before it accepted the call. This side did not cancel it, or it would not get
         # here.
         return errors.Unavailable(message or "the server cancelled the call")
-    return from_status(Status(code=code, message=explained(message or f"gRPC status {code}")))
+    return from_status(Status(code=code, message=with_hint(message or f"gRPC status {code}")))
 
 
 def _packed(detail: ErrorInfo | RetryInfo) -> Any:

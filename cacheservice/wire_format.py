@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 CHECKED_BYTES: Final = 256 * 1024
-"""Minimum size of messages that are checked. Smaller ones can do no harm."""
-MAX_ELEMENTS: Final = 500_000
+"""Minimum size of a request whose fields are counted before it is parsed."""
+MAX_MESSAGE_FIELDS: Final = 500_000
 """Maximum number of fields in a message, including nested ones. The largest valid batch has fewer."""
-ELEMENTS_A_STEP: Final = 10_000
+FIELDS_PER_STEP: Final = 10_000
 """Number of fields that are counted at a time, in about a millisecond."""
 _BYTES_OF_NUMBER: Final = 4
 """In packed fields, this many bytes count as one field."""
@@ -33,7 +33,7 @@ _LENGTH_DELIMITED: Final = 2
 GROUP: Final = 3
 """Wire type that begins a nested message in the style of protobuf 2. No message of ours has one."""
 _MAX_BITS: Final = 64
-"""Of a valid number. To read on would take quadratic time."""
+"""Maximum bits of a valid varint. Reading longer ones would take quadratic time."""
 _EXACT_BITS: Final = 49
 _VARINT: Final = 0
 _FIXED64: Final = 1
@@ -41,19 +41,19 @@ _FIXED32: Final = 5
 
 
 class _Fields:
-    """What the fields of a kind of message hold, by their number."""
+    """The layout of a message type: which field numbers hold nested messages or packed numbers."""
 
     def __init__(self) -> None:
         self.inner: list[_Fields | None] = []
-        """The fields of a nested message, _NUMBERS for packed numbers, and None for all else."""
+        """By field number: the nested message's layout, _NUMBERS for packed numbers, otherwise None."""
 
 
 _NUMBERS: Final = _Fields()
 _KNOWN: Final[dict[Any, _Fields]] = {}
-"""By descriptor."""
+"""Cache of message layouts, by descriptor."""
 
 
-class ElementCount:
+class FieldCounter:
     """Counts the fields of a message with the descriptor `kind`. Malformed ones are left to the parser."""
 
     def __init__(self, kind: Any, message: bytes) -> None:
@@ -62,31 +62,31 @@ class ElementCount:
         self._position: i64 = 0
         self._end: i64 = len(message)
         self._fields = _fields(kind)
-        """The end and the fields of the message that the position is in."""
+        """End offset and layout of the innermost message at the current position."""
         self._outer: list[tuple[int, _Fields]] = []
-        """The same of those around it."""
+        """End offsets and layouts of the enclosing messages."""
 
     def step(self) -> bool:
-        """Counts up to ELEMENTS_A_STEP more; returns whether that was all.
+        """Counts up to FIELDS_PER_STEP more fields, and returns whether the message is finished.
 
-        Raises InvalidArgument if the message has more than any valid one.
+        Raises InvalidArgument above MAX_MESSAGE_FIELDS.
         """
         size: i64 = len(self._message)
-        for _ in range(ELEMENTS_A_STEP):
+        for _ in range(FIELDS_PER_STEP):
             if self._position >= size:
                 break
             while self._position >= self._end:
                 self._end, self._fields = self._outer.pop()
             self._count_next()
-        if self._elements > MAX_ELEMENTS:
-            raise InvalidArgument.of("request", f"a message of at most {MAX_ELEMENTS:,} fields", "more")
+        if self._elements > MAX_MESSAGE_FIELDS:
+            raise InvalidArgument.of("request", f"a message of at most {MAX_MESSAGE_FIELDS:,} fields", "more")
         return self._position >= size
 
     def _count_next(self) -> None:
         self._elements += 1
         field_tag, position = read_varint(self._message, self._position)
         if field_tag & 7 != _LENGTH_DELIMITED:
-            self._position = after_number(self._message, field_tag, position)
+            self._position = skip_scalar(self._message, field_tag, position)
             return
         length, position = read_varint(self._message, position)
         inner = self._fields.inner[field_tag >> 3] if field_tag >> 3 < len(self._fields.inner) else None
@@ -100,8 +100,8 @@ class ElementCount:
         self._position, self._fields = position, inner
 
 
-def after_number(message: bytes, field_tag: i64, position: i64) -> i64:
-    """Returns where the number at the position ends, whose field has this field_tag."""
+def skip_scalar(message: bytes, field_tag: i64, position: i64) -> i64:
+    """Returns the offset after the varint or fixed-size value at `position`, by the tag's wire type."""
     wire_type = field_tag & 7
     if wire_type == _VARINT:
         return read_varint(message, position)[1]
@@ -109,9 +109,9 @@ def after_number(message: bytes, field_tag: i64, position: i64) -> i64:
 
 
 def read_varint(message: bytes, position: i64) -> tuple[i64, i64]:
-    """Decodes the number at the position. Returns it with the position after it.
+    """Decodes the varint at `position`, and returns it with the offset after it.
 
-    Of a number that is too large for any field_tag or length, it only tells that much.
+    A value too large for a tag or length is inexact, but still too large.
     """
     size: i64 = len(message)
     number: i64 = 0
@@ -128,7 +128,7 @@ def read_varint(message: bytes, position: i64) -> tuple[i64, i64]:
 def _fields(kind: Any) -> _Fields:
     fields = _KNOWN.get(kind)
     if fields is None:
-        # Known before it is complete, because a message may hold others of its kind.
+        # Cached before it is complete, because message types can be recursive.
         fields = _KNOWN[kind] = _Fields()
         for field in kind.fields:
             if field.message_type is not None or field.is_packed:
@@ -140,16 +140,16 @@ def _fields(kind: Any) -> _Fields:
 VIEW_BYTES: Final = 1024 * 1024
 """Minimum size of a bytes field that is referenced instead of copied."""
 MAX_FIELDS: Final = 1_000
-"""A message with more is left to the parser, which goes through them much faster."""
+"""Maximum number of fields that `parse_large` scans. Protobuf's parser is much faster for more."""
 _MAX_PREFIX_BYTES: Final = 6
-"""Of a field's tag and length together. The parser judges longer ones: it allows five bytes for each."""
+"""Maximum size of tag plus length of a viewed field. Longer prefixes are left to protobuf's parser."""
 
 
 class ViewedMessage:
     """A parsed message with a field that is a view of the received bytes."""
 
     def __init__(self, others: Any, field: str, view: memoryview) -> None:
-        """`others` is the message without that field."""
+        """`others` is the parsed message without `field`, whose value is `view`."""
         self._others = others
         self._field = field
         self._view = view
@@ -163,7 +163,7 @@ def parse_large(kind: Any, message: bytes, large_bytes: int = VIEW_BYTES) -> Any
 
     Raises DecodeError like the parser of the class.
     """
-    fields = _fields_of_bytes(kind.DESCRIPTOR)
+    fields = _bytes_fields(kind.DESCRIPTOR)
     if not fields or len(message) < large_bytes:
         return kind.FromString(message)
     found: list[tuple[str, int, int, int]] = []
@@ -175,7 +175,7 @@ def parse_large(kind: Any, message: bytes, large_bytes: int = VIEW_BYTES) -> Any
         if field_tag & 7 == GROUP or seen > MAX_FIELDS:
             return kind.FromString(message)
         if field_tag & 7 != _LENGTH_DELIMITED:
-            position = after_number(message, field_tag, position)
+            position = skip_scalar(message, field_tag, position)
             continue
         size, position = read_varint(message, position)
         if (field := fields.get(field_tag >> 3)) is not None:
@@ -193,7 +193,7 @@ def parse_large(kind: Any, message: bytes, large_bytes: int = VIEW_BYTES) -> Any
 
 
 @cache
-def _fields_of_bytes(kind: Any) -> dict[int, str]:
+def _bytes_fields(kind: Any) -> dict[int, str]:
     """Returns the names of the fields that hold a single value of bytes, by number."""
     return {
         field.number: field.name
@@ -202,10 +202,10 @@ def _fields_of_bytes(kind: Any) -> dict[int, str]:
     }
 
 
-def parsed(parse: Callable[[bytes], Any], message: bytes) -> Any:
+def parse_request(parse: Callable[[bytes], Any], message: bytes) -> Any:
     """Parses the message at once. Raises InvalidArgument if it is malformed or has too many fields."""
     if len(message) >= CHECKED_BYTES:
-        return LargeRequest(parse, message).parsed()
+        return LargeRequest(parse, message).parse()
     try:
         return parse(message)
     except DecodeError as error:
@@ -213,24 +213,24 @@ def parsed(parse: Callable[[bytes], Any], message: bytes) -> Any:
 
 
 class LargeRequest:
-    """A message of at least CHECKED_BYTES. The methods raise what `parsed` does.
+    """Parses a request of at least CHECKED_BYTES in steps. Raises InvalidArgument if it is invalid.
 
-    The number of fields is checked only if `parse` is the `FromString` of a message class. A single large
-    field of such a message becomes a view.
+    If `parse` is the `FromString` of a message class, the number of fields is limited, and a single large
+    bytes field becomes a memoryview.
     """
 
     def __init__(self, parse: Callable[[bytes], Any], message: bytes) -> None:
         self._parse = parse
         self._message = message
         self._kind: Any = getattr(parse, "__self__", None)
-        self._count = None if self._kind is None else ElementCount(self._kind.DESCRIPTOR, message)
+        self._count = None if self._kind is None else FieldCounter(self._kind.DESCRIPTOR, message)
 
     def check(self) -> bool:
-        """Goes on checking it for about a millisecond; returns whether it is ready to be parsed."""
+        """Counts fields for about a millisecond. Returns whether the request is ready to be parsed."""
         return self._count is None or self._count.step()
 
-    def parsed(self) -> Any:
-        """Does what is left of the check, and returns the request. Must be called only once."""
+    def parse(self) -> Any:
+        """Counts the remaining fields, and returns the parsed request. Must be called only once."""
         while not self.check():
             pass
         message, self._message, self._count = self._message, b"", None
@@ -245,14 +245,14 @@ def _malformed(error: DecodeError) -> InvalidArgument:
 
 
 def varint(number: int) -> bytes:
-    """Encodes a number that is not negative."""
+    """Encodes a non-negative integer as a protobuf varint."""
     if number <= 0x7F:
         return _BYTES[number]
     return _BYTES[number & 0x7F | 0x80] + varint(number >> 7)
 
 
 def tag(field: int) -> bytes:
-    """Returns what precedes the length of a field with that number: bytes, a message, or packed numbers."""
+    """Returns the encoded tag of a length-delimited field with the number `field`."""
     return varint(field << 3 | _LENGTH_DELIMITED)
 
 

@@ -55,9 +55,9 @@ class Raw:
         self._writer = writer
         self._encoder = Encoder()
         self._last = -1
-        self._first_window = frames.FIRST_WINDOW
+        self._first_window = frames.INITIAL_WINDOW
         self._windows: dict[int, int] = defaultdict(lambda: self._first_window)
-        self._windows[0] = frames.FIRST_WINDOW
+        self._windows[0] = frames.INITIAL_WINDOW
         self._ended: set[int] = set()
         self._news = asyncio.Event()
         self._listening = asyncio.create_task(self._listen())
@@ -83,7 +83,7 @@ class Raw:
         position = 0
         while position < len(data) and stream not in self._ended and not self._listening.done():
             size = min(
-                self._windows[0], self._windows[stream], len(data) - position, frames.FIRST_FRAME_BYTES
+                self._windows[0], self._windows[stream], len(data) - position, frames.DEFAULT_FRAME_BYTES
             )
             if size <= 0:
                 self._news.clear()

@@ -74,13 +74,13 @@ class Sender(asyncio.Protocol):
         """A call, without the number of its stream between the parts."""
         self._last = -1
         self._buffer = b""
-        self._window = frames.FIRST_WINDOW
+        self._window = frames.INITIAL_WINDOW
         self._most = 100
         self._transport: Any = None
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
-        grown = frames.window_update(0, frames.MAX_WINDOW - frames.FIRST_WINDOW)
+        grown = frames.window_update(0, frames.MAX_WINDOW - frames.INITIAL_WINDOW)
         transport.write(frames.PREFACE + frames.settings({}) + grown)
 
     def call(self, count: int) -> None:

@@ -38,26 +38,28 @@ __all__ = [
 def node_connector(
     max_message_bytes: int,
     certificates: Certificates | None,
-    buffers: MemoryBudget | None = None,
+    shared_budget: MemoryBudget | None = None,
     host: str = "",
     accepts: Callable[[tuple[str, ...]], bool] | None = None,
     more_headers: Callable[[], bytes] = bytes,
 ) -> Connector:
-    """Returns a connector to nodes. Each TLS connection uses the certificates current at that time.
+    """Returns a connector to nodes: with TLS and the current `certificates`, or in plaintext if None.
 
-    The node's certificate must contain the `server_name` of these, or else `host`, or else the name in the
-    node's address. `accepts` can refuse it by all its names. Nodes count what this program reads under the
-    name in the variable OTEL_SERVICE_NAME, if there is one.
+    A node's certificate must contain `certificates.server_name`, or else `host`, or else the host of its
+    address. `accepts` gets all names in the certificate, and can refuse the node. The variable
+    OTEL_SERVICE_NAME is sent as the user agent, by which nodes group their statistics.
     """
     program = quote(os.environ.get("OTEL_SERVICE_NAME", ""))
     if certificates is None:
-        return Connector(max_message_bytes, buffers=buffers, user_agent=program, more_headers=more_headers)
+        return Connector(
+            max_message_bytes, shared_budget=shared_budget, user_agent=program, more_headers=more_headers
+        )
     name = certificates.server_name or host
     return Connector(
         max_message_bytes,
         certificates.client_context,
         name,
-        buffers,
+        shared_budget,
         certificates.authorization,
         accepts,
         program,

@@ -34,7 +34,7 @@ from cacheservice.rpc.http2.headers import (
     Metadata,
     percent_encode,
 )
-from cacheservice.rpc.http2.protocol import CLIENT_SECONDS, KEEPALIVE_SECONDS, PING_TIMEOUT_SECONDS
+from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, MAX_AGE_SECONDS, PING_TIMEOUT_SECONDS
 from cacheservice.rpc.server import (
     Aborted,
     CallCheck,
@@ -46,10 +46,10 @@ from cacheservice.rpc.server import (
     is_awaitable,
     response_too_large,
 )
-from cacheservice.rpc.timing import LateRequests, QueueDelayEstimator
+from cacheservice.rpc.timing import QueueDelayEstimator, SlowRequestTracker
 from cacheservice.rpc.traces import HEADER, caller_context
 from cacheservice.wire import STATUS_DETAILS_KEY
-from cacheservice.wire_format import parsed
+from cacheservice.wire_format import parse_request
 
 MAX_IN_FLIGHT = 64
 """Maximum number of a pipelined stream's requests that wait for their responses."""
@@ -234,12 +234,12 @@ class _Call:
         if not isinstance(message, bytes):
             raise Aborted(CallStatus(UNIMPLEMENTED, "the method takes one request, but got none"))
         self._arrived = monotonic()
-        return parsed(self._method.parse, message)
+        return parse_request(self._method.parse, message)
 
     async def requests(self) -> AsyncIterator[Any]:
         """Yields the parsed requests of a stream, until the caller half-closes it."""
         while isinstance(message := await self._context.read(), bytes):
-            yield parsed(self._method.parse, message)
+            yield parse_request(self._method.parse, message)
 
     def cancel(self, status: CallStatus) -> None:
         """Cancels the servicer's method. The caller gets `status`."""
@@ -279,7 +279,7 @@ class _PipelinedCall:
         self._progress = asyncio.Event()
         self._pipeline: Pipeline = method.handler(self)
         on_slow = self._pipeline.on_slow
-        self._late = None if on_slow is None else LateRequests(on_slow, arrivals)
+        self._tracker = None if on_slow is None else SlowRequestTracker(on_slow, arrivals)
 
     def send(self, message: bytes) -> None:
         self._unsent.append(message)
@@ -290,8 +290,8 @@ class _PipelinedCall:
         stopping.add_done_callback(self._wake)
         try:
             while (message := await self._read(stopping)) is not None:
-                arrived = self._arrivals.at()
-                whole, split = parsed(self._parse, message), self._pipeline.split
+                arrived = self._arrivals.arrival_time()
+                whole, split = parse_request(self._parse, message), self._pipeline.split
                 for request in (whole,) if split is None else split(whole):
                     await self._write_until(lambda: len(self._in_flight) < MAX_IN_FLIGHT)
                     self._begin(request, arrived)
@@ -323,18 +323,18 @@ class _PipelinedCall:
         self._progress.set()
 
     def _begin(self, request: Any, arrived: float) -> None:
-        shed, late = self._pipeline.shed, self._late
+        shed, tracker = self._pipeline.shed, self._tracker
         waited, expected = self._arrivals.wait(arrived)
-        if late is not None:
-            late.begins()
+        if tracker is not None:
+            tracker.start()
         refusal = None if shed is None else shed(request, waited, expected)
         response = refusal or self._pipeline.begin(request)
         if isinstance(response, bytes):
             self.send(response)
-            if late is not None:
-                late.answered(request, arrived, waited)
+            if tracker is not None:
+                tracker.finish(request, arrived, waited)
             return
-        build = response.build if late is None else late.goes_on(request, response.build, arrived, waited)
+        build = response.build if tracker is None else tracker.defer(request, response.build, arrived, waited)
         self._in_flight.add(response.future)
         response.future.add_done_callback(partial(self._complete, build))
 
@@ -380,7 +380,7 @@ def _channel_arguments(max_message_bytes: int) -> list[tuple[str, int]]:
         ("grpc.max_metadata_size", MAX_HEADER_BYTES),
         ("grpc.absolute_max_metadata_size", MAX_HEADER_BYTES),
         ("grpc.max_concurrent_streams", MAX_STREAMS),
-        ("grpc.max_connection_age_ms", round(CLIENT_SECONDS * 1_000)),
+        ("grpc.max_connection_age_ms", round(MAX_AGE_SECONDS * 1_000)),
         ("grpc.keepalive_time_ms", round(KEEPALIVE_SECONDS * 1_000)),
         ("grpc.keepalive_timeout_ms", round(PING_TIMEOUT_SECONDS * 1_000)),
         ("grpc.keepalive_permit_without_calls", 1),

@@ -236,14 +236,14 @@ def internal_error() -> InternalError:
 
 def no_room() -> Overloaded:
     """Returns the error for a call or message that exceeds the memory budget."""
-    why = "this node has too many calls or large messages in flight"
-    return Overloaded(why, retry_after_ms=str(OVERLOAD_RETRY_MS))
+    reason = "this node has too many calls or large messages in flight"
+    return Overloaded(reason, retry_after_ms=str(OVERLOAD_RETRY_MS))
 
 
 def too_late(retry_ms: int) -> Overloaded:
     """Returns the error for a request that is shed because it would miss its deadline."""
-    why = "this node has more calls than it can serve before their deadlines"
-    return Overloaded(why, retry_after_ms=str(retry_ms))
+    reason = "this node has more calls than it can serve before their deadlines"
+    return Overloaded(reason, retry_after_ms=str(retry_ms))
 
 
 def response_too_large() -> AnswerTooLarge:

@@ -12,7 +12,7 @@ from cacheservice.latency import CALL_WAITS, CallWaits
 from cacheservice.rpc.server import LATE_SECONDS, OnSlow
 
 MARGIN: Final = 2.0
-"""Requests are accepted if they allow so many times their expected wait."""
+"""Safety factor: a request is accepted if its timeout is at least this multiple of its expected wait."""
 TIMER_SECONDS: Final = 0.01
 """Interval at which a node measures how long requests wait until they are read."""
 
@@ -22,10 +22,10 @@ def _later(seconds: float, call: Callable[[], None]) -> None:
 
 
 class QueueDelayEstimator:
-    """Estimates when data arrived that is read now: nobody sees it arrive while the event loop is busy.
+    """Estimates how long data waited in a socket while the event loop was busy.
 
-    In each turn, the event loop first learns which connections have data, and then reads one after the other.
-    Timers run between two turns. So if a timer is late, what is read now has been there since it was due.
+    In each iteration the loop polls the sockets, reads them one by one, and runs timers. So if a periodic
+    timer is overdue, data that is read now has been waiting at least since the timer was due.
     """
 
     def __init__(
@@ -40,12 +40,12 @@ class QueueDelayEstimator:
         self._due_before = 0.0
         """When the previous timer should have run."""
         self._ran = 0.0
-        """When it ran; the same if there was none."""
+        """When the previous timer actually ran; equal to `_due_before` if there was none."""
         self._is_scheduled = False
         self._has_read = False
 
-    def at(self) -> float:
-        """Returns the time by which data had arrived that is read now."""
+    def arrival_time(self) -> float:
+        """Returns the estimated arrival time, on the monotonic clock, of data that is being read now."""
         now = self._now()
         if not self._is_scheduled:
             self._due_before = self._ran = now
@@ -66,58 +66,55 @@ class QueueDelayEstimator:
             self._schedule(self._ran)
 
     def since(self, arrived: float) -> float:
-        """Returns how many seconds have passed since a result of `at`."""
+        """Returns how many seconds have passed since a result of `arrival_time`."""
         return self._now() - arrived
 
     def wait(self, arrived: float) -> tuple[float, float]:
-        """Returns for how many seconds a request has waited, and how many to expect until it is answered.
+        """Returns a request's queueing delay so far and its expected latency, both in seconds.
 
-        If earlier ones had to wait, too, that is MARGIN times as much: the answer will take as long again.
-        A single long turn is no reason to refuse what can still be done in time.
+        The expected latency is up to MARGIN times the delay, but only if earlier requests were delayed too.
+        So one slow iteration of the event loop does not shed requests that can still meet their deadlines.
         """
         waited = self._now() - arrived
         earlier = self._ran - min(self._due_before, arrived)
         return waited, max(waited, MARGIN * min(waited, earlier))
 
 
-class LateRequests:
-    """Tells `watch` which requests of a stream are answered late. Times are in seconds.
+class SlowRequestTracker:
+    """Reports a stream's requests that take LATE_SECONDS or longer to `on_slow`.
 
-    A request that is answered in time, and at once, costs one reading of the clock.
+    A request with a fast, immediate response costs one clock reading.
     """
 
-    def __init__(self, watch: OnSlow, arrivals: QueueDelayEstimator) -> None:
-        self._watch = watch
+    def __init__(self, on_slow: OnSlow, arrivals: QueueDelayEstimator) -> None:
+        self._on_slow = on_slow
         self._arrivals = arrivals
         self._waits = CallWaits(monotonic)
-        """Those of the next request. Requests that are answered at once wait for nothing, and share one."""
+        """The waits of the next request. Requests with immediate responses reuse one object."""
 
-    def begins(self) -> None:
-        """Must be called before each request is processed."""
+    def start(self) -> None:
+        """Starts to attribute waits to a new request. Must be called before each request is processed."""
         if CALL_WAITS.get() is not self._waits:
             CALL_WAITS.set(self._waits)
 
-    def answered(self, request: Any, arrived: float, queued: float) -> None:
-        """Must be called when that was answered at once. It had waited for `queued` before it was begun."""
+    def finish(self, request: Any, arrived: float, queued: float) -> None:
+        """Reports a request with an immediate response if it was slow. `queued` is in seconds."""
         seconds = self._arrivals.since(arrived)
         if seconds >= LATE_SECONDS:
-            self._watch(request, self._waits, queued, seconds)
+            self._on_slow(request, self._waits, queued, seconds)
 
-    def goes_on(
-        self, request: Any, answer: Callable[[], bytes], arrived: float, queued: float
+    def defer(
+        self, request: Any, build: Callable[[], bytes], arrived: float, queued: float
     ) -> Callable[[], bytes]:
-        """Must be called when it was not. Returns a function that creates the same answer later.
-
-        That keeps the request, whose memory counts until it is answered anyway (see LargeMessage).
-        """
+        """Wraps the `build` function of a pending response to report the request if it was slow."""
         waits, self._waits = self._waits, CallWaits(monotonic)
-        return partial(self._answered_later, answer, request, waits, arrived, queued)
+        return partial(self._finish_deferred, build, request, waits, arrived, queued)
 
-    def _answered_later(
-        self, answer: Callable[[], bytes], request: Any, waits: CallWaits, arrived: float, queued: float
+    def _finish_deferred(
+        self, build: Callable[[], bytes], request: Any, waits: CallWaits, arrived: float, queued: float
     ) -> bytes:
-        message = answer()
+        message = build()
         seconds = self._arrivals.since(arrived)
         if seconds >= LATE_SECONDS:
-            self._watch(request, waits, queued, seconds)
+            self._on_slow(request, waits, queued, seconds)
         return message

@@ -1,4 +1,4 @@
-"""Tells what runs on behalf of a traced call."""
+"""Propagates W3C trace context from a call to the work that is done for it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 HEADER: Final = "traceparent"
-_MOST_CHARACTERS: Final = 100
-"""Those of today have 55. OpenTelemetry logs a warning for each that is much longer."""
+_MAX_CHARACTERS: Final = 100
+"""Maximum length of a traceparent. Version 00 has 55; OpenTelemetry logs a warning for long ones."""
 _W3C: Final = TraceContextTextMapPropagator()
 
 TRACES: Final[ContextVar[tuple[str, ...]]] = ContextVar("traces", default=())
@@ -18,5 +18,5 @@ TRACES: Final[ContextVar[tuple[str, ...]]] = ContextVar("traces", default=())
 
 
 def caller_context(traceparent: str) -> Context:
-    """Returns OpenTelemetry's context of the caller's span; an empty one for what does not name a span."""
-    return _W3C.extract({HEADER: traceparent}) if len(traceparent) <= _MOST_CHARACTERS else Context()
+    """Parses a traceparent header into an OpenTelemetry context, which is empty if it is invalid."""
+    return _W3C.extract({HEADER: traceparent}) if len(traceparent) <= _MAX_CHARACTERS else Context()

@@ -1,4 +1,4 @@
-"""Names of the services that a node serves, and reflection, which tells them to tools such as grpcurl."""
+"""The gRPC services of a node: their names, who may call them, and reflection for tools like grpcurl."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ PRIORITY = (PEER, HEALTH)
 FOR_NODES = (PEER,)
 FOR_OPERATORS = (ADMIN,)
 OPEN_TO_ALL = (HEALTH, reflection.SERVICE_NAME, _REFLECTION_V1)
-"""Services by who may call them if there is an access file; the others are for all callers in it."""
+"""With an access file, these three tuples restrict or open services. The rest need a known caller."""
 
 
 class _PoolWithMethods:
-    """protobuf's pool of descriptors, which by itself does not find the file of a method. ghz asks for it."""
+    """Extends protobuf's descriptor pool to find the file of a method, which the load tester ghz asks for."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(descriptor_pool.Default(), name)

@@ -26,7 +26,7 @@ from cacheservice.rpc.http2.header_reader import HeaderReader
 from cacheservice.rpc.http2.headers import CallStatus, encode_headers, timeout_header, trailers
 from cacheservice.rpc.http2.refused_streams import MANY
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import ElementCount, parse_large
+from cacheservice.wire_format import FieldCounter, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
 from tests.unit.rpc.http2.test_header_reader import expect, read
 
@@ -79,7 +79,7 @@ def _after_refusing(data: bytes, *, skips: bool) -> tuple[list[bytes], list[int]
     try:
         connection.receive(data)
     except ProtocolError as error:
-        why = error.why
+        why = error.reason
     # The long way resets a stream before it knows that the client has ended it.
     sent = [each for each in _frames(b"".join(written)) if each[3] != FrameKind.RST_STREAM or any(each[9:])]
     return sent, [stream.id for stream in connection.streams], why
@@ -110,7 +110,7 @@ def parse_fields(data: bytes) -> None:
     kind, message = _KINDS[sum(data[:1]) % len(_KINDS)], data[1:]
     found = expected = None
     with suppress(DecodeError, InvalidArgument):
-        ElementCount(kind.DESCRIPTOR, message).step()
+        FieldCounter(kind.DESCRIPTOR, message).step()
         found = parse_large(kind, message, LARGE_BYTES)
     with suppress(DecodeError):
         expected = kind.FromString(message)

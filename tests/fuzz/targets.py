@@ -38,7 +38,7 @@ from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import parsed
+from cacheservice.wire_format import parse_request
 from tests.fuzz import shortcuts
 from tests.unit.rpc.both_ends import Heard, joining
 
@@ -147,7 +147,7 @@ def decode_message(data: bytes) -> None:
     """Decodes a message and does what it asks for, in a shard of its own."""
     kind, work = DECODERS[data[0] % len(DECODERS)] if data else DECODERS[0]
     with suppress(CacheServiceError):
-        work(parsed(kind.FromString, data[1:]))
+        work(parse_request(kind.FromString, data[1:]))
 
 
 class Answering:
@@ -155,16 +155,16 @@ class Answering:
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
-        self._heard = Heard()
+        self._has_received = Heard()
 
     def message_received(self, message: bytes) -> None:
-        self._stream.respond()
+        self._stream.send_headers()
         self._stream.send(message)
 
     def headers_received(self, headers: dict[str, str]) -> None: ...
 
     def sending_ended(self) -> None:
-        self._stream.answer(b"the end", END)
+        self._stream.send_response(b"the end", END)
 
     def stream_ended(self, end: object) -> None: ...
 

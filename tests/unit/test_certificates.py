@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from cacheservice.certificates import Certificates, Tls, names_in, names_in_pem
 from cacheservice.server.config import Settings
-from cacheservice.wire import explained
+from cacheservice.wire import with_hint
 from tests.certificates import NAME, Authority, put, settings_of
 
 
@@ -170,10 +170,10 @@ def test_settings_for_tls_are_refused_without_it(
 
 
 def test_only_attempts_to_connect_are_explained() -> None:
-    assert explained("Socket closed") == "Socket closed"
-    assert "it may require TLS" in explained("failed to connect to all addresses; last error: Socket closed")
+    assert with_hint("Socket closed") == "Socket closed"
+    assert "it may require TLS" in with_hint("failed to connect to all addresses; last error: Socket closed")
     refused = "failed to connect to all addresses; last error: Connection refused"
-    assert explained(refused) == refused
+    assert with_hint(refused) == refused
 
 
 def test_the_token_is_the_one_in_the_file(tls: Tls, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

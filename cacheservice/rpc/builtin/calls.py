@@ -49,10 +49,10 @@ from cacheservice.rpc.server import (
 )
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.rpc.traces import HEADER, caller_context
-from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parsed
+from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parse_request
 
-ANSWER_SECONDS: Final = 1.0
-"""Time after a call's deadline for its answer to be sent. The caller itself has usually given up by then."""
+RESPONSE_GRACE_SECONDS: Final = 1.0
+"""Time after a call's deadline in which a finished response may still be sent."""
 MAX_REQUESTS: Final = 16
 """Maximum number of unprocessed requests of a streaming call. Then the caller must pause (backpressure)."""
 
@@ -60,7 +60,7 @@ _CANCELLED: Final = CallStatus(CANCELLED, "the call was cancelled")
 
 
 def overloaded(wait: float) -> bytes:
-    """Encoded trailers for calls that would wait for so many seconds, longer than their deadline allows."""
+    """Returns the encoded trailers for a call that is shed because it would wait for `wait` seconds."""
     return _overloaded(OVERLOAD_RETRY_MS * max(1, math.ceil(wait * 1_000 / OVERLOAD_RETRY_MS)))
 
 
@@ -70,44 +70,44 @@ def _overloaded(retry_ms: int) -> bytes:
 
 
 class ServedCall:
-    """Receives the caller's messages, and is the context that the servicer's method gets."""
+    """One call on an HTTP/2 stream: receives its requests, and implements rpc.server.Context."""
 
     def __init__(
         self,
         method: Method,
-        call: Stream,
+        stream: Stream,
         in_flight: InFlight[ServedCall],
         arrivals: QueueDelayEstimator,
         queue: FairQueue | None = None,
     ) -> None:
-        """Leaves `in_flight` when it ends. Without a `queue`, the method begins once it has its request."""
+        """The call removes itself from `in_flight` when it ends. Without a `queue`, it starts immediately."""
         self.method = method
-        self._call = call
-        self.headers = call.headers
+        self._stream = stream
+        self.headers = stream.headers
         self._is_response_reserved = False
         self._in_flight = in_flight
         self._arrivals = arrivals
         self._arrived = 0.0
-        """When the only request was complete."""
+        """Monotonic time at which the request of a unary call was complete."""
         self._queue = queue
-        self.deadline = None if call.timeout is None else arrivals.at() + call.timeout
+        self.deadline = None if stream.timeout is None else arrivals.arrival_time() + stream.timeout
         """Time of the monotonic clock at which the call is cancelled; None without a deadline."""
         self.requests: list[bytes] = []
-        """Those that the method has not got yet."""
+        """Received requests that the servicer has not read yet."""
         self._large: LargeRequest | None = None
-        """The only request, if it is large, from the time that its turn has come."""
-        self.has_all = False
+        """The request of a unary call, if it is large and its fields are being counted."""
+        self.is_half_closed = False
         """Whether the caller sends no more requests."""
         self._is_open = True
-        self._why: CallStatus | None = None
+        self._reason: CallStatus | None = None
         """Status for the caller if the method is cancelled."""
         self._progress: asyncio.Future[None] | None = None
-        """See `progress`."""
+        """The future that `progress` returned last."""
         self._task: asyncio.Task[None] | None = None
         self._pending: asyncio.Future[Any] | None = None
-        """What a unary call without a task waits for."""
+        """The future of the PendingResponse, if the servicer returned one."""
         self._metadata: Metadata = ()
-        """Sent with the status."""
+        """The trailing metadata, which is sent with the status."""
         self._compresses = False
         self._compresses_next = True
         self.written = 0
@@ -115,18 +115,18 @@ class ServedCall:
         if method.request_streaming:
             self._start(tasks.stream(self, tasks.each_request(self)))
         else:
-            call.has_one_request = True
+            stream.has_one_request = True
 
     @property
     def stream(self) -> Stream:
-        return self._call
+        return self._stream
 
     @property
     def peer_names(self) -> tuple[str, ...]:
-        return self._call.peer_names
+        return self._stream.peer_names
 
     def reserve_response(self, size: int) -> None:
-        if not self._call.has_room_for(size):
+        if not self._stream.has_room_for(size):
             raise no_room()
         self._is_response_reserved = True
 
@@ -134,11 +134,11 @@ class ServedCall:
         """Seconds until the deadline; None if the caller set none."""
         if self.deadline is None:
             return None
-        # The time for sending the answer is not the caller's.
-        return max(0.0, self.deadline - (0.0 if self._is_open else ANSWER_SECONDS) - monotonic())
+        # The grace period for sending the response is not part of the caller's deadline.
+        return max(0.0, self.deadline - (0.0 if self._is_open else RESPONSE_GRACE_SECONDS) - monotonic())
 
     def seconds_since_arrival(self) -> float:
-        """Seconds since the only request arrived."""
+        """Returns the seconds since the request of a unary call arrived."""
         return self._arrivals.since(self._arrived)
 
     def write(self, response: Any) -> Coroutine[Any, Any, None]:
@@ -147,13 +147,13 @@ class ServedCall:
 
     def invocation_metadata(self) -> Metadata:
         """Returns the metadata that the caller sent."""
-        return to_metadata(self._call.headers)
+        return to_metadata(self._stream.headers)
 
     def send_initial_metadata(self, metadata: Metadata) -> Coroutine[Any, Any, None]:
         """Sends metadata before the first response. Has no effect after that."""
-        if self._call.response:
-            self._call.response += encode_headers(from_metadata(metadata))
-            self._call.respond()
+        if self._stream.response:
+            self._stream.response += encode_headers(from_metadata(metadata))
+            self._stream.send_headers()
         return tasks.nothing()
 
     def set_trailing_metadata(self, metadata: Metadata) -> None:
@@ -163,40 +163,40 @@ class ServedCall:
     def set_compression(self, compression: grpc.Compression) -> None:
         """Compresses responses with gzip, if the caller accepts that. Must be called before the first one,
         and before `send_initial_metadata`."""
-        accepted = self._call.headers.get("grpc-accept-encoding", "").replace(" ", "").split(",")
-        if compression == grpc.Compression.Gzip and "gzip" in accepted and self._call.response:
-            self._call.response += GZIP
+        accepted = self._stream.headers.get("grpc-accept-encoding", "").replace(" ", "").split(",")
+        if compression == grpc.Compression.Gzip and "gzip" in accepted and self._stream.response:
+            self._stream.response += GZIP
             self._compresses = True
 
     def disable_next_message_compression(self) -> None:
-        """Sends the next response as it is."""
+        """Sends the next response uncompressed."""
         self._compresses_next = False
 
     def abort(
         self, code: grpc.StatusCode, details: str = "", metadata: Metadata = ()
     ) -> Coroutine[Any, Any, NoReturn]:
-        """Ends the call with that status, and with the metadata if there is any."""
+        """Ends the call with an error status and optional trailing metadata, by raising Aborted."""
         self._metadata = metadata or self._metadata
         return tasks.raised(Aborted(CallStatus(code.value[0], details)))
 
     def cancel(self, status: CallStatus) -> asyncio.Task[None] | None:
-        """Ends the call with that status, and cancels its method. Returns the method's task, if there is one.
+        """Ends the call with `status` and cancels the servicer's method. Returns its task, if any.
 
-        If the answer is already waiting to be sent, the call ends without a status.
+        If the response is already queued for sending, the stream is reset instead.
         """
         if not self._is_open:
-            self._call.cancel()
+            self._stream.cancel()
             self._in_flight.discard(self)
         elif self._task is None:
             self.end(status)
-        elif self._why is None:
-            self._why = status
+        elif self._reason is None:
+            self._reason = status
             self._task.cancel()
         return self._task
 
     @property
     def connection(self) -> object:
-        return self._call.share
+        return self._stream.budget
 
     def begin(self) -> bool:
         """Starts the method with the call's only request. Returns False if the call has ended."""
@@ -210,7 +210,7 @@ class ServedCall:
         return True
 
     def _check_large(self) -> None:
-        """Does a step of the check, and leaves the next one to a later turn of the event loop."""
+        """Counts some fields of a large request, and schedules the next step or starts the method."""
         if self._large is None:
             return
         try:
@@ -221,12 +221,12 @@ class ServedCall:
         if is_checked:
             self._begin_method()
         else:
-            self._call.share.wait_in_line(self._check_large)
+            self._stream.budget.schedule(self._check_large)
 
     def _begin_method(self) -> None:
         if self.method.response_streaming:
             self._start(tasks.stream(self, None))
-        elif self._call.may_answer():
+        elif self._stream.may_respond():
             self.execute()
         else:
             self._start(tasks.execute_later(self))
@@ -234,14 +234,14 @@ class ServedCall:
     def refuse(self, wait: float) -> None:
         if self._is_open:
             self._close()
-            self._call.finish(overloaded(wait))
+            self._stream.finish(overloaded(wait))
 
-    def refuse_others(self, wait: float, timeout: float) -> None:
-        # They are judged by their whole timeout, of which as much has passed as of this call's.
-        self._call.refuse_others(timeout + self.seconds_since_arrival(), overloaded(wait), wait)
+    def start_shedding(self, wait: float, timeout: float) -> None:
+        # New calls are compared by their full timeout, and have waited as long as this one.
+        self._stream.start_shedding(timeout + self.seconds_since_arrival(), overloaded(wait), wait)
 
-    def accept_others(self) -> None:
-        self._call.refuse_others(0.0, b"")
+    def stop_shedding(self) -> None:
+        self._stream.start_shedding(0.0, b"")
 
     def headers_received(self, headers: dict[str, str]) -> None:
         """Ignores trailers, because callers do not send any."""
@@ -249,22 +249,22 @@ class ServedCall:
     def message_received(self, message: bytes) -> None:
         if not self._is_open:
             return
-        self._call.keep(len(message))
+        self._stream.keep(len(message))
         self.requests.append(message)
         if not self.method.request_streaming and len(self.requests) > 1:
-            self.end(CallStatus(UNIMPLEMENTED, "more than one request in a call of one"))
+            self.end(CallStatus(UNIMPLEMENTED, "the method takes one request, but got more"))
         if len(self.requests) >= MAX_REQUESTS:
-            self._call.pause()
-        self._go_on()
+            self._stream.pause()
+        self._notify_progress()
 
     def sending_ended(self) -> None:
-        self.has_all = True
+        self.is_half_closed = True
         if self.method.request_streaming:
-            self._go_on()
+            self._notify_progress()
         elif not self.requests:
-            self.end(CallStatus(UNIMPLEMENTED, "no request in a call of one"))
+            self.end(CallStatus(UNIMPLEMENTED, "the method takes one request, but got none"))
         else:
-            self._arrived = self._arrivals.at()
+            self._arrived = self._arrivals.arrival_time()
             if self._queue is not None:
                 self._queue.add(self)
             else:
@@ -279,35 +279,35 @@ class ServedCall:
         self._in_flight.discard(self)
 
     def writable(self) -> None:
-        self._go_on()
+        self._notify_progress()
 
     def execute(self) -> None:
-        """Calls the method of a unary call, and answers at once if possible."""
+        """Runs the servicer's method for a unary call, and responds without a task if possible."""
         self._task = None
-        traceparent = self._call.headers.get(HEADER)
+        traceparent = self._stream.headers.get(HEADER)
         outer = attach(caller_context(traceparent)) if traceparent else None
         try:
-            work = self.method.handler(self.next_request(), self)
-            if isinstance(work, PendingResponse):
-                self._pending = work.future
-                work.future.add_done_callback(partial(self._completed, work.build))
-            elif is_awaitable(work):
-                self._await(work)
+            result = self.method.handler(self.next_request(), self)
+            if isinstance(result, PendingResponse):
+                self._pending = result.future
+                result.future.add_done_callback(partial(self._completed, result.build))
+            elif is_awaitable(result):
+                self._await(result)
             else:
-                self.respond(work)
+                self.respond(result)
         except Exception as error:
             self.fail(error)
         finally:
             if outer is not None:
                 detach(outer)
 
-    def _await(self, work: Any) -> None:
+    def _await(self, result: Any) -> None:
         # If the task is cancelled before its first step, nobody awaits the method.
-        self._start(tasks.finish(self, work)).add_done_callback(lambda _: work.close())
+        self._start(tasks.finish(self, result)).add_done_callback(lambda _: result.close())
 
-    def _completed(self, answer: Callable[[], Any], _: asyncio.Future[Any]) -> None:
+    def _completed(self, build: Callable[[], Any], _: asyncio.Future[Any]) -> None:
         try:
-            self.respond(answer())
+            self.respond(build())
         except (Exception, asyncio.CancelledError) as error:
             self.fail(error)
 
@@ -318,63 +318,63 @@ class ServedCall:
         parts: list[bytes | memoryview] = response if isinstance(response, list) else []
         message = b"" if parts else self.method.serialize(response)
         size = sum(map(len, parts)) if parts else len(message)
-        if size > self._call.max_message_bytes:
+        if size > self._stream.max_message_bytes:
             raise response_too_large()
-        if not (self._is_response_reserved or self._call.has_room_for(size)):
+        if not (self._is_response_reserved or self._stream.has_room_for(size)):
             raise no_room()
         self._close()
         last = trailers(DONE, self._metadata)
         if parts and not self._compresses:
-            self._call.answer_in_parts(parts, last)
+            self._stream.send_response_parts(parts, last)
         else:
-            self._call.answer(self.encoded(b"".join(parts) if parts else message), last)
+            self._stream.send_response(self.encoded(b"".join(parts) if parts else message), last)
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        self._task = task = asyncio.create_task(work)
+    def _start(self, result: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        self._task = task = asyncio.create_task(result)
         # A task that is cancelled before its first step never runs, so it cannot end the call itself.
         task.add_done_callback(self._cancelled)
         if self.method.response_streaming:
             # Callers may wait for the first headers. The method's first step can add metadata to them.
-            task.get_loop().call_soon(self._call.respond)
+            task.get_loop().call_soon(self._stream.send_headers)
         return task
 
     def _cancelled(self, task: asyncio.Task[None]) -> None:
         if self._is_open and task.cancelled():
-            self.end(self._why or _CANCELLED)
+            self.end(self._reason or _CANCELLED)
 
     def next_request(self) -> Any:
-        """Returns the first one of `requests`, parsed. Raises InvalidArgument if it is malformed."""
+        """Removes and parses the oldest unread request. Raises InvalidArgument if it is malformed."""
         message, large = self.requests.pop(0), self._large
         self._large = None
-        return parsed(self.method.parse, message) if large is None else large.parsed()
+        return parse_request(self.method.parse, message) if large is None else large.parse()
 
     def progress(self) -> asyncio.Future[None]:
-        """Returns what completes when there are more requests, or when the caller accepts more responses."""
+        """Returns a future that completes when a request arrives or the stream becomes writable."""
         self._progress = progress = asyncio.get_running_loop().create_future()
         return progress
 
-    def _go_on(self) -> None:
+    def _notify_progress(self) -> None:
         if self._progress is not None and not self._progress.done():
             self._progress.set_result(None)
 
     def fail(self, error: BaseException) -> None:
         """Ends the call with the status of an exception that is being handled."""
         if isinstance(error, asyncio.CancelledError):
-            self.end(self._why or _CANCELLED)
+            self.end(self._reason or _CANCELLED)
         else:
             self.end(call_status(error))
 
     def end(self, status: CallStatus) -> None:
-        """Ends the call with that status, unless it has ended."""
+        """Ends the call with `status`. Does nothing if it has already ended."""
         if self._is_open:
             self._close()
-            self._call.finish(trailers(status, self._metadata))
+            self._stream.finish(trailers(status, self._metadata))
 
     def encoded(self, message: bytes) -> bytes:
-        """Returns the message as it is sent: compressed, or as it is."""
+        """Returns the bytes to send for a response: compressed with gzip if the servicer asked for it."""
         if not self._compresses:
             return message
-        self._call.flag = b"\1" if self._compresses_next else b"\0"
+        self._stream.flag = b"\1" if self._compresses_next else b"\0"
         is_next, self._compresses_next = self._compresses_next, True
         return compressed(message) if is_next else message
 
@@ -385,7 +385,7 @@ class ServedCall:
         if self._pending is not None:
             self._pending.cancel()
         if self.deadline is not None:
-            self.deadline += ANSWER_SECONDS
+            self.deadline += RESPONSE_GRACE_SECONDS
 
 
 CHECK_SECONDS = 0.1
@@ -409,7 +409,7 @@ class Methods:
 
     def add(self, path: str, method: Method, *, has_priority: bool = False) -> None:
         """Adds the method to `handlers`. Calls with priority bypass the fair queue."""
-        self.handlers[path] = partial(self._begun, method, None if has_priority else self._queue)
+        self.handlers[path] = partial(self._accept, method, None if has_priority else self._queue)
 
     def hold(self, seconds: float) -> None:
         """Delays calls without priority until `release`, for at most `seconds`."""
@@ -417,15 +417,15 @@ class Methods:
         asyncio.get_running_loop().call_later(seconds, self._queue.release)
 
     def release(self) -> None:
-        """Begins the calls that are waiting since `hold`."""
+        """Starts the calls that `hold` has delayed."""
         self._queue.release()
 
     def finish(self, seconds: float) -> Coroutine[Any, Any, None]:
-        """Waits until no call is in progress. After `seconds`, cancels those that are left."""
+        """Waits up to `seconds` for the open calls to end, then cancels the rest."""
         return tasks.end_all(self._open, seconds)
 
-    def _begun(self, method: Method, queue: FairQueue | None, call: Stream) -> ServedCall:
-        served = ServedCall(method, call, self._open, self._arrivals, queue)
+    def _accept(self, method: Method, queue: FairQueue | None, stream: Stream) -> ServedCall:
+        served = ServedCall(method, stream, self._open, self._arrivals, queue)
         self._open.add(served)
         if served.deadline is not None and self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
@@ -435,13 +435,13 @@ class Methods:
         """Cancels calls whose deadline has passed."""
         loop = asyncio.get_running_loop()
         now = monotonic()
-        late: list[ServedCall] = []
-        is_any_limited = False
+        expired: list[ServedCall] = []
+        has_deadlines = False
         for call in self._open:
             if (deadline := call.deadline) is not None:
-                is_any_limited = True
+                has_deadlines = True
                 if deadline <= now:
-                    late.append(call)
-        for call in late:
-            call.cancel(CallStatus(DEADLINE_EXCEEDED, "its caller waits no longer"))
-        self._timer = loop.call_later(CHECK_SECONDS, self._check) if is_any_limited else None
+                    expired.append(call)
+        for call in expired:
+            call.cancel(CallStatus(DEADLINE_EXCEEDED, "the deadline has passed"))
+        self._timer = loop.call_later(CHECK_SECONDS, self._check) if has_deadlines else None

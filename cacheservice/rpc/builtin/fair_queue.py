@@ -1,8 +1,8 @@
-"""Starts calls in a fair order, and few enough in each turn of the event loop.
+"""Fair queueing and load shedding for calls with a single request.
 
-A node that began everything at once would answer everything late. Here the connections take turns, and calls
-that would begin too late for their deadline are refused: after the first one of a connection as soon as their
-headers arrive, which costs next to nothing.
+An overloaded server that starts every call at once completes all of them late. This queue starts a few calls
+per turn (iteration) of the event loop, round-robin by connection, and sheds calls that would miss their
+deadlines. After the first refusal, a connection's calls are shed cheaply, when their headers arrive.
 """
 
 from __future__ import annotations
@@ -14,80 +14,80 @@ from typing import Final, Protocol
 
 from cacheservice.rpc.timing import MARGIN
 
-CALLS_A_TURN: Final = 32
+CALLS_PER_TURN: Final = 32
 """Maximum number of calls that begin before the event loop reads and writes again."""
-CONNECTIONS_A_TURN: Final = 4
-"""Number of busy connections that share these calls. The answers to each one cost a system call."""
+CONNECTIONS_PER_TURN: Final = 4
+"""Number of busy connections served in one turn. Responding to each costs a system call."""
 TURN_SECONDS: Final = 0.002
-"""Time that these calls should take at most together."""
-FIRST_COST: Final = 0.0002
+"""Target duration of all calls that start in one turn of the event loop."""
+INITIAL_COST: Final = 0.0002
 """Seconds that a call is expected to take until this has been measured."""
 LONG_QUEUE: Final = 100
-"""Number of calls that a connection may have waiting once it has shown to be overloaded, in one of two ways.
+"""Maximum queue length of an overloaded connection. There are two signs of overload.
 
-Its callers have given up as many. They have then waited in their client, too, for a free stream. Their
-timeouts need not tell of that, and only refusals shorten the queue there.
+Callers have abandoned this many queued calls. They then also queue in their client for a free stream, which
+their timeouts may not reflect, and only refusals shorten the client's queue.
 
-Or a call was refused, and the queue has not been empty since. Such a standing queue serves no more calls than
-a short one, only later (Nichols and Jacobson, "Controlling Queue Delay", ACM Queue 2012).
+Or a call was shed, and the queue has not been empty since. Such a standing queue adds latency but no
+throughput (Nichols and Jacobson, "Controlling Queue Delay", ACM Queue 2012).
 """
-CALM_SECONDS: Final = 1.0
-"""Time without refusals after which that is forgotten."""
-MAX_COUNTED: Final = 10_000
-"""Number of connections above which it is forgotten in any case."""
-_KEPT: Final = 0.9
-"""Weight of all earlier turns in the mean cost of a call, where the latest one has 1."""
+QUIET_SECONDS: Final = 1.0
+"""Time without shedding after which the counts of abandoned calls are reset."""
+MAX_TRACKED: Final = 10_000
+"""Number of connections with abandoned calls at which the counts are reset even during shedding."""
+_DECAY: Final = 0.9
+"""Decay factor per turn of the moving average of a call's cost."""
 
 
-class Waiting(Protocol):
-    """A call that has not begun."""
+class QueuedCall(Protocol):
+    """A call that waits in a FairQueue."""
 
     deadline: float | None
 
     @property
     def connection(self) -> object:
-        """Calls of the same connection begin in order."""
+        """Identifies the call's connection. Calls of one connection start in order."""
 
     def begin(self) -> bool:
-        """Returns False if the call has ended meanwhile."""
+        """Starts the call. Returns False if it has ended while it was queued."""
 
     def refuse(self, wait: float) -> None:
-        """Ends the call, which would have to wait for so many seconds."""
+        """Ends the call as overloaded. `wait` is its expected queueing time in seconds."""
 
-    def refuse_others(self, wait: float, timeout: float) -> None:
-        """Refuses further calls of the connection with a shorter timeout, in seconds."""
+    def start_shedding(self, wait: float, timeout: float) -> None:
+        """Sheds the connection's new calls whose timeout is below `timeout` seconds."""
 
-    def accept_others(self) -> None:
-        """Refuses no more calls of the connection."""
+    def stop_shedding(self) -> None:
+        """Stops shedding the connection's new calls."""
 
 
 class FairQueue:
-    """`now` returns the time in seconds, `soon` schedules a function for the next turn of the event loop."""
+    """Starts calls round-robin by connection, and sheds calls that would miss their deadlines.
+
+    `now` returns the time in seconds. `soon` schedules a function for the next turn of the event loop.
+    """
 
     def __init__(self, now: Callable[[], float], soon: Callable[[Callable[[], None]], object]) -> None:
         self._now = now
         self._soon = soon
-        self._left = self._most = CALLS_A_TURN
+        self._left = self._per_turn = CALLS_PER_TURN
         """Number of calls that may still begin in this turn, and at most in one turn."""
         self._is_scheduled = False
-        self._queues: dict[object, deque[Waiting]] = {}
+        self._queues: dict[object, deque[QueuedCall]] = {}
         """Waiting calls by connection. The connection whose turn is next comes first."""
         self._refusing: dict[object, float] = {}
-        """Connections whose further calls are refused, and the expected wait when that began.
-
-        All of them have calls waiting.
-        """
+        """The expected wait at the start of shedding, by shedding connection. Each has queued calls."""
         self._standing: dict[object, float] = {}
-        """Connections with a standing queue, and the seconds that calls need to have for a long one."""
-        self._given_up: dict[object, int] = {}
-        """Number of waiting calls that were given up, by connection."""
+        """For each connection with a standing queue: the timeout needed to queue beyond LONG_QUEUE."""
+        self._abandoned: dict[object, int] = {}
+        """Number of queued calls that their callers cancelled, by connection."""
         self._counted_since = 0.0
-        self._turned = 0.0
-        """When this turn began."""
-        self._cost = FIRST_COST
+        self._turn_started = 0.0
+        """Start time of the current turn of the event loop."""
+        self._cost = INITIAL_COST
         """Seconds that a call takes, with everything else that the node does meanwhile."""
-        self._begun = float(CALLS_A_TURN)
-        self._seconds = FIRST_COST * CALLS_A_TURN
+        self._begun = float(CALLS_PER_TURN)
+        self._seconds = INITIAL_COST * CALLS_PER_TURN
         """Weighted sums of the calls that have begun, and of the time that their turns took."""
         self._is_held = False
 
@@ -100,15 +100,15 @@ class FairQueue:
         """Begins the calls that have waited since `hold`. Does nothing without a `hold`."""
         if self._is_held:
             self._is_held = False
-            self._left = self._most
-            self._turned = self._now()
+            self._left = self._per_turn
+            self._turn_started = self._now()
             self._turn()
 
-    def add(self, call: Waiting) -> None:
+    def add(self, call: QueuedCall) -> None:
         """Begins the call now or later, or refuses it because it could not meet its deadline."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._turned = self._now()
+            self._turn_started = self._now()
             self._soon(self._turn)
         if self._left > 0 and not self._queues:
             self._left -= 1
@@ -123,30 +123,30 @@ class FairQueue:
             if left < needed:
                 self._standing[call.connection] = MARGIN * left
             if len(queue) >= LONG_QUEUE:
-                is_given_up = self._given_up.get(call.connection, 0) >= LONG_QUEUE
-                needed = inf if is_given_up else max(needed, self._standing.get(call.connection, 0.0))
+                is_abandoned = self._abandoned.get(call.connection, 0) >= LONG_QUEUE
+                needed = inf if is_abandoned else max(needed, self._standing.get(call.connection, 0.0))
             if left < needed:
                 self._refusing[call.connection] = wait
-                call.refuse_others(wait, needed)
+                call.start_shedding(wait, needed)
                 call.refuse(wait)
                 return
         queue.append(call)
 
     def _turn(self) -> None:
-        """Begins the next calls, connection by connection."""
+        """Updates the estimated cost of a call, and starts the calls for one turn of the event loop."""
         now = self._now()
-        if begun := self._most - self._left:
-            self._begun = _KEPT * self._begun + begun
-            self._seconds = _KEPT * self._seconds + now - self._turned
+        if begun := self._per_turn - self._left:
+            self._begun = _DECAY * self._begun + begun
+            self._seconds = _DECAY * self._seconds + now - self._turn_started
             self._cost = self._seconds / self._begun
-            self._most = min(CALLS_A_TURN, max(1, int(TURN_SECONDS / self._cost)))
-        self._turned = now
-        if self._refusing and len(self._given_up) < MAX_COUNTED:
+            self._per_turn = min(CALLS_PER_TURN, max(1, int(TURN_SECONDS / self._cost)))
+        self._turn_started = now
+        if self._refusing and len(self._abandoned) < MAX_TRACKED:
             self._counted_since = now
-        elif now - self._counted_since > CALM_SECONDS:
+        elif now - self._counted_since > QUIET_SECONDS:
             self._counted_since = now
-            self._given_up.clear()
-        self._left = self._most
+            self._abandoned.clear()
+        self._left = self._per_turn
         if not self._queues and not begun:
             self._is_scheduled = False
             return
@@ -161,9 +161,9 @@ class FairQueue:
             elif self._standing:
                 self._standing.pop(connection, None)
 
-    def _serve(self, connection: object, queue: deque[Waiting], now: float) -> None:
+    def _serve(self, connection: object, queue: deque[QueuedCall], now: float) -> None:
         """Begins the next calls of a connection."""
-        for _ in range(min(max(1, self._most // CONNECTIONS_A_TURN), min(len(queue), self._left))):
+        for _ in range(min(max(1, self._per_turn // CONNECTIONS_PER_TURN), min(len(queue), self._left))):
             call = queue.popleft()
             if call.deadline is not None and call.deadline <= now:
                 call.refuse(0.0)
@@ -171,11 +171,11 @@ class FairQueue:
             elif call.begin():
                 self._left -= 1
             else:
-                self._given_up[connection] = self._given_up.get(connection, 0) + 1
+                self._abandoned[connection] = self._abandoned.get(connection, 0) + 1
         if connection in self._refusing and self._wait(queue) <= self._refusing[connection] / 2:
             del self._refusing[connection]
-            call.accept_others()
+            call.stop_shedding()
 
-    def _wait(self, queue: deque[Waiting]) -> float:
+    def _wait(self, queue: deque[QueuedCall]) -> float:
         """Seconds until the next call of the connection would begin."""
         return self._cost * len(self._queues) * len(queue)

@@ -1,4 +1,4 @@
-"""A set that tells when it becomes empty."""
+"""Tracks open calls, so that a stopping server can wait for them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Item = TypeVar("Item")
 
 
 class InFlight(Generic[Item]):
-    """Items in progress. Each is added when it begins, and discarded when it ends."""
+    """A set of items in flight, with a way to wait until it is empty."""
 
     def __init__(self) -> None:
         self._items: set[Item] = set()
@@ -27,14 +27,14 @@ class InFlight(Generic[Item]):
 
     def discard(self, item: Item) -> None:
         self._items.discard(item)
-        self._tell_if_empty()
+        self._notify_if_empty()
 
     def ended(self, seconds: float) -> Coroutine[Any, Any, object]:
         """Waits until there are no more items, for at most `seconds`."""
         self._empty = empty = asyncio.get_running_loop().create_future()
-        self._tell_if_empty()
+        self._notify_if_empty()
         return asyncio.wait((empty,), timeout=seconds)
 
-    def _tell_if_empty(self) -> None:
+    def _notify_if_empty(self) -> None:
         if self._empty is not None and not self._items and not self._empty.done():
             self._empty.set_result(None)

@@ -19,43 +19,43 @@ from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, DONE, CallStatus, 
 from cacheservice.rpc.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.server import Method, Pipeline, call_status, internal_error
-from cacheservice.rpc.timing import TIMER_SECONDS, LateRequests, QueueDelayEstimator
-from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parsed
+from cacheservice.rpc.timing import TIMER_SECONDS, QueueDelayEstimator, SlowRequestTracker
+from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parse_request
 
-MAX_AT_WORK = 64
-"""Maximum number of a stream's requests that wait for other nodes. Then the node starts no more of them."""
-REQUESTS_A_TURN: Final = 32
+MAX_IN_FLIGHT = 64
+"""Maximum number of pending responses per stream. Further requests wait."""
+REQUESTS_PER_TURN: Final = 32
 """Number of requests that are started before other streams get a turn."""
 MAX_UNSENT_BYTES = 1024 * 1024
-"""Maximum size of answers that the caller has not accepted. Then the node starts no more requests, either."""
+"""Maximum size of a stream's unsent responses. Above it, further requests wait."""
 LARGE_BYTES: Final = 64 * 1024
 """Minimum size of a message that counts towards the memory budget until its last response."""
 
-_NOT_YET: Final = object()
+_STILL_CHECKING: Final = object()
 
 
 class LargeMessage:
-    """Accounts for a large message's memory until all its requests are answered."""
+    """Charges a large message to its connection's budget until all its requests have completed."""
 
-    def __init__(self, share: ConnectionBudget, size: int) -> None:
-        self._share = share
+    def __init__(self, budget: ConnectionBudget, size: int) -> None:
+        self._budget = budget
         self._size = COPIES * size
         self._open = 1
-        share.hold(self._size)
+        budget.hold(self._size)
 
-    def begun(self, future: asyncio.Future[Any]) -> None:
+    def retain_until(self, future: asyncio.Future[Any]) -> None:
         self._open += 1
         future.add_done_callback(self.ended)
 
     def ended(self, _: object = None) -> None:
-        """Records that a request has been answered, or that no more requests will be started."""
+        """Drops one reference to the message, and frees its budget with the last one."""
         self._open -= 1
         if not self._open:
-            self._share.free(self._size)
+            self._budget.free(self._size)
 
 
 class ReceivedMessage:
-    """The requests of one message. Each is parsed when its turn comes."""
+    """A received message: an iterator over its requests, its arrival time, and its memory charge."""
 
     __slots__ = ("arrived", "large", "requests")
 
@@ -79,37 +79,37 @@ class PipelinedCall:
 
     def __init__(
         self,
-        call: Stream,
+        stream: Stream,
         method: Method,
         arrivals: QueueDelayEstimator,
         on_end: Callable[[PipelinedCall], None],
     ) -> None:
-        self._call = call
+        self._stream = stream
         self._parse = method.parse
         self._arrivals = arrivals
         self._on_end = on_end
-        pipeline: Pipeline = method.handler(_Context(call))
+        pipeline: Pipeline = method.handler(_Context(stream))
         self._pipeline = pipeline
-        self._late = None if pipeline.on_slow is None else LateRequests(pipeline.on_slow, arrivals)
-        self._counts = pipeline.budget is None
+        self._tracker = None if pipeline.on_slow is None else SlowRequestTracker(pipeline.on_slow, arrivals)
+        self._is_budgeted = pipeline.budget is None
         """Whether large requests count towards the memory budget while they are in flight."""
         if pipeline.budget is not None:
-            call.share.move(pipeline.budget)
+            stream.budget.move(pipeline.budget)
         self._messages: deque[ReceivedMessage] = deque()
         """Messages with requests that have not been started. Flow control limits their number."""
-        self._left_in_turn = REQUESTS_A_TURN
+        self._left_in_turn = REQUESTS_PER_TURN
         self._turn_began = 0.0
-        self._at_work: set[asyncio.Future[Any]] = set()
+        self._in_flight: set[asyncio.Future[Any]] = set()
         self._is_last = False
         """Whether no more requests will arrive, or be read."""
         self._is_open = True
         self._is_paused = False
         self._behind_since = 0.0
-        """Time since which some requests have always been waiting; 0 if none are."""
+        """Start of the current period in which requests have been waiting; 0 if none is waiting."""
 
     def stop_reading(self) -> None:
-        """Starts no more requests. The stream ends once all requests in progress are answered."""
-        self._forget_requests()
+        """Starts no more requests. The stream ends after the responses to the requests in flight."""
+        self._drop_requests()
         self.sending_ended()
 
     def headers_received(self, headers: dict[str, str]) -> None:
@@ -120,53 +120,53 @@ class PipelinedCall:
             return
         try:
             # Only a message whose memory is counted may be kept until it is checked.
-            if len(message) < CHECKED_BYTES or not self._counts:
-                requests = self._requests_in(parsed(self._parse, message))
+            if len(message) < CHECKED_BYTES or not self._is_budgeted:
+                requests = self._requests_in(parse_request(self._parse, message))
             else:
                 requests = self._once_checked(LargeRequest(self._parse, message))
         except CacheServiceError as error:
             self._abort(error)
             return
-        is_large = self._counts and len(message) >= LARGE_BYTES
-        large = LargeMessage(self._call.share, len(message)) if is_large else None
-        arrived = self._behind_since or self._arrivals.at()
+        is_large = self._is_budgeted and len(message) >= LARGE_BYTES
+        large = LargeMessage(self._stream.budget, len(message)) if is_large else None
+        arrived = self._behind_since or self._arrivals.arrival_time()
         if arrived - self._turn_began > TIMER_SECONDS and self._left_in_turn >= 0:
-            # A stream with few requests must not wait for those with many now and then.
-            self._turn_began, self._left_in_turn = arrived, REQUESTS_A_TURN
+            # Renews the allowance, so that a quiet stream never queues behind busy ones.
+            self._turn_began, self._left_in_turn = arrived, REQUESTS_PER_TURN
         self._messages.append(ReceivedMessage(requests, arrived, large))
-        self._go_on()
+        self._start_requests()
 
     def _requests_in(self, request: Any) -> Iterator[Any]:
         split = self._pipeline.split
         return iter((request,) if split is None else split(request))
 
     def _once_checked(self, large: LargeRequest) -> Iterator[Any]:
-        """Yields _NOT_YET after each step of the check, and then the requests."""
+        """Yields _STILL_CHECKING after each step of counting the message's fields, then its requests."""
         while not large.check():
-            yield _NOT_YET
-        yield from self._requests_in(large.parsed())
+            yield _STILL_CHECKING
+        yield from self._requests_in(large.parse())
 
     def sending_ended(self) -> None:
         self._is_last = True
-        self._go_on()
+        self._start_requests()
 
     def stream_ended(self, end: End) -> None:  # noqa: ARG002
         self._is_open = False
-        self._forget_requests()
+        self._drop_requests()
         self._on_end(self)
 
     def writable(self) -> None:
-        self._go_on()
+        self._start_requests()
 
-    def _go_on(self) -> None:
+    def _start_requests(self) -> None:
         """Starts as many waiting requests as the limits allow."""
         if not self._is_open:
             return
-        call, late = self._call, self._late
+        stream, tracker = self._stream, self._tracker
         begin, shed = self._pipeline.begin, self._pipeline.shed
         try:
             while self._messages:
-                if len(self._at_work) >= MAX_AT_WORK or call.is_behind(MAX_UNSENT_BYTES):
+                if len(self._in_flight) >= MAX_IN_FLIGHT or stream.is_behind(MAX_UNSENT_BYTES):
                     self._pause()
                     return
                 if self._left_in_turn <= 0:
@@ -180,81 +180,81 @@ class PipelinedCall:
                     if message.large is not None:
                         message.large.ended()
                     continue
-                if request is _NOT_YET:
+                if request is _STILL_CHECKING:
                     self._left_in_turn = 0
                     continue
                 self._left_in_turn -= 1
                 waited, expected = self._arrivals.wait(message.arrived)
-                if late is not None:
-                    late.begins()
+                if tracker is not None:
+                    tracker.start()
                 refusal = None if shed is None else shed(request, waited, expected)
-                work = refusal or begin(request)
-                if isinstance(work, bytes):
-                    call.send(work)
-                    if late is not None:
-                        late.answered(request, message.arrived, waited)
+                response = refusal or begin(request)
+                if isinstance(response, bytes):
+                    stream.send(response)
+                    if tracker is not None:
+                        tracker.finish(request, message.arrived, waited)
                     continue
                 if message.large is not None:
-                    message.large.begun(work.future)
-                self._at_work.add(work.future)
-                answer = work.build
-                if late is not None:
-                    answer = late.goes_on(request, answer, message.arrived, waited)
-                work.future.add_done_callback(partial(self._finished, answer))
+                    message.large.retain_until(response.future)
+                self._in_flight.add(response.future)
+                build = response.build
+                if tracker is not None:
+                    build = tracker.defer(request, build, message.arrived, waited)
+                response.future.add_done_callback(partial(self._finished, build))
         except Exception as error:
             self._abort(error if isinstance(error, InvalidArgument) else internal_error())
             return
         if self._is_paused:
             self._resume()
-        if self._is_last and not self._at_work:
+        if self._is_last and not self._in_flight:
             self.end(DONE)
 
     def _pause(self) -> None:
-        """Lets further messages wait. Those that do have arrived at an unknown time after this one."""
+        """Stops reading messages. Those read after the pause count as having arrived at its start."""
         self._is_paused = True
         self._behind_since = self._behind_since or self._messages[0].arrived
-        self._call.pause()
+        self._stream.pause()
 
     def _resume(self) -> None:
         self._is_paused = False
-        self._call.resume()
+        self._stream.resume()
         if not self._is_paused:
             self._behind_since = 0.0
 
     def _end_turn(self) -> None:
         if self._left_in_turn == 0:
             self._left_in_turn = -1
-            self._call.share.buffers.turns.wait(self._next_turn)
+            self._stream.budget.shared_budget.scheduler.wait(self._next_turn)
 
     def _next_turn(self) -> None:
-        """Continues after other streams with as many requests, one in each turn of the event loop."""
-        self._left_in_turn = REQUESTS_A_TURN
-        self._go_on()
+        """Renews the stream's allowance of requests, after the other busy streams have had their turn."""
+        self._left_in_turn = REQUESTS_PER_TURN
+        self._start_requests()
 
-    def _finished(self, answer: Callable[[], bytes], future: asyncio.Future[Any]) -> None:
-        self._at_work.discard(future)
+    def _finished(self, build: Callable[[], bytes], future: asyncio.Future[Any]) -> None:
+        self._in_flight.discard(future)
         try:
-            message = answer()
+            message = build()
             if self._is_open:
-                self._call.send(message)
+                self._stream.send(message)
         except asyncio.CancelledError:
             pass
         except Exception:
             self._abort(internal_error())
-        self._go_on()
+        self._start_requests()
 
     def _abort(self, error: CacheServiceError) -> None:
         self.end(call_status(error))
 
     def end(self, status: CallStatus) -> None:
-        """Ends the stream after the answers that are ready have been sent."""
+        """Ends the stream with `status`, after the responses that are already queued."""
         if self._is_open:
             self._is_open = False
             self._is_last = True
-            self._forget_requests()
-            self._call.finish(trailers(status))
+            self._drop_requests()
+            self._stream.finish(trailers(status))
 
-    def _forget_requests(self) -> None:
+    def _drop_requests(self) -> None:
         for message in self._messages:
             if message.large is not None:
                 message.large.ended()
@@ -262,7 +262,7 @@ class PipelinedCall:
 
 
 class Pipelines:
-    """Serves streams until their callers end them, or `close` does."""
+    """The open pipelined streams of a server, with their deadlines."""
 
     def __init__(self, arrivals: QueueDelayEstimator | None = None) -> None:
         self._arrivals = arrivals or QueueDelayEstimator()
@@ -272,7 +272,7 @@ class Pipelines:
         self._closed = False
 
     def close(self) -> None:
-        """Ends the streams, each after it has answered what it has read."""
+        """Ends each stream once it has responded to the requests that it has started."""
         self._closed = True
         for stream in list(self._open):
             stream.stop_reading()
@@ -288,10 +288,10 @@ class Pipelines:
     def _serve(self, method: Method, stream: Stream) -> PipelinedCall:
         loop = asyncio.get_running_loop()
         stream.waits_for_memory = True
-        stream.respond()
+        stream.send_headers()
         call = PipelinedCall(stream, method, self._arrivals, self._discard)
         if stream.timeout is not None:
-            expired = CallStatus(DEADLINE_EXCEEDED, "its caller waits no longer")
+            expired = CallStatus(DEADLINE_EXCEEDED, "the deadline has passed")
             self._timers[call] = loop.call_later(stream.timeout, call.end, expired)
         self._open.add(call)
         if self._closed:

@@ -34,8 +34,8 @@ class BuiltinServer:
         if options.certificates is not None:
             tls = partial(options.certificates.server_context, options.client_certificates)
         if max_connections is not None:
-            why = f"{max_connections:,} clients are connected to this node already (max_connections)"
-            status = call_status(Overloaded(why, retry_after_ms=str(CONNECT_RETRY_MS)))
+            reason = f"{max_connections:,} clients are connected to this node already (max_connections)"
+            status = call_status(Overloaded(reason, retry_after_ms=str(CONNECT_RETRY_MS)))
             limit = ConnectionLimit(max_connections, self._priority_paths, trailers(status))
         refusal = None if options.check is None else partial(_refusal, options.check)
         self._http2 = Server(self._methods.handlers, options.max_message_bytes, tls, budget, limit, refusal)

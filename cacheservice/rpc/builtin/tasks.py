@@ -1,4 +1,4 @@
-"""What a ServedCall does while it waits for its caller, or for its method. Coroutines are not compiled."""
+"""The coroutines of calls.ServedCall. They have their own module because calls.py is compiled."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from cacheservice.rpc.traces import HEADER, caller_context
 
 CANCEL_SECONDS = 1.0
 """Time that cancelled methods get to finish."""
-WRITES_AT_A_TIME = 16
+WRITES_PER_TURN = 16
 """Number of responses that are sent before other tasks get a turn, if the caller accepts them all."""
-LASTING_BYTES = 16_384
-"""Size from which the request of a stream of responses counts for as long as that lasts, maybe for days."""
+RETAINED_REQUEST_BYTES = 16_384
+"""Minimum size of a request that stays charged to the budget for the life of its server stream."""
 
 
 class _Call(Protocol):
@@ -27,7 +27,7 @@ class _Call(Protocol):
 
     method: Method
     requests: list[bytes]
-    has_all: bool
+    is_half_closed: bool
     written: int
 
     @property
@@ -46,31 +46,31 @@ _AnyCall = TypeVar("_AnyCall", bound=_Call)
 
 
 async def execute_later(call: _Call) -> None:
-    """Executes a unary call once the caller has accepted enough of its earlier answers."""
-    await _may_answer(call)
+    """Executes a unary call once the caller has accepted enough of its earlier responses."""
+    await _wait_until_writable(call)
     call.execute()
 
 
 async def finish(call: _Call, work: Coroutine[Any, Any, Any]) -> None:
-    """Answers a unary call with the result of its method."""
+    """Awaits the servicer's coroutine, and ends the unary call with its response or error."""
     try:
-        # Others that began in the same turn may have answered meanwhile.
-        await _may_answer(call)
+        # Calls that started in the same turn may have filled the send buffer.
+        await _wait_until_writable(call)
         call.respond(await work)
     except (Exception, asyncio.CancelledError) as error:
         call.fail(error)
 
 
 async def stream(call: _Call, requests: AsyncIterator[Any] | None) -> None:
-    """Runs a method with several requests or responses, and sends its responses and the final status.
+    """Runs a streaming method, and sends its responses and the final status.
 
-    Without `requests`, there is one, which is parsed when the method begins.
+    `requests` is None if the method takes a single request.
     """
     if traceparent := call.stream.headers.get(HEADER):
-        # For the log. It ends with this task.
+        # Gives log lines the trace id. The context ends with this task.
         attach(caller_context(traceparent))
     try:
-        await _may_answer(call)
+        await _wait_until_writable(call)
         work = call.method.handler(_only_request(call) if requests is None else requests, call)
         if not call.method.response_streaming:
             call.respond(await work)
@@ -87,7 +87,7 @@ async def stream(call: _Call, requests: AsyncIterator[Any] | None) -> None:
 
 async def each_request(call: _Call) -> AsyncIterator[Any]:
     """Yields the requests as they arrive. The memory of each counts until the next is asked for."""
-    while call.requests or not call.has_all:
+    while call.requests or not call.is_half_closed:
         if call.requests:
             size = len(call.requests[0])
             yield _next_request(call)
@@ -97,7 +97,7 @@ async def each_request(call: _Call) -> AsyncIterator[Any]:
 
 
 def _only_request(call: _Call) -> Any:
-    if (size := len(call.requests[0])) < LASTING_BYTES:
+    if (size := len(call.requests[0])) < RETAINED_REQUEST_BYTES:
         call.stream.release(size)
     return call.next_request()
 
@@ -109,18 +109,18 @@ def _next_request(call: _Call) -> Any:
 
 
 async def write(call: _Call, response: Any) -> None:
-    """See `ServedCall.write`."""
-    call.stream.respond()
+    """Sends one response of a stream, and waits until the caller accepts more (backpressure)."""
+    call.stream.send_headers()
     call.stream.send(call.encoded(call.method.serialize(response)))
     call.written += 1
-    if call.written % WRITES_AT_A_TIME == 0:
+    if call.written % WRITES_PER_TURN == 0:
         await asyncio.sleep(0)
     while call.stream.is_blocked:
         await call.progress()
 
 
 async def end_all(calls: InFlight[_AnyCall], seconds: float) -> None:
-    """See `Methods.finish`."""
+    """Waits up to `seconds` for the calls to end, then cancels the rest with UNAVAILABLE."""
     await calls.ended(seconds)
     stopping = CallStatus(UNAVAILABLE, "the node is about to stop")
     tasks = [task for call in list(calls) if (task := call.cancel(stopping)) is not None]
@@ -129,14 +129,14 @@ async def end_all(calls: InFlight[_AnyCall], seconds: float) -> None:
 
 
 async def nothing() -> None:
-    """Returns at once."""
+    """Does nothing. Compiled methods return it where grpc.aio's interface needs an awaitable."""
 
 
 async def raised(error: Exception) -> NoReturn:
-    """Raises the error."""
+    """Raises the error when awaited."""
     raise error
 
 
-async def _may_answer(call: _Call) -> None:
-    while not call.stream.may_answer():
+async def _wait_until_writable(call: _Call) -> None:
+    while not call.stream.may_respond():
         await call.progress()

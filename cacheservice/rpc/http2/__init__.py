@@ -1,8 +1,8 @@
-"""gRPC over HTTP/2 without grpcio: a node's server, and the calls of clients and nodes.
+"""gRPC over HTTP/2 without grpcio, for servers and clients. Only rpc/ may import this package.
 
-grpcio passes each message from thread to thread on both sides. That costs several times as much as answering
-a batch, and an empty call takes twice as long as here. This package passes a message from the socket to its
-receiver within one callback. Either end may be other software that speaks gRPC.
+grpcio passes each message between threads, which costs several times as much as executing a batch. This
+package passes a message from the socket to its receiver within one callback. The peer may be any gRPC
+implementation. A "turn" is one iteration of the event loop.
 
-    frames <- stream <- connection <- protocol <- channel, server
+The layers, from the bottom: frames, connection, protocol, then channel and server.
 """

@@ -1,4 +1,4 @@
-"""A call whose messages a thread sends and receives by itself, without an event loop."""
+"""A bidirectional gRPC stream on a blocking socket, for threads without an event loop."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from cacheservice.rpc.http2.calls import failure_of
 from cacheservice.rpc.http2.channel import Connector
 from cacheservice.rpc.http2.connection import Connection
 from cacheservice.rpc.http2.frames import ProtocolError
-from cacheservice.rpc.http2.headers import is_answer
+from cacheservice.rpc.http2.headers import is_grpc_response
 from cacheservice.rpc.http2.receiver import End
 
 READ_BYTES: Final = 64 * 1024
-"""Python allocates as much for each read. From 128 KiB on, that can take system calls of its own."""
+"""Size of each socket read. Python allocates it every time, from 128 KiB on with extra system calls."""
 
 
 class BlockingCall:
@@ -30,10 +30,10 @@ class BlockingCall:
     def __init__(self, connector: Connector, target: str, path: str, timeout: float) -> None:
         self._messages: deque[bytes] = deque()
         self._end: End | None = None
-        where = endpoint(target)
-        self._socket = _socket(where, timeout)
+        address = endpoint(target)
+        self._socket = _socket(address, timeout)
         try:
-            tls, server_hostname = connector.tls_for(where)
+            tls, server_hostname = connector.tls_for(address)
             self._secure(tls, server_hostname, timeout)
             write = self._socket.sendall
             self._connection = Connection(
@@ -60,7 +60,7 @@ class BlockingCall:
 
     @property
     def is_going_away(self) -> bool:
-        """Whether the server wants the client to connect anew."""
+        """Whether the server has sent GOAWAY, so that the client should reconnect."""
         return self._connection.is_going_away
 
     def send(self, message: bytes) -> None:
@@ -86,10 +86,10 @@ class BlockingCall:
         try:
             self._connection.receive(data)
         except ProtocolError as error:
-            raise ConnectionError(f"the server breaks the protocol: {error.why}") from error
+            raise ConnectionError(f"the server breaks the protocol: {error.reason}") from error
 
     def headers_received(self, headers: dict[str, str]) -> None:
-        if not is_answer(headers):
+        if not is_grpc_response(headers):
             self._end = End(headers)
 
     def message_received(self, message: bytes) -> None:
@@ -105,15 +105,15 @@ class BlockingCall:
         """Does nothing: `send` waits until everything is sent."""
 
 
-def _socket(where: tuple[str, int] | str, timeout: float) -> socket.socket:
-    if isinstance(where, tuple):
-        connected = socket.create_connection(where, timeout)
+def _socket(address: tuple[str, int] | str, timeout: float) -> socket.socket:
+    if isinstance(address, tuple):
+        connected = socket.create_connection(address, timeout)
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return connected
     connected = socket.socket(socket.AF_UNIX)
     connected.settimeout(timeout)
     try:
-        connected.connect(where)
+        connected.connect(address)
     except BaseException:
         connected.close()
         raise

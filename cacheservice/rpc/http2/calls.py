@@ -1,4 +1,4 @@
-"""Calls in progress, as their callers see them."""
+"""The client side of gRPC calls, and their errors."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from cacheservice.rpc.http2.headers import (
     UNAVAILABLE,
     UNKNOWN,
     CallStatus,
-    is_answer,
+    is_grpc_response,
     status_of,
     timeout_header,
 )
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.receiver import End
 
-_OF_PROXIES: Final = (CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE)
-"""Statuses that a proxy may also answer with if it has lost the server."""
+_PROXY_CODES: Final = (CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE)
+"""Status codes that a proxy may send after losing the server, which may have executed the call."""
 
 
 class CallFailed(Exception):
@@ -41,12 +41,12 @@ class CallFailed(Exception):
 class ConnectFailed(CallFailed):
     """The connection could not be established; nothing was sent."""
 
-    def __init__(self, why: str, code: int = UNAVAILABLE) -> None:
-        super().__init__(CallStatus(code, why), maybe_executed=False)
+    def __init__(self, reason: str, code: int = UNAVAILABLE) -> None:
+        super().__init__(CallStatus(code, reason), maybe_executed=False)
 
     @classmethod
     def late(cls, target: str, timeout: float) -> ConnectFailed:
-        return cls(f"failed to connect to {target}: no answer within {timeout:.1f} s", DEADLINE_EXCEEDED)
+        return cls(f"failed to connect to {target}: no response within {timeout:.1f} s", DEADLINE_EXCEEDED)
 
 
 def failure_of(end: End) -> CallFailed | None:
@@ -56,14 +56,14 @@ def failure_of(end: End) -> CallFailed | None:
 
 
 class UnaryCall:
-    """A call with one request, in progress until `answer` is done. Its caller must close it.
+    """A unary call in flight. Its caller awaits `response`, and must then call `close`.
 
-    `answer` raises CallFailed if there is none, also after `timeout` seconds.
+    `response` raises CallFailed for an error status, a lost connection, or after `timeout` seconds.
     """
 
     def __init__(self, protocol: Http2Protocol, head: bytes, request: bytes, timeout: float | None) -> None:
         loop = asyncio.get_running_loop()
-        self.answer: asyncio.Future[bytes] = loop.create_future()
+        self.response: asyncio.Future[bytes] = loop.create_future()
         self._message: bytes | None = None
         self._protocol = protocol
         self._timer: asyncio.TimerHandle | None = None
@@ -78,7 +78,7 @@ class UnaryCall:
         self._stream.cancel()
 
     def headers_received(self, headers: dict[str, str]) -> None:
-        if not is_answer(headers):
+        if not is_grpc_response(headers):
             # The server at this port does not speak gRPC, so what follows is not a message.
             self.stream_ended(End(headers))
 
@@ -89,29 +89,31 @@ class UnaryCall:
         """Does nothing: `stream_ended` follows for a client."""
 
     def stream_ended(self, end: End) -> None:
-        if self.answer.done():
+        if self.response.done():
             return
         failure = failure_of(end)
         if failure is not None:
-            self.answer.set_exception(failure)
+            self.response.set_exception(failure)
         elif self._message is None:
-            self.answer.set_exception(CallFailed(CallStatus(INTERNAL, "an answer without a message")))
+            self.response.set_exception(CallFailed(CallStatus(INTERNAL, "the response has no message")))
         else:
-            self.answer.set_result(self._message)
+            self.response.set_result(self._message)
 
     def writable(self) -> None:
         """Does nothing: there is no other message to send."""
 
     def _expire(self) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(CallFailed(CallStatus(DEADLINE_EXCEEDED, "no answer in time")))
+        if not self.response.done():
+            self.response.set_exception(
+                CallFailed(CallStatus(DEADLINE_EXCEEDED, "no response before the deadline"))
+            )
             self._protocol.probe()
 
 
 class ClientCall:
-    """A call that receives several messages. It also sends several, unless it is created with a `request`.
+    """A bidirectional stream, or a server stream if it is created with a `request`.
 
-    The caller must close it, or cancel it if the connection is needed for others.
+    The caller must `close` it together with its connection, or `cancel` it if the connection is shared.
     """
 
     def __init__(
@@ -126,25 +128,25 @@ class ClientCall:
         self.message_received = on_message
         self.writable = on_writable
         self._is_accepted = False
-        """Whether the server has begun to answer."""
+        """Whether the server has sent its response headers."""
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done when the server has ended the call; raises CallFailed unless its status is OK."""
         self.stream = protocol.connection.open(head, self, request)
-        """Sends messages, and receives them."""
+        """The HTTP/2 stream of the call, for sending messages and for flow control."""
 
     def finished(self) -> asyncio.Future[None]:
-        """Returns `ended` for a caller that may stop waiting."""
+        """Returns a future for the end of the call. Cancelling it does not affect the call."""
         return shield_quietly(self.ended)
 
     def cancel(self) -> None:
         """Ends the call if it is still open; nothing more is received."""
         self.message_received = _ignore
-        self.writable = _no_longer
+        self.writable = _ignore_writable
         self.stream.cancel()
         self._finish(CallFailed(CallStatus(UNAVAILABLE, "the stream was closed")))
 
     def probe(self, seconds: float) -> None:
-        """Checks the connection because an answer is late. The call ends if the peer is silent so long."""
+        """Pings the server, and ends the call if nothing is received within `seconds`."""
         self._protocol.probe(seconds)
 
     def close(self) -> asyncio.Future[None]:
@@ -154,7 +156,7 @@ class ClientCall:
         return asyncio.shield(self._protocol.closed)
 
     def headers_received(self, headers: dict[str, str]) -> None:
-        if not is_answer(headers):
+        if not is_grpc_response(headers):
             # The server at this port does not speak gRPC, so what follows is not a message.
             self._finish(failure_of(End(headers)))
             self.cancel()
@@ -165,7 +167,7 @@ class ClientCall:
 
     def stream_ended(self, end: End) -> None:
         failure = failure_of(end)
-        if failure is not None and not self._is_accepted and failure.status.code not in _OF_PROXIES:
+        if failure is not None and not self._is_accepted and failure.status.code not in _PROXY_CODES:
             # The server has read no message, for instance because it does not know the caller.
             failure.maybe_executed = False
         self._finish(failure)
@@ -184,5 +186,5 @@ def _ignore(_: bytes) -> None:
     """Ignores messages that arrive after the stream was closed."""
 
 
-def _no_longer() -> None:
-    """Ignores that a closed stream could send again."""
+def _ignore_writable() -> None:
+    """Replaces the `writable` callback of a cancelled call."""

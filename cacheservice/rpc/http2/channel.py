@@ -19,13 +19,12 @@ from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
 
 
 class Connector:
-    """Opens streams to servers, over TLS if `tls` is given.
+    """Opens connections and streams to gRPC servers, over TLS if `tls` is given.
 
-    `tls` returns the context for each new connection. The server's certificate must contain `server_name`, or
-    without it the host of the target. The streams' memory is counted in `buffers`, if given. `authorization`
-    returns the value of that header for each new call, or nothing if there is none. `accepts` tells whether a
-    server with these names in its certificate may be called. `user_agent` says who calls, if it is given.
-    `more_headers` returns further encoded headers for each new call.
+    `tls` returns the context for each new connection. The server's certificate must contain `server_name`, by
+    default the target's host. `accepts` gets all names in the certificate, and can refuse the server.
+    Messages are charged to `shared_budget`. For each new call, `authorization` returns the value of the
+    authorization header or "", and `more_headers` returns extra encoded headers.
     """
 
     def __init__(
@@ -33,7 +32,7 @@ class Connector:
         max_message_bytes: int,
         tls: Callable[[], ssl.SSLContext] | None = None,
         server_name: str = "",
-        buffers: MemoryBudget | None = None,
+        shared_budget: MemoryBudget | None = None,
         authorization: Callable[[], str] = str,
         accepts: Callable[[tuple[str, ...]], bool] | None = None,
         user_agent: str = "",
@@ -44,7 +43,7 @@ class Connector:
         self.max_message_bytes = max_message_bytes
         self._tls = tls
         self._server_name = server_name
-        self._buffers = buffers
+        self._shared_budget = shared_budget
         self._authorization = authorization
         self._accepts = accepts
         self._accepted: set[Http2Protocol] = set()
@@ -75,65 +74,65 @@ class Connector:
         return head + encode_headers([("user-agent", self._user_agent)]) if self._user_agent else head
 
     def authorized(self, head: bytes) -> bytes:
-        """Adds what identifies the caller at this time."""
+        """Appends the extra headers and the current authorization header to encoded request headers."""
         head += self._more_headers()
         value = self._authorization()
         return head + _authorization_header(value) if value else head
 
-    def tls_for(self, where: tuple[str, int] | str) -> tuple[ssl.SSLContext | None, str | None]:
-        """Returns the context for a new connection, and the name that its certificate must contain."""
+    def tls_for(self, address: tuple[str, int] | str) -> tuple[ssl.SSLContext | None, str | None]:
+        """Returns the TLS context for a new connection and the expected server name; None for plaintext."""
         if self._tls is None:
             return None, None
-        return self._tls(), self._server_name or (where[0] if isinstance(where, tuple) else "localhost")
+        return self._tls(), self._server_name or (address[0] if isinstance(address, tuple) else "localhost")
 
     def end_refused(self) -> None:
         """Ends the connections to servers that `accepts` does not accept any longer."""
         for protocol in list(self._accepted):
             if self._accepts is not None and not self._accepts(protocol.connection.peer_names):
-                protocol.end("its certificate is not that of a node any longer")
+                protocol.end("the server's certificate no longer belongs to a node")
 
-    def _judge(
+    def _verify_peer(
         self, protocol: Http2Protocol, target: str, accepts: Callable[[tuple[str, ...]], bool]
     ) -> None:
         names = protocol.connection.peer_names
         if not accepts(names):
             has = f"{target} has a certificate for {', '.join(names)}"
-            raise ConnectFailed(f"{has}, which is not that of a node expected there", PERMISSION_DENIED)
+            raise ConnectFailed(f"{has}, which does not belong to the expected node", PERMISSION_DENIED)
         self._accepted.add(protocol)
         protocol.closed.add_done_callback(lambda _: self._accepted.discard(protocol))
 
     async def connect(self, target: str, timeout: float) -> Http2Protocol:
         """Opens a connection. Raises ConnectFailed if there is none after `timeout` seconds."""
-        where = endpoint(target)
+        address = endpoint(target)
         loop = asyncio.get_running_loop()
-        tls, server_hostname = self.tls_for(where)
+        tls, server_hostname = self.tls_for(address)
         opened: list[Http2Protocol] = []
 
         def protocol() -> Http2Protocol:
-            opened.append(Http2Protocol(self.max_message_bytes, buffers=self._buffers))
+            opened.append(Http2Protocol(self.max_message_bytes, shared_budget=self._shared_budget))
             return opened[-1]
 
         try:
             async with asyncio.timeout(timeout):
-                if isinstance(where, str):
+                if isinstance(address, str):
                     await loop.create_unix_connection(
-                        protocol, where, ssl=tls, server_hostname=server_hostname
+                        protocol, address, ssl=tls, server_hostname=server_hostname
                     )
                 else:
-                    await loop.create_connection(protocol, *where, ssl=tls, server_hostname=server_hostname)
+                    await loop.create_connection(protocol, *address, ssl=tls, server_hostname=server_hostname)
                 await opened[-1].ready
                 if self._accepts is not None:
-                    self._judge(opened[-1], target, self._accepts)
+                    self._verify_peer(opened[-1], target, self._accepts)
                 return opened.pop()
         except TimeoutError:
             raise ConnectFailed.late(target, timeout) from None
         except (OSError, UnicodeError) as error:
             # UnicodeError means that the host is not a valid name.
-            why = _told(error)
+            reason = _describe(error)
         finally:
             for one in opened:
                 one.abort()
-        raise ConnectFailed(f"failed to connect to {target}: {why}")
+        raise ConnectFailed(f"failed to connect to {target}: {reason}")
 
 
 @lru_cache(maxsize=16)
@@ -141,8 +140,8 @@ def _authorization_header(value: str) -> bytes:
     return encode_headers([("authorization", value)])
 
 
-def _told(error: Exception) -> str:
-    """Returns the cause; for errors of the operating system, its own description."""
+def _describe(error: Exception) -> str:
+    """Returns a short description of a connection error, such as "Connection refused"."""
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno and error.errno > 0:
         return os.strerror(error.errno)
     return str(error) or type(error).__name__
@@ -157,18 +156,17 @@ Response = TypeVar("Response")
 
 
 class Channel:
-    """Calls the methods of the server at `target`.
+    """Calls the unary and server-streaming methods of the server at `target`, on a shared connection.
 
-    A connection opens when it is needed. Later calls use another one when it is lost, when it has as many
-    calls as the server allows, when the server wants to end it, and when it was silent while a call timed
-    out. Calls in progress stay where they are.
+    It connects on demand. New calls move to another connection if the current one is lost, has reached the
+    server's stream limit, has received GOAWAY, or was silent while a call timed out.
 
     Calls raise CallFailed, or ConnectFailed if nothing was sent. `unary_unary` and `unary_stream` have the
-    parameters that generated stubs give to a channel of grpcio.
+    signatures that generated stubs expect of a grpcio channel.
     """
 
     def __init__(self, target: str, connector: Connector, traceparent: Callable[[], str] = str) -> None:
-        """`traceparent` returns that header for each new call with one response, or nothing."""
+        """`traceparent` returns the W3C trace header for each new unary call, or "" for none."""
         self._traceparent = traceparent
         self._target = target
         self._connector = connector
@@ -177,7 +175,7 @@ class Channel:
         self._connecting: asyncio.Task[Http2Protocol] | None = None
         self._open: set[Http2Protocol] = set()
         self._calls: set[asyncio.Future[Any]] = set()
-        """Done when the calls in progress have ended."""
+        """One future for each call in flight."""
         self._is_closed = False
 
     async def connect(self, timeout: float | None = None) -> Http2Protocol:
@@ -201,7 +199,7 @@ class Channel:
         return protocol
 
     def probe(self) -> None:
-        """Checks the open connections. New calls avoid them until the server is heard there."""
+        """Pings the open connections. New calls avoid each one until it receives data again."""
         for protocol in self._open:
             protocol.probe(PING_TIMEOUT_SECONDS)
 
@@ -235,7 +233,7 @@ class Channel:
         head = self._connector.head(path, self._target)
 
         async def call(request: Any, *, timeout: float | None = None) -> Response:
-            return response_deserializer(await self._ask(head, request_serializer(request), timeout))
+            return response_deserializer(await self._call_unary(head, request_serializer(request), timeout))
 
         return call
 
@@ -268,7 +266,7 @@ class Channel:
             protocol.end("the client was closed")
         await asyncio.gather(*closed)
 
-    async def _ask(self, head: bytes, request: bytes, timeout: float | None) -> bytes:
+    async def _call_unary(self, head: bytes, request: bytes, timeout: float | None) -> bytes:
         protocol = self._current
         if protocol is None or not protocol.accepts_calls:
             loop = asyncio.get_running_loop()
@@ -278,17 +276,17 @@ class Channel:
         if traceparent := self._traceparent():
             head += encode_headers([("traceparent", traceparent)])
         call = UnaryCall(protocol, self._connector.authorized(head), request, timeout)
-        self._calls.add(call.answer)
+        self._calls.add(call.response)
         try:
-            return await call.answer
+            return await call.response
         finally:
-            self._calls.discard(call.answer)
+            self._calls.discard(call.response)
             call.close()
 
     async def begin(
         self, head: bytes, request: bytes, on_message: Callable[[bytes], None], on_end: Callable[[], None]
     ) -> ClientCall:
-        """Starts a call with several responses, which its caller must cancel."""
+        """Starts a server-streaming call, which its caller must cancel when done."""
         protocol = await self.connect()
         call = ClientCall(protocol, self._connector.authorized(head), on_message, lambda: None, request)
         self._calls.add(call.ended)
@@ -307,7 +305,7 @@ class Channel:
 
 
 class Responses(Generic[Response]):
-    """The responses of a call, in order. `cancel` ends the call."""
+    """An async iterator over the responses of a server stream. `cancel` ends the call."""
 
     def __init__(
         self, channel: Channel, head: bytes, request: bytes, parse: Callable[[bytes], Response]
@@ -318,20 +316,22 @@ class Responses(Generic[Response]):
         self._parse = parse
         self._messages: deque[bytes] = deque()
         self._call: ClientCall | None = None
-        self._news = asyncio.Event()
+        self._progress = asyncio.Event()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Response:
         if self._call is None:
-            self._call = await self._channel.begin(self._head, self._request, self._received, self._news.set)
+            self._call = await self._channel.begin(
+                self._head, self._request, self._received, self._progress.set
+            )
         while not self._messages:
             if self._call.ended.done():
                 self._call.ended.result()
                 raise StopAsyncIteration
-            self._news.clear()
-            await self._news.wait()
+            self._progress.clear()
+            await self._progress.wait()
         message = self._messages.popleft()
         if len(self._messages) < MAX_WAITING:
             self._call.stream.resume()
@@ -343,6 +343,6 @@ class Responses(Generic[Response]):
 
     def _received(self, message: bytes) -> None:
         self._messages.append(message)
-        self._news.set()
+        self._progress.set()
         if self._call is not None and len(self._messages) >= MAX_WAITING:
             self._call.stream.pause()

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.frames import (
-    FIRST_WINDOW,
+    INITIAL_WINDOW,
     LATE_BYTES,
     MAX_WINDOW,
     ErrorCode,
@@ -40,10 +40,10 @@ from cacheservice.rpc.http2.headers import (
     trailers,
 )
 from cacheservice.rpc.http2.memory_budget import (
-    CALLERS_WINDOW_BYTES,
     COPIES,
     KEPT_BYTES,
     MAX_UNSENT_BYTES,
+    SERVER_WINDOW_BYTES,
     SMALL_BYTES,
     WINDOW_BYTES,
     ConnectionBudget,
@@ -57,7 +57,7 @@ from cacheservice.rpc.http2.messages import (
     is_worth_a_buffer,
     needs_turn,
 )
-from cacheservice.rpc.http2.receiver import ENDED_HERE, NOBODY, End, Receiver
+from cacheservice.rpc.http2.receiver import ENDED_LOCALLY, NULL_RECEIVER, End, Receiver
 from cacheservice.rpc.http2.refused_streams import RefusedStreams
 from cacheservice.rpc.http2.scheduler import LARGE_BYTES
 
@@ -68,24 +68,24 @@ BY_RECEIVER: Final = 1
 _FOR_TURN: Final = 2
 _NOTHING: Final[deque[memoryview]] = deque(maxlen=0)
 COPIED_BYTES: Final = 16_384
-"""Maximum size of a message that is sent in one piece with its headers; above, two are cheaper."""
+"""Maximum size of a message that is copied into one buffer with its frame header."""
 
 
 class Stream:
-    """A stream of one connection, which calls the methods that begin with an underscore.
+    """An HTTP/2 stream that carries gRPC messages. Its underscore methods are private to this module.
 
     Data that exceeds the peer's flow-control windows, or that the socket does not accept, is queued without a
     limit: the sender must check `is_blocked`.
     """
 
-    def __init__(self, connection: Connection, number: int, max_message_bytes: int) -> None:
-        self.id = number
+    def __init__(self, connection: Connection, stream_id: int, max_message_bytes: int) -> None:
+        self.id = stream_id
         self.max_message_bytes = max_message_bytes
-        self.receiver: Receiver = NOBODY
+        self.receiver: Receiver = NULL_RECEIVER
         self.window = connection.window_bytes
         self.paused = 0
-        """Whether messages are held back: the sum of the reasons, and 0 if they are not."""
-        self.has_all = False
+        """Bit mask of the reasons why delivery of messages is paused; 0 if it is not."""
+        self.is_half_closed = False
         """Whether the peer has sent its last message."""
         self.has_ended = False
         self.is_gzip = False
@@ -94,32 +94,32 @@ class Stream:
         """Whether messages wait for memory for as long as it takes, instead of being refused."""
         self.has_one_request = False
         """Whether a server waits for a single message and the end of the client's data."""
-        self.moved = 0
-        """Bytes of what was `owed` that were received or sent since the connection last checked."""
-        self.share = connection.share
+        self.progress_bytes = 0
+        """Bytes of `pending_bytes` that were transferred since the connection's last tick."""
+        self.budget = connection.budget
         self._connection = connection
         self._parts: list[bytes | memoryview] = []
         self._large: MessageBuffer | None = None
-        self._have = 0
-        self._need = MESSAGE_HEADER_BYTES
+        self._buffered = 0
+        self._needed = MESSAGE_HEADER_BYTES
         self._held = 0
-        """Bytes counted for incomplete messages and for requests in progress; see MemoryBudget."""
+        """Bytes counted for incomplete messages and for requests in flight; see MemoryBudget."""
         self.kept = 0
-        """The part of these bytes that is for requests in progress."""
-        self.of_call = 0  # See ConnectionBudget.open_call.
+        """The part of `_held` that is charged for complete requests in flight."""
+        self.call_bytes = 0  # See ConnectionBudget.open_call.
         self._is_waiting = False
         """Whether the rest of a message has to wait for memory."""
-        self._has_told = False
+        self._has_notified_end = False
         self._is_compressed = False
-        self.send_window = FIRST_WINDOW
+        self.send_window = INITIAL_WINDOW
         self.timeout: float | None = None
-        """Seconds that the caller of a server allows; None without a limit."""
+        """On a server, the call's grpc-timeout in seconds; None if it has none."""
         self.headers: dict[str, str] = {}
         """The caller's headers, for a server. Other calls may share them, so they must not be changed."""
         self.response = b""
-        """Encoded first headers of a server's answer, until they are sent."""
+        """On a server, the encoded response headers until they are sent."""
         self.flag = b"\0"
-        """First byte of each message that is sent: 1 if it is compressed, as `response` must have said."""
+        """The compressed flag of outgoing messages. 1 requires a grpc-encoding in the response headers."""
         self._unsent = _NOTHING
         self._unsent_bytes = 0
         self._last_flag = 0
@@ -127,41 +127,43 @@ class Stream:
         self._trailers = b""
 
     @property
-    def is_further(self) -> bool:
-        """See Connection.is_further."""
-        return self._connection.is_further
+    def is_over_limit(self) -> bool:
+        """Whether the stream's connection is beyond the server's connection limit."""
+        return self._connection.is_over_limit
 
-    def refuse_others(self, timeout: float, last_headers: bytes, wait: float = 0.0) -> None:
-        """Refuses further calls on this connection; see RefusedStreams.begin."""
+    def start_shedding(self, timeout: float, last_headers: bytes, wait: float = 0.0) -> None:
+        """Sheds new calls on this connection whose timeout is below `timeout` seconds; 0 sheds none."""
         self._connection.refusals.begin(timeout, last_headers, wait)
         self._connection.is_refusing = timeout > 0
 
-    def is_behind(self, most: int) -> bool:
-        """Whether more than `most` bytes are queued, or the socket or the peer accepts no more."""
-        is_full = self._connection.is_paused or self._unsent_bytes > most
-        return is_full or (self.share.unsent > SMALL_BYTES and not self.may_answer())
+    def is_behind(self, max_bytes: int) -> bool:
+        """Whether more than `max_bytes` bytes are queued, or the socket or the peer accepts no more."""
+        is_full = self._connection.is_paused or self._unsent_bytes > max_bytes
+        return is_full or (self.budget.unsent > SMALL_BYTES and not self.may_respond())
 
-    def may_answer(self) -> bool:
-        """Whether the peer has accepted enough of the earlier answers, on all streams, for another one. If
-        not, the receiver's `writable` is called once it has."""
-        share = self.share
-        if share.unsent <= SMALL_BYTES or share.may_answer():
+    def may_respond(self) -> bool:
+        """Whether the connection's unsent data leaves room for another response.
+
+        If not, the receiver's `writable` is called once there is room.
+        """
+        budget = self.budget
+        if budget.unsent <= SMALL_BYTES or budget.may_respond():
             return True
-        share.wait_to_answer(self)
+        budget.wait_to_respond(self)
         return False
 
     @property
-    def owed(self) -> int:
-        """Bytes that only the peer holds up: what it has not accepted, and the rest of its request."""
-        if self.has_all or self.has_ended or self._is_waiting or self.paused:
+    def pending_bytes(self) -> int:
+        """Bytes for which the stream waits on the peer: unsent responses, and the rest of the request."""
+        if self.is_half_closed or self.has_ended or self._is_waiting or self.paused:
             return self._unsent_bytes
-        missing = self._need - self._have if self._have else 0
+        missing = self._needed - self._buffered if self._buffered else 0
         return self._unsent_bytes + (MAX_WINDOW if self.has_one_request else missing)
 
     @property
-    def is_feed(self) -> bool:
-        """Whether a server sends one message after another for a single request, at the peer's pace."""
-        return self.has_one_request and self.has_all and not (self.response or self._trailers)
+    def is_server_stream(self) -> bool:
+        """Whether this is a server-streaming call that has started to respond."""
+        return self.has_one_request and self.is_half_closed and not (self.response or self._trailers)
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -175,35 +177,35 @@ class Stream:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether there is anything to send once that is possible."""
+        """Whether messages or trailers are queued for sending."""
         return bool(self._unsent) or bool(self._trailers)
 
     def has_room_for(self, size: int) -> bool:
         """Whether a message of `size` bytes may be sent even if the peer does not accept it at once."""
-        return size <= SMALL_BYTES or not self.share.is_overdrawn_by(size)
+        return size <= SMALL_BYTES or not self.budget.is_overdrawn_by(size)
 
     def keep(self, size: int) -> None:
-        """Counts a request of `size` bytes until `release`, or until the stream ends. Raises NoRoom."""
+        """Charges a request of `size` bytes until `release` or the end of the stream. Raises NoRoom."""
         if size >= KEPT_BYTES:
             self.kept += COPIES * size
             more = self.kept - self._held
             if more > 0:
-                if self.share.is_overdrawn_by(more):
+                if self.budget.is_overdrawn_by(more):
                     raise NoRoom
                 self._held += more
-                self.share.hold(more)
+                self.budget.hold(more)
 
     def release(self, size: int) -> None:
         if size >= KEPT_BYTES and not self.has_ended:
             self.kept -= COPIES * size
             self._held -= COPIES * size
-            self.share.free(COPIES * size)
+            self.budget.free(COPIES * size)
 
     def memory_available(self) -> None:
         """Resumes the stream, because there is memory for the rest of its message."""
         if self._is_waiting:
             try:
-                self._hold()
+                self._reserve()
             except NoRoom as error:
                 self._connection.refuse(self, error)
 
@@ -214,48 +216,47 @@ class Stream:
     def resume(self) -> None:
         if self.paused & BY_RECEIVER:
             self.paused -= BY_RECEIVER
-            self._go_on()
+            self._deliver_buffered()
         if self.window <= self._connection.low_window and not self.paused:
-            self._acknowledge()
+            self._extend_window()
 
     def _wait_for_turn(self) -> None:
         if not self.paused & _FOR_TURN:
             self.paused |= _FOR_TURN
-            self.share.buffers.turns.wait(self.take_turn)
+            self.budget.shared_budget.scheduler.wait(self.take_turn)
 
     def take_turn(self) -> None:
-        """Hands on the large message that has waited for its turn, or tells that it was the last one, unless
-        the receiver has paused."""
+        """Delivers a large message, or the half-close after it, when the scheduler runs this stream."""
         self.paused -= _FOR_TURN
         if not self.has_ended:
-            self.share.buffers.turns.pause()
-            self._go_on(has_turn=True)
+            self.budget.shared_budget.scheduler.pause()
+            self._deliver_buffered(has_turn=True)
 
-    def _go_on(self, has_turn: bool = False) -> None:
+    def _deliver_buffered(self, has_turn: bool = False) -> None:
         if self.paused or self.has_ended:
             return
         try:
-            if self._have >= self._need:
-                is_large = self._need >= LARGE_BYTES
-                self._hand_on(has_turn)
+            if self._buffered >= self._needed:
+                is_large = self._needed >= LARGE_BYTES
+                self._deliver(has_turn)
                 if self._parts or self._held:
-                    self._hold()
-                if is_large and self.has_all:
-                    # What the receiver does with its last message can take as long again.
+                    self._reserve()
+                if is_large and self.is_half_closed:
+                    # Processing the half-close starts the method, which is another expensive step.
                     self._wait_for_turn()
                     return
         except (TooLarge, Unreadable, NoRoom) as error:
             self._connection.refuse(self, error)
-        if self.has_all:
+        if self.is_half_closed:
             self.end_receiving()
         if self.window <= self._connection.low_window and not self.paused:
-            self._acknowledge()
+            self._extend_window()
 
     def end_receiving(self) -> None:
-        """Handles the peer's last message; the receiver is told once it has all messages."""
-        self.has_all = True
-        if not self.paused and not self.has_ended and not self._has_told:
-            self._has_told = True
+        """Handles the peer's half-close. The receiver is notified after its last message."""
+        self.is_half_closed = True
+        if not self.paused and not self.has_ended and not self._has_notified_end:
+            self._has_notified_end = True
             self.receiver.sending_ended()
 
     def _receive(self, content: bytes | memoryview, length: int) -> None:
@@ -264,69 +265,71 @@ class Stream:
         if self.window < 0:
             raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "more DATA than the stream's window")
         self._parts.append(content)
-        self._have += len(content)
-        if self._have >= self._need and not self.paused:
-            if self._need < LARGE_BYTES:
-                self._hand_on(False)
+        self._buffered += len(content)
+        if self._buffered >= self._needed and not self.paused:
+            if self._needed < LARGE_BYTES:
+                self._deliver(False)
             else:
                 self._wait_for_turn()
-        elif len(self._parts) > MAX_PARTS and self._have < len(self._parts) * MAX_PARTS:
+        elif len(self._parts) > MAX_PARTS and self._buffered < len(self._parts) * MAX_PARTS:
             # Small parts take more memory than their contents.
             self._parts = [b"".join(self._parts)]
         if self._parts or self._held:
-            self.moved += len(content)
-            self._hold()
-            if is_worth_a_buffer(self._need, self._have) and not (self._is_waiting or self._is_compressed):
-                self._large = self._large or MessageBuffer(self._need)
+            self.progress_bytes += len(content)
+            self._reserve()
+            if is_worth_a_buffer(self._needed, self._buffered) and not (
+                self._is_waiting or self._is_compressed
+            ):
+                self._large = self._large or MessageBuffer(self._needed)
                 self._parts = self._large.take(self._parts)
         if self.window <= self._connection.low_window and not self.paused:
-            self._acknowledge()
+            self._extend_window()
 
-    def _hold(self) -> None:
+    def _reserve(self) -> None:
         """Counts received bytes, and reserves memory for the rest of their message."""
         if self.has_ended:
             return
-        share = self.share
-        size = self.kept + COPIES * max(self._have, self._need) if self._have else self.kept
+        budget = self.budget
+        size = self.kept + COPIES * max(self._buffered, self._needed) if self._buffered else self.kept
         more = size - self._held
         was_waiting = self._is_waiting
         # A message that fits into the open window arrives in any case.
-        is_open = self._need - self._have <= self.window
-        self._is_waiting = more > 0 and not is_open and not share.has_room(more)
+        is_open = self._needed - self._buffered <= self.window
+        self._is_waiting = more > 0 and not is_open and not budget.has_room(more)
         if self._is_waiting:
-            if share.is_overdrawn_by(0) or not share.want(self, more, self._have):
+            if budget.is_overdrawn_by(0) or not budget.wait_for_memory(self, more, self._buffered):
                 raise NoRoom
             return
         if was_waiting:
-            share.got(self)
+            budget.stop_waiting(self)
         if more > 0:
-            if is_open and share.is_overdrawn_by(more):
+            if is_open and budget.is_overdrawn_by(more):
                 raise NoRoom
-            share.hold(more)
+            budget.hold(more)
         elif more < 0:
-            share.free(-more)
+            budget.free(-more)
         self._held += more
-        if self._need - self._have > self.window and not self.paused:
-            self._acknowledge()
+        if self._needed - self._buffered > self.window and not self.paused:
+            self._extend_window()
 
-    def _hand_on(self, has_turn: bool) -> None:
+    def _deliver(self, has_turn: bool) -> None:
         """Passes complete messages to the receiver, up to a compressed one that has to wait for a turn."""
         if self._large is not None:
             large, self._large = self._large, None
             self._parts = large.take(self._parts)
-            self._have, self._need = self._have - self._need, MESSAGE_HEADER_BYTES
+            self._buffered, self._needed = self._buffered - self._needed, MESSAGE_HEADER_BYTES
             self.receiver.message_received(large.whole())
             if self.has_ended or self.paused or not self._parts:
                 return
         parts = self._parts
-        if self._need == MESSAGE_HEADER_BYTES <= len(parts[0]) and not isinstance(parts[0], bytes):
-            self._begin(bytes(parts[0][:MESSAGE_HEADER_BYTES]))
-            if self._have < self._need:
+        if self._needed == MESSAGE_HEADER_BYTES <= len(parts[0]) and not isinstance(parts[0], bytes):
+            self._read_prefix(bytes(parts[0][:MESSAGE_HEADER_BYTES]))
+            if self._buffered < self._needed:
                 return
-        if self._have == self._need > MESSAGE_HEADER_BYTES <= len(parts[0]) and not self._is_compressed:
+        if self._buffered == self._needed > MESSAGE_HEADER_BYTES <= len(parts[0]) and not self._is_compressed:
             # The usual end of a message of several frames; this avoids copying it once more.
             parts[0] = memoryview(parts[0])[MESSAGE_HEADER_BYTES:]
-            self._start_anew()
+            self._reset_message()
             self.receiver.message_received(b"".join(parts))
             return
         data = b"".join(parts)
@@ -335,49 +338,49 @@ class Stream:
         while True:
             left = len(data) - position
             if left < MESSAGE_HEADER_BYTES:
-                self._need = MESSAGE_HEADER_BYTES
+                self._needed = MESSAGE_HEADER_BYTES
                 break
             start = position + MESSAGE_HEADER_BYTES
-            self._begin(data[position:start])
-            if left < self._need:
+            self._read_prefix(data[position:start])
+            if left < self._needed:
                 break
-            message = data[start : position + self._need]
+            message = data[start : position + self._needed]
             if self._is_compressed:
                 if waits := not has_turn and needs_turn(message):
                     break
                 has_turn = False
-                message = decompressed(message, self.max_message_bytes, self.share)
-            position += self._need
+                message = decompressed(message, self.max_message_bytes, self.budget)
+            position += self._needed
             self.receiver.message_received(message)
             if self.has_ended:
                 return
             if self.paused:
-                self._need = MESSAGE_HEADER_BYTES
+                self._needed = MESSAGE_HEADER_BYTES
                 break
         if position:
             data = data[position:]
         self._parts = [data] if data else []
-        self._have = len(data)
+        self._buffered = len(data)
         if waits:
             self._wait_for_turn()
 
-    def _begin(self, prefix: bytes) -> None:
+    def _read_prefix(self, prefix: bytes) -> None:
         """Reads a message's prefix: its flag, and how many bytes are needed for all of it."""
-        self._need = announced_size(prefix, self.max_message_bytes, self.is_gzip)
+        self._needed = announced_size(prefix, self.max_message_bytes, self.is_gzip)
         self._is_compressed = prefix[0] == 1
 
-    def _start_anew(self) -> None:
+    def _reset_message(self) -> None:
         """Resets the state for a message that starts with the next frame."""
         self._parts = []
         self._large = None
-        self._have = 0
-        self._need = MESSAGE_HEADER_BYTES
+        self._buffered = 0
+        self._needed = MESSAGE_HEADER_BYTES
 
-    def _acknowledge(self) -> None:
+    def _extend_window(self) -> None:
         """Extends the peer's window to its full size, or to the rest of the message if that is larger."""
         if not (self.has_ended or self._is_waiting):
             whole = self._connection.window_bytes
-            more = max(whole, self._need - self._have) - self.window
+            more = max(whole, self._needed - self._buffered) - self.window
             if more >= whole // 4:
                 self.window += more
                 self._connection.write(window_update(self.id, more))
@@ -401,7 +404,7 @@ class Stream:
         else:
             connection.write_many([frame_header + prefix, message])
 
-    def ask(self, head: bytes, request: bytes) -> None:
+    def send_request(self, head: bytes, request: bytes) -> None:
         """Sends a client's headers and its only message, in a single write if possible."""
         self._last_flag = Flag.END_STREAM
         size = MESSAGE_HEADER_BYTES + len(request)
@@ -414,30 +417,30 @@ class Stream:
         frame_header = header(FrameKind.DATA, Flag.END_STREAM, self.id, size)
         connection.write(b"".join((head, frame_header, b"\0", len(request).to_bytes(4), request)))
 
-    def respond(self) -> None:
-        """Sends the first headers of a server's answer, unless they were sent already."""
+    def send_headers(self) -> None:
+        """Sends a server's response headers, unless they were sent already."""
         if self.response and not self.has_ended:
             first = header(FrameKind.HEADERS, Flag.END_HEADERS, self.id, len(self.response))
             self._connection.write(first + self.response)
             self.response = b""
 
-    def answer(self, message: bytes, trailers: bytes) -> None:
+    def send_response(self, message: bytes, trailers: bytes) -> None:
         """Ends a server's stream with its only message, in a single write if possible."""
         size = MESSAGE_HEADER_BYTES + len(message)
         if self.has_ended or not self.response or size > COPIED_BYTES or self._must_wait(size):
-            self.respond()
+            self.send_headers()
             self.send(message)
             self.finish(trailers)
             return
         self._count_sent(size)
         first = header(FrameKind.HEADERS, Flag.END_HEADERS, self.id, len(self.response)) + self.response
         prefix = header(FrameKind.DATA, 0, self.id, size) + self.flag + len(message).to_bytes(4, "big")
-        self._connection.write_soon(b"".join([first, prefix, message, self._last(trailers)]))
+        self._connection.write_soon(b"".join([first, prefix, message, self._final_frames(trailers)]))
 
-    def answer_in_parts(self, parts: list[bytes | memoryview], trailers: bytes) -> None:
-        """Same as `answer` for a large message, which is sent without being copied to one place."""
+    def send_response_parts(self, parts: list[bytes | memoryview], trailers: bytes) -> None:
+        """Ends a server's stream with one large message, given in parts that are not copied."""
         if not self.has_ended:
-            self.respond()
+            self.send_headers()
             self._queue([self.flag + sum(map(len, parts)).to_bytes(4), *parts])
             self.finish(trailers)
 
@@ -451,7 +454,7 @@ class Stream:
         self._unsent.extend([memoryview(part) for part in parts if part])
         size = sum(map(len, parts))
         self._unsent_bytes += size
-        self.share.queue(size)
+        self.budget.queue(size)
 
     def finish(self, trailers: bytes) -> None:
         """Ends a server's stream with its trailers, after everything queued was sent."""
@@ -461,8 +464,8 @@ class Stream:
             self._connection.sending.add(self)
 
     def refuse(self, trailers: bytes) -> None:
-        """Ends a server's stream with its trailers, in place of all that was to be sent or received."""
-        self._end(ENDED_HERE)
+        """Ends a server's stream with the trailers, and discards its buffered input and output."""
+        self._end(ENDED_LOCALLY)
         self.finish(trailers)
 
     def cancel(self) -> None:
@@ -472,11 +475,12 @@ class Stream:
             self._drop()
             self._connection.forget(self, ErrorCode.CANCEL)
 
-    def _cut(self, most: int) -> list[bytes | memoryview]:
-        """Removes one frame of at most `most` bytes from the queue; returns [] if the windows allow none."""
+    def _take_frame(self, max_bytes: int) -> list[bytes | memoryview]:
+        """Removes one frame of at most `max_bytes` bytes from the queue; returns [] if the windows allow
+        none."""
         if self._trailers and not self._unsent:
-            return [self._last(self._trailers)]
-        size = min(most, self.send_window, self._connection.frame_bytes)
+            return [self._final_frames(self._trailers)]
+        size = min(max_bytes, self.send_window, self._connection.frame_bytes)
         if size <= 0 or not self._unsent:
             return []
         first = self._unsent.popleft()
@@ -486,20 +490,20 @@ class Stream:
         size = len(first)
         self.send_window -= size
         self._unsent_bytes -= size
-        self.share.taken(size)
-        self.moved += size
+        self.budget.dequeue(size)
+        self.progress_bytes += size
         self._connection.floods.data_sent()
         return [header(FrameKind.DATA, 0 if self._unsent else self._last_flag, self.id, size), first]
 
-    def _last(self, trailers: bytes) -> bytes:
-        """Returns the end of a server's stream; a client that is still sending is told to stop."""
+    def _final_frames(self, trailers: bytes) -> bytes:
+        """Ends a server's stream. Returns its trailers frame, plus a reset if the client may still send."""
         self._trailers = b""
         self._connection.forget(self)
-        self._end(ENDED_HERE)
+        self._end(ENDED_LOCALLY)
         last = (
             header(FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, self.id, len(trailers)) + trailers
         )
-        return last if self.has_all else last + reset(self.id, ErrorCode.NO_ERROR)
+        return last if self.is_half_closed else last + reset(self.id, ErrorCode.NO_ERROR)
 
     def _must_wait(self, size: int) -> bool:
         """Whether a message of `size` bytes, with its prefix, cannot be sent at once as a single frame."""
@@ -516,55 +520,56 @@ class Stream:
         if not self.has_ended:
             self.has_ended = True
             self._drop()
-            # The two refer to each other, and would have to wait for the garbage collector.
-            receiver, self.receiver = self.receiver, NOBODY
+            # Breaks the reference cycle between stream and receiver.
+            receiver, self.receiver = self.receiver, NULL_RECEIVER
             receiver.stream_ended(end)
 
     def _drop(self) -> None:
-        """Discards what was to be sent or delivered, and releases its memory."""
-        share = self.share
-        share.taken(self._unsent_bytes)
-        share.free(self._held)
-        share.close_call(self.of_call)
-        share.forget(self)
-        self._unsent_bytes = self._held = self.kept = self.of_call = 0
+        """Discards the stream's buffered input and output, and releases their memory budget."""
+        budget = self.budget
+        budget.dequeue(self._unsent_bytes)
+        budget.free(self._held)
+        budget.close_call(self.call_bytes)
+        budget.forget(self)
+        self._unsent_bytes = self._held = self.kept = self.call_bytes = 0
         self._unsent = _NOTHING
-        self._start_anew()
+        self._reset_message()
 
 
 SLICE_BYTES: Final = 512 * 1024
-"""Number of bytes after which a server goes on in the next turn of the event loop.
+"""Maximum bytes that a server writes to a connection in one turn of the event loop.
 
-The system copies what is written to a socket at once. For 32 MiB that takes as long as hundreds of reads.
+The kernel copies written data synchronously. For 32 MiB this takes as long as hundreds of reads.
 """
 
 
 class SendQueue:
-    """The streams of a connection that have something to send. They get a frame each, in turn."""
+    """Sends the queued data of a connection's streams round-robin, one frame at a time."""
 
     def __init__(self, connection: Connection, *, in_slices: bool) -> None:
         self._connection = connection
-        self._most = SLICE_BYTES if in_slices else MAX_WINDOW
+        self._slice_bytes = SLICE_BYTES if in_slices else MAX_WINDOW
         self._waiting: dict[int, Stream] = {}
         self._is_due = False
         """Whether the next slice is scheduled."""
 
     def add(self, stream: Stream) -> None:
-        """Sends what the stream has queued, and the rest once that is possible."""
+        """Sends the stream's queued data as far as flow control allows, and remembers the rest."""
         self._waiting[stream.id] = stream
-        # For all others nothing has changed.
+        # The other queued streams are still blocked.
         self._send([stream])
 
-    def forget(self, number: int) -> None:
-        self._waiting.pop(number, None)
+    def forget(self, stream_id: int) -> None:
+        self._waiting.pop(stream_id, None)
 
     def clear(self) -> None:
         self._waiting.clear()
 
-    def go_on(self, blocked: list[Stream] | None = None) -> None:
-        """Sends more, because a window has grown or the socket accepts data again.
+    def resume(self, blocked: list[Stream] | None = None) -> None:
+        """Continues sending after a window update, or after the socket became writable.
 
-        Then tells those streams that have sent everything, of `blocked` or else of those that were waiting.
+        Then notifies the streams that are no longer blocked, among `blocked` or by default the queued
+        streams.
         """
         waiting = list(self._waiting.values())
         if not self._is_due:
@@ -578,104 +583,112 @@ class SendQueue:
         if connection.is_paused:
             return
         parts: list[bytes | memoryview] = []
-        least = connection.send_window - self._most
-        while streams and connection.send_window > least:
-            streams = [each for each in streams if connection.send_window <= least or self._cut(each, parts)]
+        stop_window = connection.send_window - self._slice_bytes
+        while streams and connection.send_window > stop_window:
+            streams = [
+                each
+                for each in streams
+                if connection.send_window <= stop_window or self._take_frame(each, parts)
+            ]
         if parts:
             connection.write_many(parts)
         if streams and not self._is_due:
             self._is_due = True
-            connection.share.buffers.soon(self._next_slice)
+            connection.budget.shared_budget.soon(self._next_slice)
 
     def _next_slice(self) -> None:
         self._is_due = False
-        self.go_on()
+        self.resume()
 
-    def _cut(self, stream: Stream, parts: list[bytes | memoryview]) -> bool:
+    def _take_frame(self, stream: Stream, parts: list[bytes | memoryview]) -> bool:
         """Adds the stream's next frame to the parts; returns False if it has none that may be sent."""
         connection = self._connection
-        cut = stream._cut(connection.send_window)
-        if cut and connection.has(stream):
-            connection.send_window -= len(cut[1])
+        frame_parts = stream._take_frame(connection.send_window)
+        if frame_parts and connection.has(stream):
+            connection.send_window -= len(frame_parts[1])
         self._waiting.pop(stream.id, None)
         if stream.is_waiting and connection.has(stream):
             # Moves it to the end, so that the others go first when the window opens again.
             self._waiting[stream.id] = stream
-        parts += cut
-        return bool(cut)
+        parts += frame_parts
+        return bool(frame_parts)
 
 
 MAX_TICKS: Final = 30
-"""Number of ticks that a server waits, however much memory it has to spare."""
-LEAST_BYTES: Final = 64 * 1024
+"""Number of ticks that a server waits for a stalled client. Ticks are five to ten seconds apart."""
+MIN_PROGRESS_BYTES: Final = 64 * 1024
 """Minimum progress of a stream from one tick to the next while memory is scarce."""
 
-_TOO_LATE: Final = CallStatus(DEADLINE_EXCEEDED, "the request is not complete; 5 minutes are the most")
+_TOO_LATE: Final = CallStatus(DEADLINE_EXCEEDED, "the request was not complete within 5 minutes")
 
 
-class Debt(NamedTuple):
-    """What is left of the bytes that a stream was waiting for so many ticks ago."""
+class StallState(NamedTuple):
+    """A stream still waits for `size` of the bytes that were pending `ticks` ticks ago."""
 
     size: int
     ticks: int
 
 
-class Deadlines:
-    """Those of one connection.
+class StallDetector:
+    """Detects a client that stops sending its request or reading its responses, on one connection.
 
-    What a stream waits for at one tick is its client's debt. What comes on top later does not count until
-    that is paid, so a busy stream that always waits for something is never late, and neither is an idle one.
+    It records each stream's pending bytes at a tick, and ignores later ones until the recorded amount has
+    been transferred. So neither a busy stream that always has bytes pending nor an idle one is stalled.
     """
 
     def __init__(self) -> None:
         self.paused_ticks = 0
         """Ticks since the socket last accepted data."""
-        self._debts: dict[int, Debt] = {}
+        self._states: dict[int, StallState] = {}
 
-    def end_late(self, connection: Connection, *, is_scarce: bool) -> None:
-        """Ends the streams whose client is late. Must be called at each tick."""
-        before, self._debts = self._debts, {}
+    def end_stalled(self, connection: Connection, *, is_scarce: bool) -> None:
+        """Ends the streams whose client has made too little progress. Must be called at each tick."""
+        before, self._states = self._states, {}
         for stream in connection.streams:
-            moved, stream.moved = stream.moved, 0
-            owed, debt = stream.owed, before.get(stream.id)
-            if is_scarce and stream.is_feed and stream.kept:
+            progress_bytes, stream.progress_bytes = stream.progress_bytes, 0
+            pending_bytes, stall = stream.pending_bytes, before.get(stream.id)
+            if is_scarce and stream.is_server_stream and stream.kept:
                 # Its large request would hold the memory for as long as the client likes.
                 _end(connection, stream, is_scarce=True)
-            elif not owed:
+            elif not pending_bytes:
                 continue
-            elif debt is None or moved >= debt.size:
-                self._debts[stream.id] = Debt(owed, 1)
-            elif (is_scarce and moved < LEAST_BYTES) or (debt.ticks >= MAX_TICKS and not stream.is_feed):
+            elif stall is None or progress_bytes >= stall.size:
+                self._states[stream.id] = StallState(pending_bytes, 1)
+            elif (is_scarce and progress_bytes < MIN_PROGRESS_BYTES) or (
+                stall.ticks >= MAX_TICKS and not stream.is_server_stream
+            ):
                 _end(connection, stream, is_scarce=is_scarce)
             else:
-                self._debts[stream.id] = Debt(min(owed, debt.size - moved), debt.ticks + 1)
+                self._states[stream.id] = StallState(
+                    min(pending_bytes, stall.size - progress_bytes), stall.ticks + 1
+                )
 
-    def why_closed(self, unfinished_ticks: int, *, is_paused: bool) -> str:
+    def close_reason(self, unfinished_ticks: int, *, is_paused: bool) -> str:
         """Returns why the whole connection must end, or "". Must be called at each tick."""
         self.paused_ticks += is_paused
         if self.paused_ticks > MAX_TICKS:
-            return "the other side does not read its answers"
-        return "the other side does not finish its headers" if unfinished_ticks > MAX_TICKS else ""
+            return "the peer does not read its responses"
+        return "the peer does not finish its headers" if unfinished_ticks > MAX_TICKS else ""
 
 
 def _end(connection: Connection, stream: Stream, *, is_scarce: bool) -> None:
     if stream.is_waiting:
         # No status can follow half a message, and a refusal would say that nothing has been done.
-        connection.abort(stream, ErrorCode.CANCEL, "the other side does not read its answers")
+        connection.abort(stream, ErrorCode.CANCEL, "the peer does not read its responses")
     elif is_scarce:
         connection.refuse(stream, NoRoom())
     else:
         stream.refuse(trailers(_TOO_LATE))
 
 
-WINDOW_OF_ALL_BYTES = 4 * WINDOW_BYTES
+CONNECTION_WINDOW_BYTES = 4 * WINDOW_BYTES
 """Flow-control window of the connection: bytes that the peer may send on all streams before an update."""
 MAX_STREAMS = 1_000
 """Maximum number of streams that the peer may have open at a time."""
 MAX_HEADER_BYTES: Final = 16_384
 """Maximum size of a call's headers, as RFC 9113 counts them; a call with more is refused."""
 
-_OF_THE_CONNECTION: Final = frozenset((FrameKind.SETTINGS, FrameKind.PING, FrameKind.GOAWAY))
+_CONNECTION_FRAMES: Final = frozenset((FrameKind.SETTINGS, FrameKind.PING, FrameKind.GOAWAY))
 """Frame types without a stream. WINDOW_UPDATE can have one; all others must."""
 
 _LEAVING = b"leaving?"
@@ -688,10 +701,10 @@ Accept = Callable[[Stream, dict[str, str]], None]
 
 
 class Connection(FrameReader):
-    """Passes received data to its streams, and their output to `write`, or in parts to `write_many`.
+    """The state machine of an HTTP/2 connection: a client's, or with `accept` a server's.
 
-    A client's connection, or with `accept` a server's. `receive` raises ProtocolError if the connection is no
-    longer usable; the caller must then close it and call `lost`.
+    Input goes to `receive`, output to `write` or `write_many`. If `receive` raises ProtocolError, the caller
+    must close the socket and call `lost`.
     """
 
     def __init__(
@@ -700,7 +713,7 @@ class Connection(FrameReader):
         write_many: WriteMany,
         max_message_bytes: int,
         accept: Accept | None = None,
-        buffers: MemoryBudget | None = None,
+        shared_budget: MemoryBudget | None = None,
         window_bytes: int = 0,
     ) -> None:
         super().__init__(b"" if accept is None else frames.PREFACE)
@@ -709,41 +722,41 @@ class Connection(FrameReader):
         self.write_many = write_many
         self.write_soon = write
         """Like `write`, for data that may wait until the end of this turn of the event loop."""
-        self.send_window = frames.FIRST_WINDOW
-        self.frame_bytes = frames.FIRST_FRAME_BYTES
+        self.send_window = frames.INITIAL_WINDOW
+        self.frame_bytes = frames.DEFAULT_FRAME_BYTES
         """Maximum payload of a frame that is sent."""
-        self.window_bytes = window_bytes or (WINDOW_BYTES if accept is None else CALLERS_WINDOW_BYTES)
+        self.window_bytes = window_bytes or (WINDOW_BYTES if accept is None else SERVER_WINDOW_BYTES)
         """Initial flow-control window of the peer on each stream."""
         self.low_window = self.window_bytes - self.window_bytes // 4
         """Remaining window at which the peer gets an update."""
-        self.share = ConnectionBudget(buffers or MemoryBudget(), is_bounded=accept is not None)
+        self.budget = ConnectionBudget(shared_budget or MemoryBudget(), is_bounded=accept is not None)
         self.peer_names: tuple[str, ...] = ()
         """Names in the certificate of the peer; empty if it has shown none."""
         self.is_paused = False
         """Whether the socket currently accepts no data; see `paused`."""
         self.is_going_away = False
         """Whether either side accepts no more streams."""
-        self.is_further = False
-        """Whether a server has accepted this connection beyond its limit, and for certain calls alone."""
+        self.is_over_limit = False
+        """Whether the connection is beyond the server's limit, and may only call priority services."""
         self._is_leaving = False
         """Whether a client was asked to open no more streams."""
-        self.on_last: Callable[[], None] = lambda: None
+        self.on_goaway_complete: Callable[[], None] = lambda: None
         """Called when no more streams are accepted after `go_away`."""
         self.refusals = RefusedStreams()
-        self._why = "the node is about to stop"
+        self._reason = "the node is about to stop"
         self._accept = accept
         self._max_message_bytes = max_message_bytes
         self._streams: dict[int, Stream] = {}
         self.sending = SendQueue(self, in_slices=accept is not None)
         self._has_progress = False  # Whether a send window has grown.
-        self._last_theirs = 0
-        self._last_ours = -1
-        self._first_window = frames.FIRST_WINDOW
-        self._most_streams = frames.MAX_WINDOW
+        self._last_remote_id = 0
+        self._last_local_id = -1
+        self._initial_window = frames.INITIAL_WINDOW
+        self._max_streams = frames.MAX_WINDOW
         """Maximum number of streams that the peer accepts at a time."""
         self._received = 0
         self.floods = FloodGuard()
-        self._deadlines = Deadlines()
+        self._stalls = StallDetector()
         self._is_last = False
         """Whether the headers that are being read end their stream."""
 
@@ -766,31 +779,31 @@ class Connection(FrameReader):
             # Fields that refer to no table are decoded once for all calls; see HeaderReader.
             values[Setting.HEADER_TABLE_SIZE] = 0
         preface = frames.PREFACE if self._accept is None else b""
-        window = frames.window_update(0, WINDOW_OF_ALL_BYTES - frames.FIRST_WINDOW)
+        window = frames.window_update(0, CONNECTION_WINDOW_BYTES - frames.INITIAL_WINDOW)
         self.write(preface + frames.settings(values) + window)
 
     @property
     def accepts_streams(self) -> bool:
         """Whether the peer accepts another stream of this side."""
-        return not self.is_going_away and len(self._streams) < self._most_streams
+        return not self.is_going_away and len(self._streams) < self._max_streams
 
     def open(self, head: bytes, receiver: Receiver, request: bytes | None = None) -> Stream:
-        """Opens a client's stream with encoded headers, and sends its `request` if it will send no other.
+        """Opens a client's stream with encoded headers. With a `request`, sends it and half-closes.
 
-        The stream has already ended if the peer accepts no more of them.
+        If the connection is going away, the returned stream has already ended as refused.
         """
-        self._last_ours += 2
-        stream = self._new_stream(self._last_ours)
+        self._last_local_id += 2
+        stream = self._new_stream(self._last_local_id)
         stream.receiver = receiver
         if self.is_going_away:
             self.forget(stream)
-            stream._end(End({}, self._why, was_refused=True))
+            stream._end(End({}, self._reason, was_refused=True))
             return stream
         first = frames.frame(FrameKind.HEADERS, Flag.END_HEADERS, stream.id, head)
         if request is None:
             self.write(first)
         else:
-            stream.ask(first, request)
+            stream.send_request(first, request)
         return stream
 
     def ping(self, payload: bytes) -> None:
@@ -798,19 +811,21 @@ class Connection(FrameReader):
         self.write(frames.frame(FrameKind.PING, 0, 0, payload))
 
     def tick(self) -> str:
-        """Must be called periodically. Resets the limits for frames without content, and ends the streams of
-        a client that is late (see Deadlines). Returns why the connection must be closed, or ""."""
+        """Periodic maintenance: resets the flood limits, and ends the streams of a stalled client.
+
+        Returns the reason why the connection must be closed, or "" to keep it.
+        """
         self.floods.tick()
         if self._accept is None:
             return ""
-        self._deadlines.end_late(self, is_scarce=self.share.buffers.is_scarce)
-        return self._deadlines.why_closed(self._count_unfinished(), is_paused=self.is_paused)
+        self._stalls.end_stalled(self, is_scarce=self.budget.shared_budget.is_scarce)
+        return self._stalls.close_reason(self._count_unfinished(), is_paused=self.is_paused)
 
     def go_away(self) -> None:
-        """Asks a client to open no more streams here; those that are open continue (RFC 9113, section 6.8).
+        """Starts a graceful shutdown with GOAWAY; open streams continue (RFC 9113, section 6.8).
 
-        What the client sends before it knows is still accepted: until it answers a PING, or until this is
-        called again. Then `on_last` is called.
+        New streams are accepted until the client acknowledges a PING, or until this method is called again.
+        Then `on_goaway_complete` is called.
         """
         if self.is_going_away:
             return
@@ -821,15 +836,15 @@ class Connection(FrameReader):
             ping = frames.frame(FrameKind.PING, 0, 0, _LEAVING)
             self.write(frames.goaway(frames.MAX_WINDOW, ErrorCode.NO_ERROR) + ping)
 
-    def turn_away(self, why: str) -> None:
-        """Tells a client that its connection will be closed because there is no place for it."""
+    def reject(self, reason: str) -> None:
+        """Sends GOAWAY with ENHANCE_YOUR_CALM, because the server has too many connections."""
         self.is_going_away = True
-        self.write(frames.goaway(self._last_theirs, ErrorCode.ENHANCE_YOUR_CALM, why))
+        self.write(frames.goaway(self._last_remote_id, ErrorCode.ENHANCE_YOUR_CALM, reason))
 
     def _accept_no_more(self) -> None:
         self.is_going_away = True
-        self.write(frames.goaway(self._last_theirs, ErrorCode.NO_ERROR))
-        self.on_last()
+        self.write(frames.goaway(self._last_remote_id, ErrorCode.NO_ERROR))
+        self.on_goaway_complete()
 
     def receive(self, data: bytes) -> None:
         """Processes received bytes. Raises ProtocolError if the connection is no longer usable."""
@@ -839,74 +854,73 @@ class Connection(FrameReader):
                 self.write(self.refusals.take())
             if self._has_progress:
                 self._has_progress = False
-                self.sending.go_on()
+                self.sending.resume()
         except ProtocolError as error:
-            self.write(frames.goaway(self._last_theirs, error.code, error.why))
+            self.write(frames.goaway(self._last_remote_id, error.code, error.reason))
             raise
 
-    def lost(self, why: str) -> None:
+    def lost(self, reason: str) -> None:
         """Ends all streams, because the connection is closed."""
         self.is_going_away = True
-        self._why = why
+        self._reason = reason
         streams = list(self._streams.values())
         self._streams.clear()
         self.sending.clear()
         for stream in streams:
-            stream._end(End({}, why))
+            stream._end(End({}, reason))
 
     def paused(self, is_paused: bool) -> None:
-        """Records whether the socket accepts data, and if so sends what is queued."""
+        """Records whether the socket's write buffer is full. Sends queued data when it no longer is."""
         self.is_paused = is_paused
         if not is_paused:
-            self.floods.socket_takes()
-            self._deadlines.paused_ticks = 0
-            self.sending.go_on(self.streams)
+            self.floods.socket_writable()
+            self._stalls.paused_ticks = 0
+            self.sending.resume(self.streams)
 
     def has(self, stream: Stream) -> bool:
         """Whether the stream is still open."""
         return stream.id in self._streams
 
     def forget(self, stream: Stream, code: ErrorCode | None = None) -> None:
-        """Removes a stream; with a code, the peer is told that it was reset."""
+        """Removes a stream. With an error `code`, also sends RST_STREAM."""
         self.sending.forget(stream.id)
         if self._streams.pop(stream.id, None) is not None and code is not None:
             self.write(frames.reset(stream.id, code))
 
     def refuse(self, stream: Stream, error: TooLarge | Unreadable | NoRoom) -> None:
-        """Ends a stream whose message is invalid, too large, or does not fit into memory. A client is told
-        why by the status of its call."""
-        why = str(error)
-        stream._end(End({}, why))
+        """Ends a stream whose message is invalid, too large or over budget. A server sends a status."""
+        reason = str(error)
+        stream._end(End({}, reason))
         if self._accept is None:
             self.forget(stream, ErrorCode.CANCEL)
-        elif isinstance(error, NoRoom) and self.share.buffers.refusal:
-            stream.finish(self.share.buffers.refusal)
+        elif isinstance(error, NoRoom) and self.budget.shared_budget.refusal:
+            stream.finish(self.budget.shared_budget.refusal)
         else:
             code = INTERNAL if isinstance(error, Unreadable) else RESOURCE_EXHAUSTED
-            stream.finish(trailers(CallStatus(code, why)))
+            stream.finish(trailers(CallStatus(code, reason)))
 
-    def _new_stream(self, number: int) -> Stream:
-        stream = self._streams[number] = Stream(self, number, self._max_message_bytes)
-        stream.send_window = self._first_window
+    def _new_stream(self, stream_id: int) -> Stream:
+        stream = self._streams[stream_id] = Stream(self, stream_id, self._max_message_bytes)
+        stream.send_window = self._initial_window
         return stream
 
-    def _data(self, flags: int, number: int, payload: bytes | memoryview) -> None:
+    def _data(self, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
         length = len(payload)
         if flags & Flag.PADDED:
             payload = frames.unpadded(FrameKind.DATA, flags, bytes(payload))
         self._count_received(length)
-        stream = self._streams.get(number)
+        stream = self._streams.get(stream_id)
         if stream is None:
-            self._check_was_open(number)
-            if not self._left and length < LATE_BYTES:
+            self._check_was_open(stream_id)
+            if not self._missing and length < LATE_BYTES:
                 self.floods.count(is_paused=self.is_paused)
             return
         if payload and not stream.has_ended:
-            self.floods.message_came()
+            self.floods.message_received()
         elif length < LATE_BYTES:
             self.floods.count(is_paused=self.is_paused)
-        if stream.has_all:
-            self.abort(stream, ErrorCode.STREAM_CLOSED, "DATA after the last")
+        if stream.is_half_closed:
+            self.abort(stream, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
             return
         if not stream.has_ended:
             try:
@@ -914,34 +928,36 @@ class Connection(FrameReader):
             except (TooLarge, Unreadable, NoRoom) as error:
                 self.refuse(stream, error)
         if flags & Flag.END_STREAM:
-            self._theirs_ended(stream, {})
+            self._remote_ended(stream, {})
 
     def _count_received(self, length: int) -> None:
         """Extends the connection's window once a quarter of it has been used."""
         self._received += length
-        if self._received >= WINDOW_OF_ALL_BYTES // 4:
+        if self._received >= CONNECTION_WINDOW_BYTES // 4:
             self.write(frames.window_update(0, self._received))
             self._received = 0
 
     def _control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if self._open_block and kind != FrameKind.CONTINUATION:
-            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "headers that were not continued")
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "expected a CONTINUATION frame")
         if not self.is_ready and kind != FrameKind.SETTINGS:
-            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "no SETTINGS at first")
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
         if (
-            bool(stream) == (kind in _OF_THE_CONNECTION)
+            bool(stream) == (kind in _CONNECTION_FRAMES)
             and kind != FrameKind.WINDOW_UPDATE
             and kind <= FrameKind.CONTINUATION
         ):
-            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, f"a frame of kind {kind} for stream {stream}")
+            raise ProtocolError(
+                ErrorCode.PROTOCOL_ERROR, f"frame type {kind} is not allowed on stream {stream}"
+            )
         match kind:
             case FrameKind.HEADERS:
                 self._is_last = bool(flags & Flag.END_STREAM)
-                self._continue(stream, flags, frames.unpadded(kind, flags, payload))
+                self._header_fragment(stream, flags, frames.unpadded(kind, flags, payload))
             case FrameKind.CONTINUATION:
                 if self._open_block != stream:
-                    raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION of nothing")
-                self._continue(stream, flags, payload)
+                    raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without an open header block")
+                self._header_fragment(stream, flags, payload)
             case FrameKind.SETTINGS:
                 self._settings(flags, payload)
             case FrameKind.PING:
@@ -954,104 +970,106 @@ class Connection(FrameReader):
                 self._goaway(frames.parse_uint32(payload[:4], "GOAWAY"))
             case FrameKind.PRIORITY:
                 if len(payload) != 5:
-                    raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a strange length")
+                    raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY payload must be 5 bytes")
                 self.floods.count(is_paused=self.is_paused)
             case FrameKind.PUSH_PROMISE:
-                raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE")
+                raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "unexpected PUSH_PROMISE")
             case _:
                 self.floods.count(is_paused=self.is_paused)
 
-    def _continue(self, number: int, flags: int, part: bytes) -> None:
+    def _header_fragment(self, stream_id: int, flags: int, part: bytes) -> None:
         is_last = bool(flags & Flag.END_HEADERS)
-        self._open_block = 0 if is_last else number
+        self._open_block = 0 if is_last else stream_id
         block = self.headers.read(part, is_last=is_last)
         self.floods.count(is_paused=self.is_paused)
         if block is None:
             return
-        stream = self._streams.get(number)
-        if stream is None and self._accept is not None and number > self._last_theirs:
-            self._accepted(number, block, has_all=self._is_last)
+        stream = self._streams.get(stream_id)
+        if stream is None and self._accept is not None and stream_id > self._last_remote_id:
+            self._accept_stream(stream_id, block, is_half_closed=self._is_last)
         elif stream is None:
-            self._check_was_open(number)
-        elif self._is_last and not stream.has_all:
-            self._theirs_ended(stream, block.common.by_name)
+            self._check_was_open(stream_id)
+        elif self._is_last and not stream.is_half_closed:
+            self._remote_ended(stream, block.common.by_name)
         elif self._accept is None:
             stream.receiver.headers_received(block.common.by_name)
-        elif stream.has_all:
-            self.abort(stream, ErrorCode.STREAM_CLOSED, "headers after a request")
+        elif stream.is_half_closed:
+            self.abort(stream, ErrorCode.STREAM_CLOSED, "HEADERS after END_STREAM")
         else:
-            self.abort(stream, ErrorCode.PROTOCOL_ERROR, "headers amid a request")
+            self.abort(stream, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
 
     def _skip_refused(self, data: bytes, position: int) -> int:
         if not (self.is_going_away or self._open_block):
             known = self.headers.known
-            position, self._last_theirs, size = self.refusals.skip(data, position, self._last_theirs, known)
+            position, self._last_remote_id, size = self.refusals.skip(
+                data, position, self._last_remote_id, known
+            )
             self._count_received(size)
         return position
 
-    def _accepted(self, number: int, block: HeaderBlock, *, has_all: bool) -> None:
-        if number % 2 == 0:
-            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "a client's stream with an even number")
-        self._last_theirs = number
-        has_room = len(self._streams) < MAX_STREAMS and self.share.unsent <= MAX_UNSENT_BYTES
+    def _accept_stream(self, stream_id: int, block: HeaderBlock, *, is_half_closed: bool) -> None:
+        if stream_id % 2 == 0:
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "a client's stream id must be odd")
+        self._last_remote_id = stream_id
+        has_room = len(self._streams) < MAX_STREAMS and self.budget.unsent <= MAX_UNSENT_BYTES
         if self.is_going_away or not has_room:
-            self.write(frames.reset(number, ErrorCode.REFUSED_STREAM))
+            self.write(frames.reset(stream_id, ErrorCode.REFUSED_STREAM))
             return
         if block.timeout < self.refusals.timeout:
-            self.refusals.add(number, has_all=has_all)
-            self.floods.call_refused(message_follows=not has_all)
+            self.refusals.add(stream_id, is_half_closed=is_half_closed)
+            self.floods.call_refused(message_follows=not is_half_closed)
             return
         assert self._accept is not None
         try:
             headers = block.common.request()
         except Malformed:
-            self.write(frames.reset(number, ErrorCode.PROTOCOL_ERROR))
+            self.write(frames.reset(stream_id, ErrorCode.PROTOCOL_ERROR))
             return
-        stream = self._new_stream(number)
+        stream = self._new_stream(stream_id)
         stream.response = RESPONSE
-        stream.has_all = has_all
+        stream.is_half_closed = is_half_closed
         stream.timeout = None if block.timeout == inf else block.timeout
         if block.common.size > MAX_HEADER_BYTES:
-            why = f"headers of {block.common.size:,} bytes; {MAX_HEADER_BYTES:,} are the most"
-            self.refuse(stream, TooLarge(why))
-        elif size := self.share.open_call(block.common.size):
-            stream.of_call = size
+            reason = f"headers of {block.common.size:,} bytes exceed the limit of {MAX_HEADER_BYTES:,}"
+            self.refuse(stream, TooLarge(reason))
+        elif size := self.budget.open_call(block.common.size):
+            stream.call_bytes = size
             self._accept(stream, headers)
         else:
             self.refuse(stream, NoRoom())
-            self.floods.call_refused(message_follows=not has_all)
-        if has_all:
-            self._theirs_ended(stream, headers)
+            self.floods.call_refused(message_follows=not is_half_closed)
+        if is_half_closed:
+            self._remote_ended(stream, headers)
 
-    def _theirs_ended(self, stream: Stream, headers: dict[str, str]) -> None:
+    def _remote_ended(self, stream: Stream, headers: dict[str, str]) -> None:
         """Handles the end of the peer's data. A client's stream ends with it; a server's remains open."""
         if self._accept is not None:
             stream.end_receiving()
             return
-        # What a paused receiver has not taken yet would be lost. It is at most a window.
+        # Delivers a paused receiver's buffered messages (at most one window), or they would be lost.
         while stream.paused & BY_RECEIVER and not stream.has_ended:
             stream.resume()
         self.forget(stream)
         stream._end(End(headers))
 
-    def abort(self, stream: Stream, code: ErrorCode, why: str) -> None:
-        """Resets a stream, and tells its receiver why."""
+    def abort(self, stream: Stream, code: ErrorCode, reason: str) -> None:
+        """Resets a stream, and passes the reason to its receiver."""
         self.forget(stream, code)
-        stream._end(End({}, why))
+        stream._end(End({}, reason))
 
     def _settings(self, flags: int, payload: bytes) -> None:
         if flags & Flag.ACK:
             if payload:
-                raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS that were taken, with others")
+                raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "a SETTINGS acknowledgement must be empty")
             return
         self.floods.count(is_paused=self.is_paused)
         values = frames.parse_settings(payload)
-        size = values.get(Setting.INITIAL_WINDOW_SIZE, self._first_window)
+        size = values.get(Setting.INITIAL_WINDOW_SIZE, self._initial_window)
         for stream in self._streams.values():
-            stream.send_window += size - self._first_window
-        self._first_window = size
+            stream.send_window += size - self._initial_window
+        self._initial_window = size
         self.frame_bytes = min(values.get(Setting.MAX_FRAME_SIZE, self.frame_bytes), frames.MAX_FRAME_BYTES)
-        self._most_streams = values.get(Setting.MAX_CONCURRENT_STREAMS, self._most_streams)
+        self._max_streams = values.get(Setting.MAX_CONCURRENT_STREAMS, self._max_streams)
         if Setting.HEADER_TABLE_SIZE in values:
             self.refusals.table_announced(values[Setting.HEADER_TABLE_SIZE])
         self.is_ready = True
@@ -1060,37 +1078,37 @@ class Connection(FrameReader):
 
     def _ping(self, flags: int, payload: bytes) -> None:
         if len(payload) != 8:
-            raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PING of a strange length")
+            raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if not flags & Flag.ACK:
             self.floods.pinged(is_paused=self.is_paused)
             self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
         elif payload == _LEAVING and self._is_leaving and not self.is_going_away:
             self._accept_no_more()
 
-    def _window_update(self, number: int, size: int) -> None:
+    def _window_update(self, stream_id: int, size: int) -> None:
         if not size:
-            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of nothing")
-        if number == 0:
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE increment must not be 0")
+        if stream_id == 0:
             self.send_window += size
             is_too_large = self.send_window > frames.MAX_WINDOW
-        elif (stream := self._streams.get(number)) is not None:
+        elif (stream := self._streams.get(stream_id)) is not None:
             stream.send_window += size
             is_too_large = stream.send_window > frames.MAX_WINDOW
         else:
-            self._check_was_open(number)
+            self._check_was_open(stream_id)
             is_too_large = False
         if is_too_large:
-            raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "a window of more than 2 GiB")
+            raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "flow-control window exceeds 2 GiB")
         self._has_progress = True
 
-    def _reset(self, number: int, code: int) -> None:
+    def _reset(self, stream_id: int, code: int) -> None:
         self.floods.reset(is_paused=self.is_paused)
-        stream = self._streams.get(number)
+        stream = self._streams.get(stream_id)
         if stream is None:
-            self._check_was_open(number)
+            self._check_was_open(stream_id)
             return
         self.forget(stream)
-        stream._end(End({}, frames.why_reset(code), was_refused=code == ErrorCode.REFUSED_STREAM))
+        stream._end(End({}, frames.reset_reason(code), was_refused=code == ErrorCode.REFUSED_STREAM))
 
     def _goaway(self, last: int) -> None:
         """Ends the streams that the peer has not started to process, as refused; the others continue."""
@@ -1100,8 +1118,10 @@ class Connection(FrameReader):
                 self.forget(stream)
                 stream._end(End({}, "the node is about to stop", was_refused=True))
 
-    def _check_was_open(self, number: int) -> None:
+    def _check_was_open(self, stream_id: int) -> None:
         """Ignores late frames of a stream that has ended; raises ProtocolError if it was never open."""
-        last = self._last_ours if self._accept is None else self._last_theirs
-        if number > last or number == 0:
-            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, f"a frame of stream {number}, which was never open")
+        last = self._last_local_id if self._accept is None else self._last_remote_id
+        if stream_id > last or stream_id == 0:
+            raise ProtocolError(
+                ErrorCode.PROTOCOL_ERROR, f"a frame of stream {stream_id}, which was never open"
+            )

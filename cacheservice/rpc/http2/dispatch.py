@@ -22,26 +22,26 @@ Handler = Callable[[Stream], Receiver]
 """Handles a new call: returns the receiver of its messages. Must not end the call itself."""
 
 CallCheck = Callable[[Stream, str], bytes]
-"""Returns encoded trailers for a call that is refused, by its headers and path, and b"" for others."""
+"""Gets a call's stream and path. Returns encoded trailers to refuse the call, or b"" to accept it."""
 
 
 class ConnectionLimit(NamedTuple):
-    """Limits the number of connections to `most`, beside some for calls that are accepted in any case."""
+    """A server's connection limit. A few connections beyond it may call priority services only."""
 
-    most: int
-    first: tuple[str, ...]
-    """Services whose calls are accepted on further connections."""
+    max_connections: int
+    priority_paths: tuple[str, ...]
+    """Path prefixes of the methods that connections beyond the limit may call."""
     refusal: bytes
-    """Encoded trailers for all other calls there."""
+    """Encoded trailers for all other calls on connections beyond the limit."""
 
 
 def reserve_of(limit: ConnectionLimit) -> int:
-    """Returns the number of further connections."""
-    return 8 + limit.most // 16
+    """Returns how many connections beyond the limit are kept open for priority services."""
+    return 8 + limit.max_connections // 16
 
 
 class CallDispatcher:
-    """The arguments are those of Server."""
+    """Validates the headers of each new call, and passes it to the handler for its path."""
 
     def __init__(
         self, handlers: Mapping[str, Handler], limit: ConnectionLimit | None, refusal: CallCheck | None
@@ -62,13 +62,17 @@ class CallDispatcher:
         if encoding != "identity":
             stream.response += ACCEPTED_ENCODINGS
         if (timeout := headers.get(TIMEOUT)) is not None:
-            _refuse(stream, INTERNAL, f"the header grpc-timeout: {timeout[:20]!r}")
-        elif stream.is_further and self._limit is not None and not path.startswith(self._limit.first):
+            _refuse(stream, INTERNAL, f"malformed header grpc-timeout: {timeout[:20]!r}")
+        elif (
+            stream.is_over_limit
+            and self._limit is not None
+            and not path.startswith(self._limit.priority_paths)
+        ):
             stream.finish(self._limit.refusal)
         elif handler is None:
             _refuse(stream, UNIMPLEMENTED, f"there is no method {path[:200]}")
         elif encoding not in ("identity", "gzip"):
-            _refuse(stream, UNIMPLEMENTED, f"grpc-encoding {encoding[:20]}: only gzip is known")
+            _refuse(stream, UNIMPLEMENTED, f"grpc-encoding {encoding[:20]}: only gzip is supported")
         else:
             stream.headers = headers
             stream.is_gzip = encoding == "gzip"
@@ -78,6 +82,6 @@ class CallDispatcher:
                 stream.receiver = handler(stream)
 
 
-def _refuse(stream: Stream, code: int, why: str) -> None:
-    """Refuses a call with a single block of headers, which are also the trailers."""
-    stream.finish(trailers(CallStatus(code, why)))
+def _refuse(stream: Stream, code: int, reason: str) -> None:
+    """Refuses a call with a Trailers-Only response."""
+    stream.finish(trailers(CallStatus(code, reason)))

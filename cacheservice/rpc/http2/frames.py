@@ -1,5 +1,4 @@
-"""HTTP/2 frames (RFC 9113, section 4): a header of nine bytes, and a payload. Also limits how many a peer may
-send that cost the receiver more than the sender."""
+"""Encodes and parses HTTP/2 frames (RFC 9113, section 4), and detects floods of control frames."""
 
 from __future__ import annotations
 
@@ -13,31 +12,30 @@ if TYPE_CHECKING:
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """Connection preface, which a client sends first."""
 HEADER_BYTES: Final = 9
-FIRST_FRAME_BYTES: Final = 16_384
-"""Maximum payload that either side accepts before it has announced another one; none may announce less."""
+DEFAULT_FRAME_BYTES: Final = 16_384
+"""The initial and smallest allowed value of SETTINGS_MAX_FRAME_SIZE."""
 MAX_FRAME_BYTES: Final = 256 * 1024
 """Maximum payload of DATA frames that this side accepts and sends.
 
 Each frame costs either side as much as about ten keys.
 """
-FIRST_WINDOW: Final = 65_535
+INITIAL_WINDOW: Final = 65_535
 """Initial flow-control window of each stream and of the connection, in bytes."""
 MAX_WINDOW: Final = 2**31 - 1
 LARGEST_FRAME: Final = 2**24 - 1
 """Largest payload length that fits into a frame header."""
 
 MAX_IDLE_FRAMES: Final = 10_000
-"""Maximum number of frames that request an answer or end a stream, between two ticks and without a message.
+"""Maximum number of control frames between two ticks without a message.
 
 More are considered an attack (CVE-2019-9512, CVE-2023-44487).
 """
 LATE_BYTES: Final = 1_024
-"""Size from which a DATA frame for a stream that has ended here is not counted: it was already in flight, and
-costs little for its size."""
+"""Minimum size of a DATA frame for a closed stream that does not count as flooding."""
 
 
 class FrameKind:
-    """Frame types; others must be ignored. Plain integers, like Flag."""
+    """HTTP/2 frame types, as plain integers for speed. Unknown types must be ignored."""
 
     DATA: Final = 0
     HEADERS: Final = 1
@@ -66,7 +64,7 @@ class Flag:
 
 
 class Setting(IntEnum):
-    """The settings that this package needs."""
+    """Identifiers of the parameters in a SETTINGS frame (RFC 9113, section 6.5.2)."""
 
     HEADER_TABLE_SIZE = 1
     ENABLE_PUSH = 2
@@ -94,10 +92,10 @@ class ErrorCode(IntEnum):
 class ProtocolError(Exception):
     """The peer violated the protocol; the connection cannot continue."""
 
-    def __init__(self, code: ErrorCode, why: str) -> None:
-        super().__init__(f"{why} ({code.name})")
+    def __init__(self, code: ErrorCode, reason: str) -> None:
+        super().__init__(f"{reason} ({code.name})")
         self.code = code
-        self.why = why
+        self.reason = reason
 
 
 class TooLarge(Exception):
@@ -109,15 +107,14 @@ class Unreadable(Exception):
 
 
 class NoRoom(Exception):
-    """There is no memory for a message, and it cannot wait for any."""
+    """The memory budget has no room for a message, and the message cannot wait."""
 
     def __init__(self) -> None:
         super().__init__("there is no room for a message")
 
 
 MAX_BLOCK_BYTES: Final = 65_536
-"""Maximum payload of other frames, and maximum size of headers, both encoded and decoded; more than that ends
-the connection."""
+"""Maximum size of a frame other than DATA, and of a header block. More ends the connection."""
 _LARGE_BYTES: Final = 4_096
 """Minimum size of payloads that are referenced, which is cheaper than copying them."""
 
@@ -145,7 +142,7 @@ def parse_header(data: bytes, position: int) -> tuple[int, int, int, int, int]:
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """Returns a complete frame."""
+    """Returns an encoded frame: its header followed by the payload."""
     return header(kind, flags, stream, len(payload)) + payload
 
 
@@ -160,44 +157,46 @@ def parse_settings(payload: bytes) -> dict[int, int]:
     Raises ProtocolError if it is malformed or a value is out of range.
     """
     if len(payload) % _SETTING.size:
-        raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a strange length")
+        raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS payload must be a multiple of 6 bytes")
     values: dict[int, int] = dict(_SETTING.iter_unpack(payload))
     if values.get(Setting.ENABLE_PUSH, 0) > 1:
-        raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "a push that is neither on nor off")
+        raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "SETTINGS_ENABLE_PUSH must be 0 or 1")
     if values.get(Setting.INITIAL_WINDOW_SIZE, 0) > MAX_WINDOW:
-        raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "a window of more than 2 GiB")
-    size = values.get(Setting.MAX_FRAME_SIZE, FIRST_FRAME_BYTES)
-    if not FIRST_FRAME_BYTES <= size <= LARGEST_FRAME:
-        raise ProtocolError(ErrorCode.PROTOCOL_ERROR, f"frames of at most {size:,} bytes")
+        raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "flow-control window exceeds 2 GiB")
+    size = values.get(Setting.MAX_FRAME_SIZE, DEFAULT_FRAME_BYTES)
+    if not DEFAULT_FRAME_BYTES <= size <= LARGEST_FRAME:
+        raise ProtocolError(ErrorCode.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE {size:,} is out of range")
     return values
 
 
 def window_update(stream: int, size: int) -> bytes:
-    """Returns a frame that lets the peer send `size` more bytes; stream 0 is the connection."""
+    """Returns a WINDOW_UPDATE frame for `size` more bytes; stream 0 is the connection."""
     return frame(FrameKind.WINDOW_UPDATE, 0, stream, _UINT32.pack(size))
 
 
 def reset(stream: int, code: ErrorCode) -> bytes:
-    """Returns a frame that ends a stream at once."""
+    """Returns a RST_STREAM frame, which ends a stream immediately."""
     return frame(FrameKind.RST_STREAM, 0, stream, _UINT32.pack(code))
 
 
-def why_reset(code: int) -> str:
+def reset_reason(code: int) -> str:
     """Describes why the peer reset a stream."""
     return f"the stream was reset ({ErrorCode(code).name if code in set(ErrorCode) else code})"
 
 
-def goaway(last_stream: int, code: ErrorCode, why: str = "") -> bytes:
-    """Returns a frame that tells the peer that streams after `last_stream` are not processed."""
+def goaway(last_stream: int, code: ErrorCode, reason: str = "") -> bytes:
+    """Returns a GOAWAY frame: streams after `last_stream` will not be processed."""
     return frame(
-        FrameKind.GOAWAY, 0, 0, _UINT32.pack(last_stream) + _UINT32.pack(code) + why.encode()[:1_024]
+        FrameKind.GOAWAY, 0, 0, _UINT32.pack(last_stream) + _UINT32.pack(code) + reason.encode()[:1_024]
     )
 
 
-def parse_uint32(payload: bytes, what: str) -> int:
-    """Returns the 31-bit number that is the payload. Raises ProtocolError if that has another size."""
+def parse_uint32(payload: bytes, frame_name: str) -> int:
+    """Parses a 4-byte payload without its reserved bit. Raises ProtocolError for another length."""
     if len(payload) != 4:
-        raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"{what} of {len(payload)} bytes")
+        raise ProtocolError(
+            ErrorCode.FRAME_SIZE_ERROR, f"{frame_name} payload must be 4 bytes, got {len(payload)}"
+        )
     return (((payload[0] & 0x7F) * 256 + payload[1]) * 256 + payload[2]) * 256 + payload[3]
 
 
@@ -217,33 +216,30 @@ def unpadded(kind: int, flags: int, payload: bytes) -> bytes:
 
 
 class FloodGuard:
-    """Counts such frames on one connection; raises ProtocolError if there are too many."""
+    """Counts a connection's frames that carry no message. Raises ProtocolError if they are a flood."""
 
     __slots__ = ("_has_sent", "_idle", "_resets", "_unread")
 
     def __init__(self) -> None:
         self._idle = 0
         self._unread = 0
-        """Idle frames that arrived while the socket accepted no answers.
-
-        Only a socket that accepts data again resets this; time does not.
-        """
+        """Frames without a message since the socket's write buffer became full. Ticks do not reset it."""
         self._resets = 0
-        """Streams that the peer has reset, whatever it sent on them."""
+        """Number of streams that the peer has reset since the last tick."""
         self._has_sent = False
 
     def tick(self) -> None:
         """Starts a new period: resets the counts that are limited per period."""
         self._idle = self._resets = 0
 
-    def message_came(self) -> None:
+    def message_received(self) -> None:
         self._idle = 0
 
     def call_refused(self, *, message_follows: bool) -> None:
-        """Records a call that was refused at its headers, so that neither these nor its message count."""
+        """Exempts the frames of a call that was refused at its headers from the flood limit."""
         self._idle -= 1 + message_follows
 
-    def socket_takes(self) -> None:
+    def socket_writable(self) -> None:
         """Records that the socket accepts data again."""
         self._unread = 0
 
@@ -262,7 +258,7 @@ class FloodGuard:
         self.count(is_paused=is_paused)
 
     def count(self, *, is_paused: bool) -> None:
-        """Counts any other frame without content. `is_paused`: whether the socket accepts no data."""
+        """Counts a frame that carries no message. `is_paused`: whether the write buffer is full."""
         self._idle += 1
         if is_paused:
             self._unread += 1
@@ -277,28 +273,27 @@ class FrameReader:
         self.is_ready = False
         """Whether the peer has sent its SETTINGS, which shows that it speaks HTTP/2."""
         self.is_refusing = False
-        """Whether a server refuses some calls at once."""
+        """Whether the server is shedding calls of this connection."""
         self._open_block = 0
         """The stream whose headers are still incomplete; 0 if there is none."""
         self._buffer = b""
         self._unfinished_ticks = 0
         """For how long the same headers, or the same frame in the buffer, have been incomplete."""
-        self._left = 0
+        self._missing = 0
         """Missing bytes of a DATA frame whose beginning was already passed to its stream."""
-        self._left_of = (0, 0)
-        """Flags and stream id of that frame."""
+        self._partial_frame = (0, 0)
+        """Flags and stream id of the incomplete DATA frame."""
         self._preface = preface
-        """What the peer must send first."""
+        """The connection preface that the peer has yet to send; empty once received."""
 
-    def _data(self, flags: int, number: int, payload: bytes | memoryview) -> None:
+    def _data(self, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
         raise NotImplementedError
 
     def _control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         raise NotImplementedError
 
     def _skip_refused(self, data: bytes, position: int) -> int:
-        """Refuses the calls at the position, if that needs no further look at them; returns where the next
-        other frame begins."""
+        """Sheds consecutive calls at `position` without full parsing. Returns the position after them."""
         raise NotImplementedError
 
     def _receive(self, data: bytes) -> None:
@@ -308,11 +303,11 @@ class FrameReader:
         position = 0
         if self._preface:
             if not data.startswith(self._preface[: len(data)]):
-                raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "no HTTP/2")
+                raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
             if len(data) >= len(self._preface):
                 position, self._preface = len(self._preface), b""
-        if self._left:
-            position = min(self._left, len(data))
+        if self._missing:
+            position = min(self._missing, len(data))
             self._more_data(_payload(data, 0, position))
         while not self._preface and len(data) - position >= HEADER_BYTES:
             if self.is_refusing and (after := self._skip_refused(data, position)) != position:
@@ -323,13 +318,13 @@ class FrameReader:
             length = upper << 8 | lower
             is_data = kind == FrameKind.DATA and self.is_ready and not self._open_block
             if length > (MAX_FRAME_BYTES if is_data else MAX_BLOCK_BYTES):
-                raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length:,} bytes")
+                raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length:,} bytes is too large")
             start = position + HEADER_BYTES
             end = start + length
             if end > len(data):
                 if is_data and not flags & Flag.PADDED:
-                    self._left = length
-                    self._left_of = flags, stream
+                    self._missing = length
+                    self._partial_frame = flags, stream
                     position = len(data)
                     self._more_data(_payload(data, start, position))
                 break
@@ -343,23 +338,23 @@ class FrameReader:
             self._unfinished_ticks = 0
 
     def _count_unfinished(self) -> int:
-        """Returns at how many ticks in a row the same headers or frame were incomplete, with this one."""
+        """Counts a tick. Returns for how many ticks the current frame or header block was incomplete."""
         if self._open_block or self._buffer:
             self._unfinished_ticks += 1
         return self._unfinished_ticks
 
     def _more_data(self, payload: bytes | memoryview) -> None:
         """Passes the received part of a DATA frame to its stream. The rest of the frame follows directly."""
-        self._left -= len(payload)
-        flags, number = self._left_of
+        self._missing -= len(payload)
+        flags, stream_id = self._partial_frame
         if payload:
-            self._data(0 if self._left else flags, number, payload)
+            self._data(0 if self._missing else flags, stream_id, payload)
 
 
 def _payload(data: bytes, start: int, end: int) -> bytes | memoryview:
-    """Returns a part of the received bytes: a large one by reference.
+    """Returns data[start:end], as a view if it is large.
 
-    As that keeps all of them in memory, it must be at least half of them; see COPIES in memory_budget.
+    A view keeps all of `data` alive, so it must cover at least half of it; see COPIES in memory_budget.
     """
-    is_most = end - start >= _LARGE_BYTES and 2 * (end - start) >= len(data)
-    return memoryview(data)[start:end] if is_most else data[start:end]
+    is_large = end - start >= _LARGE_BYTES and 2 * (end - start) >= len(data)
+    return memoryview(data)[start:end] if is_large else data[start:end]

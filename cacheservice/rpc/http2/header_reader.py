@@ -17,16 +17,16 @@ if TYPE_CHECKING:
 
 _MAX_KNOWN: Final = 32
 _KNOWN_BYTES: Final = 1_024
-"""Number of header blocks that a connection keeps decoded, and their maximum size, encoded and decoded."""
+"""Maximum number of cached header blocks per connection, and the maximum size of each."""
 _FIELDS_BYTES: Final = 16_384
-"""Maximum size of the single fields that a connection keeps, encoded and decoded."""
+"""Maximum total size of the cached single header fields of a connection."""
 _NO_TABLE: Final = b"\x20"
 """First byte of a block that sets the size of the table to 0."""
 _STATIC_FIELDS: Final = 61
-"""Number of fields of the static table (RFC 7541, appendix A); higher indexes are those of the other one."""
+"""Length of HPACK's static table (RFC 7541, appendix A). Higher indexes refer to the dynamic table."""
 
 _PSEUDO = (":method", ":scheme", ":path", ":authority")
-_OF_CONNECTIONS = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
+_CONNECTION_HEADERS = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
 
 
 class Malformed(Exception):
@@ -39,14 +39,14 @@ def checked(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
     If a header is repeated, the last value counts. Pseudo-headers must not be repeated.
     """
     headers: dict[str, str] = {}
-    is_own = True
+    allows_pseudo = True
     for name, value in fields:
         if name[:1] == ":":
-            if not is_own or name not in _PSEUDO or name in headers:
+            if not allows_pseudo or name not in _PSEUDO or name in headers:
                 raise Malformed(name)
         else:
-            is_own = False
-            if name != name.lower() or name in _OF_CONNECTIONS or (name == "te" and value != "trailers"):
+            allows_pseudo = False
+            if name != name.lower() or name in _CONNECTION_HEADERS or (name == "te" and value != "trailers"):
                 raise Malformed(name)
         headers[name] = value
     if not (headers.get(":method") and headers.get(":scheme") and headers.get(":path")):
@@ -55,7 +55,7 @@ def checked(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 
 class CommonHeaders:
-    """What streams may have in common: all headers but the timeout. They must not be changed."""
+    """All headers of a call except its timeout. Calls share instances, so they are read-only."""
 
     __slots__ = ("_request", "by_name", "fields", "size")
 
@@ -75,23 +75,21 @@ class CommonHeaders:
 
 
 class HeaderBlock:
-    """The headers of a stream."""
+    """A decoded header block: the call's timeout, and its remaining headers."""
 
     __slots__ = ("common", "timeout")
 
     def __init__(self, common: CommonHeaders, timeout: float) -> None:
         self.common = common
         self.timeout = timeout
-        """Seconds that the call allows; infinite if it does not say. A malformed grpc-timeout is among the
-        other headers instead."""
+        """The grpc-timeout in seconds; infinite if absent. A malformed one stays in `common`."""
 
 
 class HeaderReader:
-    """Joins the parts of each header block that a connection receives, and decodes it.
+    """Reassembles and decodes the header blocks of one connection, with a cache.
 
-    Callers repeat their headers, and decoding takes longer than everything else that HTTP/2 does for a call.
-    So what has been decoded is kept: whole blocks until one changes the table that the others refer to, and
-    single fields if the peer uses no table, as a server asks for.
+    Callers repeat their headers, and decoding is the most expensive part of HTTP/2. Whole blocks are cached
+    until the dynamic table changes. Single fields are cached if the peer uses no dynamic table.
     """
 
     def __init__(self) -> None:
@@ -100,18 +98,20 @@ class HeaderReader:
         self.known: dict[bytes, HeaderBlock] = {}
         """Headers by their encoded form."""
         self.decoded = 0
-        """Number of bytes that had to be decoded so far, because they were not known."""
+        """Total bytes that missed the cache and had to be decoded."""
         self._fields: dict[bytes, tuple[str, str]] = {}
         """Single fields by their encoded form, while there is no table."""
         self._fields_bytes = 0
         self._common: dict[tuple[tuple[str, str], ...], CommonHeaders] = {}
 
     def read(self, part: bytes, *, is_last: bool) -> HeaderBlock | None:
-        """Adds a part; returns the headers with the last one. Raises ProtocolError if they are too large or
-        cannot be decoded."""
+        """Adds a fragment of a header block. Returns the decoded block after the last one, else None.
+
+        Raises ProtocolError if the block is too large or malformed.
+        """
         whole = self._block + part if self._block else part
         if len(whole) > MAX_BLOCK_BYTES:
-            raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, "headers without end")
+            raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, "header block is too large")
         if not is_last:
             self._block = whole
             return None
@@ -185,7 +185,7 @@ class HeaderReader:
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in decoded]
 
     def _table(self) -> tuple[int, int, object]:
-        """What differs after each change of the decoder's table: a new entry always comes first."""
+        """Returns a fingerprint of HPACK's dynamic table: its size limit, length and newest entry."""
         table = self._decoder.header_table
         # Any, because compiled code would make a new tuple of an entry whose type it knows.
         entries: Any = table.dynamic_entries
@@ -217,7 +217,7 @@ def _end_of_field(block: bytes, position: i64) -> i64:
 
 
 def _end_of_string(block: bytes, position: i64) -> i64:
-    """Returns the position after the string that begins there, or -1 if it is incomplete."""
+    """Returns the end of the HPACK string literal at `position`, or -1 if it is incomplete."""
     size: i64 = len(block)
     if position < 0 or position >= size:
         return -1

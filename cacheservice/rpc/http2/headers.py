@@ -14,7 +14,7 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 from cacheservice.rpc.http2.receiver import End
 
 logging.getLogger("hpack").setLevel(logging.INFO)
-"""It would log all headers with their values, such as credentials."""
+"""At DEBUG level, hpack would log all header values, including credentials."""
 
 OK = 0
 CANCELLED = 1
@@ -40,19 +40,19 @@ If a client has reduced the size of its table, the next headers must start with 
 section 4.2). Otherwise it does no harm: only `with_table` uses the table, and fills it each time.
 """
 TABLE_BYTES: Final = 1_024
-"""Size of the peer's table that `with_table` uses. Without a setting, peers have four times as much."""
+"""Bytes of the peer's HPACK dynamic table that `with_table` uses. The default table has 4,096."""
 _CONTENT_TYPE: Final = "application/grpc"
 _PRINTABLE = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 _DETAILS = "grpc-status-details-bin"
-_OF_GRPC = ("te", "content-type")
-_MOST_IN_TIMEOUT: Final = 99_999_999
+_RESERVED_HEADERS = ("te", "content-type")
+_MAX_TIMEOUT_VALUE: Final = 99_999_999
 """Largest number that a timeout may have; longer ones need a larger unit."""
 TIMEOUT: Final = "grpc-timeout"
 _UNITS = {"H": 3_600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
 Metadata = Sequence[tuple[str, str | bytes]]
-"""Headers that callers or services add. Those whose names end with `-bin` have values of bytes."""
+"""Custom gRPC metadata as (name, value) pairs. Names that end with `-bin` have bytes values."""
 
 
 class CallStatus(NamedTuple):
@@ -64,7 +64,7 @@ class CallStatus(NamedTuple):
 
 
 def request_headers(path: str, authority: str, *, is_tls: bool) -> list[tuple[str, str]]:
-    """Returns the headers of a request."""
+    """Returns the HTTP/2 headers that start a gRPC call of the method at `path`."""
     return [
         (":method", "POST"),
         (":scheme", "https" if is_tls else "http"),
@@ -81,9 +81,9 @@ def request_head(path: str, authority: str, *, is_tls: bool) -> bytes:
 
 
 def timeout_header(seconds: float) -> bytes:
-    """Returns the encoded header that tells the server the timeout of the call."""
+    """Returns an encoded grpc-timeout header."""
     milliseconds = max(1, round(seconds * 1_000))
-    value = b"%dm" % milliseconds if milliseconds <= _MOST_IN_TIMEOUT else b"%dS" % (milliseconds // 1_000)
+    value = b"%dm" % milliseconds if milliseconds <= _MAX_TIMEOUT_VALUE else b"%dS" % (milliseconds // 1_000)
     return b"\x10\x0cgrpc-timeout" + bytes((len(value),)) + value
 
 
@@ -101,8 +101,8 @@ def parse_timeout(text: str) -> float | None:
     return int(digits) * _UNITS[unit] if is_valid else None
 
 
-def is_answer(headers: dict[str, str]) -> bool:
-    """Whether the headers start the answer to a gRPC call, or announce one (1xx)."""
+def is_grpc_response(headers: dict[str, str]) -> bool:
+    """Whether the headers start a gRPC response, or are informational (1xx)."""
     status = headers.get(":status", "")
     return status.startswith("1") or (
         status == "200" and headers.get("content-type", "").startswith(_CONTENT_TYPE)
@@ -110,7 +110,7 @@ def is_answer(headers: dict[str, str]) -> bool:
 
 
 def from_metadata(metadata: Metadata) -> list[tuple[str, str]]:
-    """Returns the headers that carry the metadata. What is not printable ASCII is percent-encoded."""
+    """Converts metadata to headers: bytes values in base64, text values percent-encoded."""
     return [
         (name, b64encode(value).decode().rstrip("=") if isinstance(value, bytes) else percent_encode(value))
         for name, value in metadata
@@ -118,16 +118,16 @@ def from_metadata(metadata: Metadata) -> list[tuple[str, str]]:
 
 
 def to_metadata(headers: dict[str, str]) -> Metadata:
-    """Returns what the caller has added to the headers of HTTP/2 and gRPC."""
+    """Returns the custom metadata among the headers, without those that HTTP/2 and gRPC reserve."""
     return [
         (name, _decoded(value) if name.endswith("-bin") else value)
         for name, value in headers.items()
-        if not name.startswith((":", "grpc-")) and name not in _OF_GRPC
+        if not name.startswith((":", "grpc-")) and name not in _RESERVED_HEADERS
     ]
 
 
 def trailers(status: CallStatus, metadata: Metadata = ()) -> bytes:
-    """Returns the encoded trailers of an answer."""
+    """Returns the encoded trailers that end a call with the status and metadata."""
     if status is DONE and not metadata:
         return END
     headers = [("grpc-status", str(status.code))]
@@ -143,8 +143,8 @@ def status_of(end: End) -> CallStatus:
     headers = end.headers
     if "grpc-status" not in headers:
         http = headers.get(":status", "200")
-        why = end.why or ("the call ended without a status" if http == "200" else f"HTTP status {http}")
-        return CallStatus(UNAVAILABLE, why)
+        reason = end.reason or ("the call ended without a status" if http == "200" else f"HTTP status {http}")
+        return CallStatus(UNAVAILABLE, reason)
     code = headers["grpc-status"]
     return CallStatus(
         int(code) if code.isascii() and code.isdigit() and len(code) <= 2 else UNKNOWN,
@@ -154,9 +154,9 @@ def status_of(end: End) -> CallStatus:
 
 
 def encode_headers(headers: list[tuple[str, str]]) -> bytes:
-    """Encodes headers independently of earlier ones, so that the result can be cached and reused.
+    """Encodes headers with HPACK but without the dynamic table, so that the result can be reused.
 
-    Without Huffman's code, which would save few bytes, and take most of the time of a refusal.
+    Huffman coding is off: it saves few bytes, and would dominate the cost of refusing a call.
     """
     fields = [NeverIndexedHeaderTuple(name, value) for name, value in headers]
     return bytes(Encoder().encode(fields, huffman=False))
@@ -164,8 +164,10 @@ def encode_headers(headers: list[tuple[str, str]]) -> bytes:
 
 @lru_cache(maxsize=100)
 def with_table(encoded: bytes) -> tuple[bytes, bytes]:
-    """Returns two other forms of a `block`: one that puts its fields into the peer's table, and one of a few
-    bytes for any number of answers that follow directly."""
+    """Re-encodes a header block with HPACK's dynamic table.
+
+    Returns a block that fills the peer's table, and a block of a few bytes that repeats the first one.
+    """
     fields = [(name, value) for name, value in Decoder().decode(encoded)]
     encoder = Encoder()
     encoder.header_table_size = TABLE_BYTES
@@ -182,7 +184,7 @@ def percent_encode(message: str) -> str:
 
 
 def _decoded(text: str) -> bytes:
-    """Decodes the first of several values, which may be joined by commas."""
+    """Decodes the first base64 value of a binary header. Returns b"" if it is malformed."""
     first = text.partition(",")[0]
     try:
         return b64decode(first + "=" * (-len(first) % 4))
@@ -191,13 +193,13 @@ def _decoded(text: str) -> bytes:
 
 
 RESPONSE: Final = _SMALLEST_TABLE + encode_headers([(":status", "200"), ("content-type", _CONTENT_TYPE)])
-"""Encoded first headers of an answer. Clients decode them for each call, so they are few."""
+"""The encoded response headers. They are minimal, because clients decode them for each call."""
 ACCEPTED_ENCODINGS = encode_headers([("grpc-accept-encoding", "identity,gzip")])
-"""Encoded header after these, which gRPC requires for callers that compress."""
+"""The encoded response header that gRPC requires if the caller uses compression."""
 DONE: Final = CallStatus(OK)
 END: Final = encode_headers([("grpc-status", str(OK))])
 """Encoded trailers of a successful call."""
 GZIP = encode_headers([("grpc-encoding", "gzip")])
-"""Encoded header, after the first ones of an answer, for messages that may be compressed."""
+"""The encoded response header that announces gzip messages."""
 NO_GRPC = _SMALLEST_TABLE + encode_headers([(":status", "415")])
-"""Encoded answer to a request that is not a gRPC call."""
+"""Encoded response to a request that is not a gRPC call."""

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from cacheservice.rpc.http2.receiver import Receiver
-from cacheservice.rpc.http2.scheduler import Soon, Turns
+from cacheservice.rpc.http2.scheduler import Scheduler, Soon
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 """Flow-control window that a client grants a server for each stream, in bytes."""
-CALLERS_WINDOW_BYTES: Final = 256 * 1024
+SERVER_WINDOW_BYTES: Final = 256 * 1024
 """Flow-control window that a server grants a client for each stream, in bytes.
 
 For the rest of a longer message, the client gets a larger one when there is room.
@@ -21,19 +21,19 @@ COPIES: Final = 2
 """Number of copies of a request that are in memory at a time: the received bytes and the parsed request, or
 the parsed request and the entry to store."""
 KEPT_BYTES: Final = 1_024
-"""Minimum size of a request whose memory is counted while it is in progress. A call itself takes as much."""
+"""Minimum size of a request that is charged while in flight. CALL_BYTES covers smaller ones."""
 CALL_BYTES: Final = 2_048
-"""Estimate for an open call with a smaller request, beside its headers."""
+"""Estimated memory of an open call with a small request, without its headers."""
 HEADER_COPIES: Final = 4
 """Estimate for the memory of decoded headers, as a multiple of their size."""
-FEW_CALLS_BYTES: Final = 32 * 1024
-"""Memory for open calls that a connection may always have, however many the others have."""
-MOST_WANTED: Final = 4
-"""Maximum that waiting calls may request in total, as a multiple of the limit; further calls are refused."""
+FREE_CALLS_BYTES: Final = 32 * 1024
+"""Memory for open calls that each connection may use outside the shared limit."""
+MAX_WAITING_FACTOR: Final = 4
+"""Waiting messages may need this multiple of the limit in total. Further calls are refused."""
 SMALL_BYTES: Final = 1024 * 1024
 """Number of unsent bytes that a connection may always have, however much the others have."""
-PARTS_OF_ONE: Final = 16
-"""Divisor of a connection's limit: this part of it is always available, whatever others hold."""
+GUARANTEED_DIVISOR: Final = 16
+"""A connection may always use its limit divided by this number, even if the budget is exhausted."""
 _NO_LIMIT: Final = 2**60
 
 
@@ -49,7 +49,7 @@ class WaitingStream(Protocol):
 class MemoryBudget:
     """A memory account, in bytes, that connections share.
 
-    It counts partially received messages by their announced length, requests in progress, and data that was
+    It counts partially received messages by their announced length, requests in flight, and data that was
     sent but not accepted by the peer. A message for which there is no room waits: its sender can send no more
     of it than a flow-control window. `refusal` contains the encoded trailers for calls that cannot wait
     either; without it, every call can wait.
@@ -58,13 +58,13 @@ class MemoryBudget:
     def __init__(
         self,
         limit: int = _NO_LIMIT,
-        of_one: int = _NO_LIMIT,
+        per_connection: int = _NO_LIMIT,
         refusal: bytes = b"",
         soon: Soon = lambda call: call(),
     ) -> None:
         self.limit = limit
-        self.of_one = of_one
-        """Maximum for one connection."""
+        self.per_connection = per_connection
+        """Maximum bytes that one connection may hold."""
         self.refusal = refusal
         self.used = 0
         self.parked = 0
@@ -76,12 +76,12 @@ class MemoryBudget:
         """The part of `used` that peers have not accepted yet."""
         self.wanted = 0
         """Bytes that waiting messages need."""
-        self.of_calls = 0
-        """Estimate for the open calls beyond the first few of each connection; they may take half the limit.
+        self.call_bytes = 0
+        """Estimated memory of open calls beyond each connection's first few; at most half the limit.
 
-        Not part of `used`: large messages must not keep small calls out, nor these them.
+        It is not part of `used`, so that large messages and small calls cannot lock each other out.
         """
-        self.turns = Turns(soon)
+        self.scheduler = Scheduler(soon)
         self.soon = soon
         self._waiting: dict[ConnectionBudget, None] = {}
         self._is_woken = False
@@ -105,99 +105,96 @@ class MemoryBudget:
         self.used -= size
         if self._waiting and not self._is_woken:
             self._is_woken = True
-            self.soon(self._share_out)
+            self.soon(self._resume_waiting)
 
-    def wait(self, share: ConnectionBudget) -> None:
-        self._waiting[share] = None
+    def wait(self, budget: ConnectionBudget) -> None:
+        self._waiting[budget] = None
 
-    def _share_out(self) -> None:
-        """Resumes streams for which there is room, one per connection.
-
-        Then checks again, because only afterwards is it known how much they use.
-        """
+    def _resume_waiting(self) -> None:
+        """Resumes one waiting stream per connection if there is room, and schedules another round."""
         self._is_woken = False
         has_room = False
-        for share in list(self._waiting):
-            if share.go_on():
+        for budget in list(self._waiting):
+            if budget.resume():
                 has_room = True
                 # Moves it to the end, so that others go first next time.
-                del self._waiting[share]
-                self._waiting[share] = None
-            if not share.is_waiting:
-                del self._waiting[share]
+                del self._waiting[budget]
+                self._waiting[budget] = None
+            if not budget.is_waiting:
+                del self._waiting[budget]
         if has_room and self._waiting and not self._is_woken:
             self._is_woken = True
-            self.soon(self._share_out)
+            self.soon(self._resume_waiting)
 
 
 class ConnectionBudget:
-    """The buffers of one connection. Unless it `is_bounded`, they are counted, but never wait."""
+    """One connection's part of a MemoryBudget. Unless `is_bounded`, it only counts and never blocks."""
 
-    def __init__(self, buffers: MemoryBudget, *, is_bounded: bool) -> None:
-        self.buffers = buffers
+    def __init__(self, shared_budget: MemoryBudget, *, is_bounded: bool) -> None:
+        self.shared_budget = shared_budget
         self.held = 0
         self.unsent = 0
         self.parked = 0
-        self._of_calls = -FEW_CALLS_BYTES
-        """Estimate for its open calls. Only what is above 0 counts for all connections."""
+        self._call_bytes = -FREE_CALLS_BYTES
+        """Estimated memory of the open calls minus FREE_CALLS_BYTES. Only a positive value is shared."""
         self._is_bounded = is_bounded
         self._wanted: dict[WaitingStream, int] = {}
         """Bytes that each stream is waiting for."""
         self._parked: dict[WaitingStream, int] = {}
-        """Bytes received of the messages of these streams."""
-        self._line: Turns | None = None
-        self._answering: dict[WaitingStream, None] = {}
-        """Streams that wait until the peer has accepted earlier answers."""
+        """Bytes that each waiting stream has already received of its message."""
+        self._scheduler: Scheduler | None = None
+        self._blocked_responders: dict[WaitingStream, None] = {}
+        """Streams that wait until the peer has accepted earlier responses."""
 
     @property
     def is_waiting(self) -> bool:
-        return len(self._wanted) + len(self._answering) > 0
+        return len(self._wanted) + len(self._blocked_responders) > 0
 
-    def move(self, buffers: MemoryBudget) -> None:
-        """Moves the connection to another account. Must be called before any stream waits."""
-        self.buffers.unsent -= self.unsent
-        self.buffers.free(self.held)
-        buffers.unsent += self.unsent
-        buffers.used += self.held
-        self.buffers.of_calls -= max(0, self._of_calls)
-        buffers.of_calls += max(0, self._of_calls)
-        self.buffers = buffers
+    def move(self, shared_budget: MemoryBudget) -> None:
+        """Moves the connection to another shared budget. Must be called before any stream waits."""
+        self.shared_budget.unsent -= self.unsent
+        self.shared_budget.free(self.held)
+        shared_budget.unsent += self.unsent
+        shared_budget.used += self.held
+        self.shared_budget.call_bytes -= max(0, self._call_bytes)
+        shared_budget.call_bytes += max(0, self._call_bytes)
+        self.shared_budget = shared_budget
 
     def open_call(self, header_bytes: int) -> int:
-        """Counts a new call; returns what `close_call` needs, or 0 if there is no room for it."""
+        """Charges a new call. Returns the bytes to pass to `close_call`, or 0 if there is no room."""
         size = CALL_BYTES + HEADER_COPIES * header_bytes
-        after = self._of_calls + size
+        after = self._call_bytes + size
         if after > 0:
-            buffers = self.buffers
-            if buffers.of_calls >= buffers.limit // 2 and buffers.refusal:
+            shared_budget = self.shared_budget
+            if shared_budget.call_bytes >= shared_budget.limit // 2 and shared_budget.refusal:
                 return 0
-            buffers.of_calls += min(size, after)
-        self._of_calls = after
+            shared_budget.call_bytes += min(size, after)
+        self._call_bytes = after
         return size
 
     def close_call(self, size: int) -> None:
-        if self._of_calls > 0:
-            self.buffers.of_calls -= min(size, self._of_calls)
-        self._of_calls -= size
+        if self._call_bytes > 0:
+            self.shared_budget.call_bytes -= min(size, self._call_bytes)
+        self._call_bytes -= size
 
     def hold(self, size: int) -> None:
         self.held += size
-        self.buffers.used += size
+        self.shared_budget.used += size
 
     def free(self, size: int) -> None:
         self.held -= size
-        self.buffers.free(size)
+        self.shared_budget.free(size)
 
     def queue(self, size: int) -> None:
-        """Counts `size` bytes that were sent, but that the peer does not accept yet."""
+        """Charges `size` bytes of output that the peer has not accepted yet."""
         self.unsent += size
-        self.buffers.unsent += size
+        self.shared_budget.unsent += size
         self.hold(size)
 
-    def taken(self, size: int) -> None:
-        """Releases `size` of these bytes, because the peer has accepted them or they will not be sent."""
+    def dequeue(self, size: int) -> None:
+        """Releases `size` bytes of queued output, which were sent or discarded."""
         self.unsent -= size
-        self.buffers.unsent -= size
+        self.shared_budget.unsent -= size
         self.free(size)
 
     def has_room(self, size: int) -> bool:
@@ -205,80 +202,80 @@ class ConnectionBudget:
 
         For a large message, half of the limit is enough; otherwise it might never be admitted.
         """
-        buffers = self.buffers
+        shared_budget = self.shared_budget
         return not self._is_bounded or (
-            buffers.used + min(size, buffers.limit // 2) <= buffers.limit
-            and self.held + min(size, buffers.of_one // 2) <= buffers.of_one
+            shared_budget.used + min(size, shared_budget.limit // 2) <= shared_budget.limit
+            and self.held + min(size, shared_budget.per_connection // 2) <= shared_budget.per_connection
         )
 
-    def may_answer(self) -> bool:
-        """Whether the peer accepts answers fast enough to produce another one."""
-        buffers = self.buffers
+    def may_respond(self) -> bool:
+        """Whether the peer accepts responses fast enough to produce another one."""
+        shared_budget = self.shared_budget
         return self.unsent <= SMALL_BYTES or (
-            self.unsent <= buffers.of_one and buffers.unsent <= buffers.limit
+            self.unsent <= shared_budget.per_connection and shared_budget.unsent <= shared_budget.limit
         )
 
     def is_overdrawn_by(self, size: int) -> bool:
-        """Like `MemoryBudget.is_overdrawn_by`, but never for a connection that holds next to nothing."""
-        is_small = self.held + self.parked + size <= self.buffers.of_one // PARTS_OF_ONE
-        return self._is_bounded and not is_small and self.buffers.is_overdrawn_by(size)
+        """Whether `size` more bytes overdraw the shared budget and exceed the guaranteed minimum."""
+        is_small = self.held + self.parked + size <= self.shared_budget.per_connection // GUARANTEED_DIVISOR
+        return self._is_bounded and not is_small and self.shared_budget.is_overdrawn_by(size)
 
-    def want(self, stream: WaitingStream, size: int, come: int) -> bool:
+    def wait_for_memory(self, stream: WaitingStream, size: int, received: int) -> bool:
         """Makes the stream wait until there is room for `size` more bytes.
 
-        `come` is the number of bytes received of its message. Returns False if too many bytes are already
+        `received` is the number of bytes received of its message. Returns False if too many bytes are already
         requested.
         """
-        buffers = self.buffers
+        shared_budget = self.shared_budget
         more = size - self._wanted.get(stream, 0)
         if (
-            buffers.refusal
+            shared_budget.refusal
             and not stream.waits_for_memory
-            and buffers.wanted + more > MOST_WANTED * buffers.limit
+            and shared_budget.wanted + more > MAX_WAITING_FACTOR * shared_budget.limit
         ):
             return False
-        buffers.wanted += more
+        shared_budget.wanted += more
         self._wanted[stream] = size
-        self._park(come - self._parked.get(stream, 0))
-        self._parked[stream] = come
-        buffers.wait(self)
+        self._park(received - self._parked.get(stream, 0))
+        self._parked[stream] = received
+        shared_budget.wait(self)
         return True
 
-    def wait_in_line(self, step: Callable[[], None]) -> None:
-        """Calls the function in a later turn. All such steps of a connection share one place in the line."""
-        self._line = self._line or Turns(self.buffers.turns.wait)
-        self._line.wait(step)
+    def schedule(self, step: Callable[[], None]) -> None:
+        """Runs an expensive step in a later turn of the event loop, round-robin with other connections."""
+        self._scheduler = self._scheduler or Scheduler(self.shared_budget.scheduler.wait)
+        self._scheduler.wait(step)
 
-    def wait_to_answer(self, stream: WaitingStream) -> None:
-        """Calls `writable` of the stream's receiver once `may_answer` is True."""
-        self._answering[stream] = None
-        self.buffers.wait(self)
+    def wait_to_respond(self, stream: WaitingStream) -> None:
+        """Calls `writable` of the stream's receiver once `may_respond` is True."""
+        self._blocked_responders[stream] = None
+        self.shared_budget.wait(self)
 
-    def got(self, stream: WaitingStream) -> None:
+    def stop_waiting(self, stream: WaitingStream) -> None:
         """Ends the stream's wait for room."""
-        self.buffers.wanted -= self._wanted.pop(stream, 0)
+        self.shared_budget.wanted -= self._wanted.pop(stream, 0)
         self._park(-self._parked.pop(stream, 0))
 
     def _park(self, size: int) -> None:
         self.parked += size
-        self.buffers.parked += size
+        self.shared_budget.parked += size
 
     def forget(self, stream: WaitingStream) -> None:
         """Removes a stream that has ended."""
         if self.is_waiting:
-            self.got(stream)
-            self._answering.pop(stream, None)
+            self.stop_waiting(stream)
+            self._blocked_responders.pop(stream, None)
 
-    def go_on(self) -> bool:
+    def resume(self) -> bool:
         """Resumes one stream that can continue; returns False if there is none."""
-        if self._answering and self.may_answer():
-            stream = next(iter(self._answering))
-            del self._answering[stream]
+        if self._blocked_responders and self.may_respond():
+            stream = next(iter(self._blocked_responders))
+            del self._blocked_responders[stream]
             stream.receiver.writable()
             return True
         for stream, size in self._wanted.items():
             if self.has_room(size):
-                self.got(stream)
+                self.stop_waiting(stream)
                 stream.memory_available()
                 return True
         return False

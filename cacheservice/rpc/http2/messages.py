@@ -15,10 +15,10 @@ MESSAGE_HEADER_BYTES: Final = 5
 
 
 def announced_size(prefix: bytes, max_bytes: int, is_gzip: bool) -> int:
-    """Returns the size of a message with its prefix, in bytes.
+    """Parses the 5-byte prefix of a gRPC message, and returns the message's size including the prefix.
 
-    Raises TooLarge above `max_bytes`, and Unreadable if it is compressed although the caller's headers do not
-    say so (`is_gzip`), or no message at all.
+    Raises TooLarge above `max_bytes`, and Unreadable if the compressed flag is invalid or set without
+    `is_gzip`.
     """
     size = ((prefix[1] * 256 + prefix[2]) * 256 + prefix[3]) * 256 + prefix[4]
     if prefix[0] > 1:
@@ -31,28 +31,28 @@ def announced_size(prefix: bytes, max_bytes: int, is_gzip: bool) -> int:
 
 
 def is_worth_a_buffer(size: int, received: int) -> bool:
-    """Whether a message of `size` bytes is large, and so much of it has arrived that it may cost some time.
+    """Whether to preallocate a buffer for a message of `size` bytes, of which `received` have arrived.
 
-    Memory that is used again has to be cleared. Merely to announce a message must not make a node do that.
+    Allocation clears the memory, which takes time. A peer must not cause this just by announcing a size.
     """
     return size >= LARGE_BYTES and received >= size // 16
 
 
 class MessageBuffer:
-    """Copies each part to its place at once.
+    """Reassembles a large message by copying each part into a preallocated buffer as it arrives.
 
-    Joining 8 MB at the end would take 5 ms, mostly for new pages, in which the event loop does nothing else.
+    Joining 8 MB at the end would block the event loop for 5 ms.
     """
 
     def __init__(self, size: int) -> None:
-        """`size` is that of the message with its prefix, in bytes."""
+        """`size` is the length of the message including its prefix, in bytes."""
         # While nothing else refers to the bytes, BytesIO neither copies them to write nor to return them.
         self._buffer = BytesIO(bytes(size - MESSAGE_HEADER_BYTES))
         self._prefix = MESSAGE_HEADER_BYTES
         self._missing = size
 
     def take(self, parts: list[bytes | memoryview]) -> list[bytes | memoryview]:
-        """Copies what belongs to this message; returns what follows it."""
+        """Copies this message's bytes from `parts`, and returns the parts that belong to later messages."""
         if not self._missing:
             return parts
         following: list[bytes | memoryview] = []
@@ -70,12 +70,12 @@ class MessageBuffer:
         return following
 
     def whole(self) -> bytes:
-        """Returns the message without its prefix, once all of it was taken."""
+        """Returns the complete message without its prefix."""
         return self._buffer.getvalue()
 
 
 MAX_GROWTH: Final = 16
-"""Factor by which a message may grow without waiting for its turn: one read can bring thousands of them."""
+"""Compression ratio from which decompression is scheduled: one read can hold thousands of messages."""
 
 _GZIP = zlib.MAX_WBITS | 16
 
@@ -86,17 +86,17 @@ def _announced(message: bytes) -> int:
 
 
 def needs_turn(message: bytes) -> bool:
-    """Whether decompressing the message is a large step; see Turns."""
+    """Whether decompressing the message is expensive enough for its own turn of the event loop."""
     return _announced(message) >= min(LARGE_BYTES, MAX_GROWTH * len(message))
 
 
-def decompressed(message: bytes, max_bytes: int, share: ConnectionBudget) -> bytes:
-    """Returns the content of a gzip message, and never makes more of it than the message announces.
+def decompressed(message: bytes, max_bytes: int, budget: ConnectionBudget) -> bytes:
+    """Decompresses a gzip message, to at most the size that its trailer declares.
 
     Raises Unreadable, TooLarge above `max_bytes`, or NoRoom before any memory is used.
     """
     size = min(_announced(message), max_bytes)
-    if share.is_overdrawn_by(size):
+    if budget.is_overdrawn_by(size):
         raise NoRoom
     inflating = zlib.decompressobj(wbits=_GZIP)
     try:
@@ -106,11 +106,11 @@ def decompressed(message: bytes, max_bytes: int, share: ConnectionBudget) -> byt
     if len(whole) > max_bytes:
         raise TooLarge(f"a message of more than {max_bytes:,} bytes, the maximum")
     if len(whole) > size:
-        raise Unreadable(f"an invalid gzip message: it has more than the {size:,} bytes that its end says")
+        raise Unreadable(f"an invalid gzip message: it has more than the {size:,} bytes in its trailer")
     if not inflating.eof:
         raise Unreadable("an invalid gzip message: its end is missing")
     if inflating.unused_data:
-        raise Unreadable("a gzip message with data after its first member; one member is the most")
+        raise Unreadable("a gzip message with data after its first member; only one is supported")
     return whole
 
 

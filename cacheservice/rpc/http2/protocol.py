@@ -17,18 +17,18 @@ _log = logging.getLogger(__name__)
 KEEPALIVE_SECONDS = 10.0
 """Time without data from the peer after which it gets a PING."""
 PING_TIMEOUT_SECONDS = 5.0
-"""Time without an answer to the PING after which the connection is closed."""
+"""Time to wait for data after a keepalive PING before the connection is closed."""
 PROBE_SECONDS = 2.0
-"""The same, for a PING that is sent because an answer is late."""
+"""Time to wait for data after a PING that was sent because a response is late."""
 
-CLIENT_SECONDS = 60.0
+MAX_AGE_SECONDS = 60.0
 """Age of a connection at which a server asks the client to open a new one for its next calls.
 
 Behind a Kubernetes Service, this is how new servers get clients. Calls and streams in progress stay on the
 old connection.
 """
-SPREAD_SECONDS = 30
-"""Range in which that age varies, so that clients that connected together do not all reconnect together."""
+AGE_JITTER_SECONDS = 30
+"""Range of the jitter on MAX_AGE_SECONDS, so that clients do not all reconnect together."""
 
 CLOSE_SECONDS = 1.0
 """Time for queued data to be sent before the socket is closed regardless."""
@@ -41,12 +41,12 @@ READ_BYTES = 250_000
 uvloop would read up to 32 times as much from one socket before it looks at the others.
 """
 DECODED_BYTES: Final = 4_096
-"""Size of new headers in received data from which they have taken about as long as a full buffer."""
+"""Bytes of uncached headers in one read that cost about as much time as a full read buffer."""
 
 MAX_HELD_BYTES: Final = 65_536
-"""Maximum size of small data that waits for a single write."""
+"""Maximum bytes that a CorkedWriter collects before it flushes."""
 SMALL_BYTES: Final = 1_024
-"""Larger data leaves at once, and what waits with it, so that the peer can already work on it."""
+"""Larger writes flush a CorkedWriter immediately, so that the peer can start to process them."""
 
 _PING = b"alive?  "
 
@@ -55,10 +55,9 @@ def _discard(_: object) -> None: ...
 
 
 class CorkedWriter:
-    """Passes data on to `write`, or in parts to `write_many`.
+    """Combines the small writes between `cork` and `uncork` into one, like TCP_CORK.
 
-    Between `cork` and `uncork`, small data waits and leaves in a single write: a system call for each answer
-    would take as long as everything else that a small call needs.
+    A system call for each response would double the cost of a small call.
     """
 
     def __init__(self, write: Write, write_many: WriteMany) -> None:
@@ -78,14 +77,14 @@ class CorkedWriter:
             self._flush()
 
     def write_soon(self, data: bytes) -> None:
-        """Lets small data wait for what else this turn of the event loop has to send."""
+        """Writes data, combined with the other small writes of this turn of the event loop."""
         if not self._is_corked:
             self.cork()
             asyncio.get_running_loop().call_soon(self.uncork)
         self.write(data)
 
     def write_many(self, parts: list[bytes | memoryview]) -> None:
-        """Sends large data at once, after what was held."""
+        """Flushes the collected data, then writes the parts immediately."""
         self._flush()
         self._write_many(parts)
 
@@ -114,7 +113,7 @@ class Http2Protocol(asyncio.Protocol):
         self,
         max_message_bytes: int,
         accept: Accept | None = None,
-        buffers: MemoryBudget | None = None,
+        shared_budget: MemoryBudget | None = None,
         *,
         on_open: Callable[[Http2Protocol], None] = lambda _: None,
         on_close: Callable[[Http2Protocol], None] = lambda _: None,
@@ -126,20 +125,20 @@ class Http2Protocol(asyncio.Protocol):
         self._loop = loop
         self._max_message_bytes = max_message_bytes
         self._accept = accept
-        self._buffers = buffers
+        self._shared_budget = shared_budget
         self._in_socket = 0
         """Number of bytes buffered by the socket when it last stopped accepting data; 0 afterwards."""
         self._on_open = on_open
         self._on_close = on_close
-        self._why = "the connection was closed"
+        self._reason = "the connection was closed"
         self._is_closing = False
-        self._heard = False
-        self._is_asking = False
-        self._is_doubtful = False
-        """Whether an answer was late, and nothing has been received since."""
+        self._has_received = False
+        self._awaits_ping_ack = False
+        self._is_suspect = False
+        """Whether a response was late, and nothing has been received since."""
         self.stays_open = False
         """Whether a client's connection stays open while it has no streams."""
-        self._ages_at = self._loop.time() + CLIENT_SECONDS
+        self._expires_at = self._loop.time() + MAX_AGE_SECONDS
         self._timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
 
@@ -147,16 +146,16 @@ class Http2Protocol(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         writer = self._writer = CorkedWriter(self._transport.write, self._transport.writelines)
         self.connection = Connection(
-            writer.write, writer.write_many, self._max_message_bytes, self._accept, self._buffers
+            writer.write, writer.write_many, self._max_message_bytes, self._accept, self._shared_budget
         )
         self.connection.write_soon = writer.write_soon
         self.connection.peer_names = names_in(self._transport.get_extra_info("peercert"))
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self.connection.begin()
-        self._timer = self._loop.call_later(KEEPALIVE_SECONDS, self._look)
+        self._timer = self._loop.call_later(KEEPALIVE_SECONDS, self._keepalive)
         peer = self._transport.get_extra_info("peername")
         if isinstance(peer, tuple):
-            self._ages_at += peer[1] % SPREAD_SECONDS
+            self._expires_at += peer[1] % AGE_JITTER_SECONDS
         self._on_open(self)
 
     @property
@@ -168,25 +167,25 @@ class Http2Protocol(asyncio.Protocol):
     @property
     def accepts_calls(self) -> bool:
         """Whether a client should use this connection for its next call."""
-        return self.connection.accepts_streams and (self._heard or not self._is_doubtful)
+        return self.connection.accepts_streams and (self._has_received or not self._is_suspect)
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        self._heard = True
+        self._has_received = True
         refusals, decoded = self.connection.refusals.writes, self.connection.headers.decoded
         try:
             self._receive(data)
         except ProtocolError as error:
-            self._give_up(f"the other side breaks the protocol: {error.why}")
+            self._fail(f"the peer breaks the protocol: {error.reason}")
         except Exception:
             _log.exception("bug in the handler of a stream; closing the connection")
-            self._give_up("internal error; the log has the details")
+            self._fail("internal error; the log has the details")
         if self.connection.is_ready and not self.ready.done():
             self.ready.set_result(None)
-        was_much = len(data) >= READ_BYTES or self.connection.headers.decoded - decoded >= DECODED_BYTES
-        if was_much and self._accept is not None:
-            self._let_others_read()
+        was_expensive = len(data) >= READ_BYTES or self.connection.headers.decoded - decoded >= DECODED_BYTES
+        if was_expensive and self._accept is not None:
+            self._yield_reading()
         elif self.connection.refusals.writes != refusals:
             self._read_later()
 
@@ -197,18 +196,20 @@ class Http2Protocol(asyncio.Protocol):
         finally:
             self._writer.uncork()
 
-    def _let_others_read(self) -> None:
-        """Reads on in a later turn of the event loop, after other connections with as much to read."""
+    def _yield_reading(self) -> None:
+        """Pauses reading until the other busy connections have had their turn."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
-            self.connection.share.buffers.turns.wait(self._transport.resume_reading)
+            self.connection.budget.shared_budget.scheduler.wait(self._transport.resume_reading)
 
     def _read_later(self) -> None:
-        """The same after a pause, in which so many calls gather that they need a turn of their own."""
+        """Pauses reading briefly while calls are being shed, so that many are refused in one write."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
-            turns = self.connection.share.buffers.turns
-            self._loop.call_later(self.connection.refusals.pause, turns.wait, self._transport.resume_reading)
+            scheduler = self.connection.budget.shared_budget.scheduler
+            self._loop.call_later(
+                self.connection.refusals.pause, scheduler.wait, self._transport.resume_reading
+            )
 
     def eof_received(self) -> None:
         """Does nothing: the transport closes itself."""
@@ -223,33 +224,33 @@ class Http2Protocol(asyncio.Protocol):
         self.connection.paused(False)
 
     def _count_in_socket(self, size: int) -> None:
-        share = self.connection.share
-        share.taken(self._in_socket)
-        share.queue(size)
+        budget = self.connection.budget
+        budget.dequeue(self._in_socket)
+        budget.queue(size)
         self._in_socket = size
 
     def connection_lost(self, error: Exception | None) -> None:
         self._writer.discard()
         if error is not None:
-            self._why = str(error) or type(error).__name__
+            self._reason = str(error) or type(error).__name__
         if self._timer is not None:
             self._timer.cancel()
         if not self.ready.done():
-            self.ready.set_exception(ConnectionError(self._why))
+            self.ready.set_exception(ConnectionError(self._reason))
             self.ready.exception()
-        self.connection.lost(self._why)
+        self.connection.lost(self._reason)
         self._count_in_socket(0)
         self._on_close(self)
         if not self.closed.done():
             self.closed.set_result(None)
 
-    def close(self, why: str = "the connection was closed") -> None:
+    def close(self, reason: str = "the connection was closed") -> None:
         """Closes the socket once queued data was sent, or after CLOSE_SECONDS.
 
         A server lets the client close it: data that a client is still sending would otherwise reset the
         connection, and the client would lose what it has not read yet.
         """
-        self._why = why
+        self._reason = reason
         if self._transport is not None and self._timer is not None and not self._is_closing:
             self._is_closing = True
             self._writer.uncork()
@@ -259,8 +260,7 @@ class Http2Protocol(asyncio.Protocol):
             self._timer = self._loop.call_later(CLOSE_SECONDS, self.abort)
 
     def go_away(self) -> asyncio.Future[None]:
-        """Asks a client to open no more streams; see Connection.go_away. Returns a future that is done when
-        no more are accepted."""
+        """Starts a graceful shutdown. Returns a future that is done when no new streams are accepted."""
         left = self._loop.create_future()
 
         def done() -> None:
@@ -268,16 +268,16 @@ class Http2Protocol(asyncio.Protocol):
                 left.set_result(None)
 
         self.closed.add_done_callback(lambda _: done())
-        self.connection.on_last = done
+        self.connection.on_goaway_complete = done
         self.connection.go_away()
         if self.connection.is_going_away:
             done()
         return left
 
-    def turn_away(self, why: str) -> None:
-        """Closes the connection of a client for which there is no place, and says so."""
-        self.connection.turn_away(why)
-        self.close(why)
+    def reject(self, reason: str) -> None:
+        """Sends GOAWAY with the reason and closes the socket, because the server has too many connections."""
+        self.connection.reject(reason)
+        self.close(reason)
 
     def _end_sending(self) -> bool:
         """Half-closes the socket after queued data was sent. Returns False if that is not possible."""
@@ -287,14 +287,14 @@ class Http2Protocol(asyncio.Protocol):
             self._transport.write_eof()
         except OSError:
             return False  # The peer has closed the connection.
-        # Streams may still end, or want to send what is too late now.
+        # Streams may still try to write, which fails after a half-close.
         self._writer.discard()
         return True
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         """Ends all streams, and closes the socket at once."""
-        self._why = why
-        self.connection.lost(why)
+        self._reason = reason
+        self.connection.lost(reason)
         self.abort()
 
     def abort(self) -> None:
@@ -303,52 +303,52 @@ class Http2Protocol(asyncio.Protocol):
             self._writer.uncork()
             self._transport.abort()
 
-    def _give_up(self, why: str) -> None:
-        _log.debug("closing a connection: %s", why)
-        self.connection.lost(why)
-        self.close(why)
+    def _fail(self, reason: str) -> None:
+        _log.debug("closing a connection: %s", reason)
+        self.connection.lost(reason)
+        self.close(reason)
 
     def probe(self, seconds: float = PROBE_SECONDS) -> None:
-        """Checks the connection now, because an answer is late: a firewall may have dropped it silently.
+        """Pings the peer, and ends the connection unless data arrives within `seconds`.
 
-        Ends it unless the peer is heard within `seconds`.
+        Callers use it when a response is late: a firewall may have dropped the connection silently.
         """
-        if self._timer is not None and not (self._is_doubtful or self._is_closing):
+        if self._timer is not None and not (self._is_suspect or self._is_closing):
             self._timer.cancel()
-            self._is_asking = self._is_doubtful = True
-            self._heard = False
+            self._awaits_ping_ack = self._is_suspect = True
+            self._has_received = False
             self.connection.ping(_PING)
-            self._timer = self._loop.call_later(seconds, self._look)
+            self._timer = self._loop.call_later(seconds, self._keepalive)
 
-    def _look(self) -> None:
-        """Sends a PING if the peer was silent, and closes the connection if it did not answer the last one.
+    def _keepalive(self) -> None:
+        """Periodic check: pings a silent peer, and closes the connection if the last PING got no reply.
 
-        Also closes a connection without streams, unless it is a server's: its client may be about to make a
-        call.
+        Also sends GOAWAY on a server's old connection, and closes an idle connection that is no longer
+        needed.
         """
-        if why := self.connection.tick():
-            self.end(why)
+        if reason := self.connection.tick():
+            self.end(reason)
             return
-        is_of_a_client = self._accept is not None and self.connection.is_ready
+        may_stay_idle = self._accept is not None and self.connection.is_ready
         if self.connection.is_going_away:
             # The client has had time to close the connection itself, as it does after it has read GOAWAY.
-            is_of_a_client = False
-        elif is_of_a_client and self._loop.time() >= self._ages_at:
+            may_stay_idle = False
+        elif may_stay_idle and self._loop.time() >= self._expires_at:
             self.connection.go_away()
         elif self.stays_open:
-            is_of_a_client = True
-        if not self.connection.streams and not is_of_a_client:
+            may_stay_idle = True
+        if not self.connection.streams and not may_stay_idle:
             # Nobody may open a stream before the socket is closed.
             self.connection.lost("no stream is open")
             self.close("no stream is open")
             return
-        if self._is_asking and not self._heard:
-            self.end("the other side does not answer any longer")
+        if self._awaits_ping_ack and not self._has_received:
+            self.end("the peer did not respond to a PING")
             return
-        self._is_doubtful = False
-        self._is_asking = not self._heard
-        if self._is_asking:
+        self._is_suspect = False
+        self._awaits_ping_ack = not self._has_received
+        if self._awaits_ping_ack:
             self.connection.ping(_PING)
-        self._heard = False
-        seconds = PING_TIMEOUT_SECONDS if self._is_asking else KEEPALIVE_SECONDS
-        self._timer = self._loop.call_later(seconds, self._look)
+        self._has_received = False
+        seconds = PING_TIMEOUT_SECONDS if self._awaits_ping_ack else KEEPALIVE_SECONDS
+        self._timer = self._loop.call_later(seconds, self._keepalive)

@@ -1,4 +1,4 @@
-"""What handles the events of a stream."""
+"""The callback interface through which an HTTP/2 stream delivers messages and events."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class End:
 
     headers: dict[str, str]
     """Trailers of the peer, with the status of the call; empty if it sent none."""
-    why: str = ""
+    reason: str = ""
     """Reason why there are no trailers."""
     was_refused: bool = False
     """Whether the peer has certainly not started to process the call."""
@@ -24,7 +24,7 @@ class Receiver(Protocol):
     def message_received(self, message: bytes) -> None: ...
 
     def headers_received(self, headers: dict[str, str]) -> None:
-        """Called with the first headers of a server's answer, unless they are also the trailers."""
+        """Called on a client with the response headers, unless the response is Trailers-Only."""
 
     def sending_ended(self) -> None:
         """Called when the peer has sent its last message; it may still receive."""
@@ -37,8 +37,8 @@ class Receiver(Protocol):
         """Called when queued data was sent; see `Stream.is_blocked`."""
 
 
-class Nobody:
-    """Ignores what is sent to a call that was refused."""
+class NullReceiver:
+    """Ignores all events. It is the receiver of a stream that was refused or has ended."""
 
     def message_received(self, message: bytes) -> None: ...
 
@@ -51,6 +51,6 @@ class Nobody:
     def writable(self) -> None: ...
 
 
-NOBODY: Final = Nobody()
-ENDED_HERE: Final = End({})
+NULL_RECEIVER: Final = NullReceiver()
+ENDED_LOCALLY: Final = End({})
 """The end of a stream that a server has finished."""

@@ -1,4 +1,4 @@
-"""Refuses calls at their headers, while a server has more of them than it can answer in time."""
+"""Load shedding at the HTTP/2 level: refuses calls at their headers, before a stream is created."""
 
 from __future__ import annotations
 
@@ -12,77 +12,79 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 MANY: Final = 8
-"""Number of refusals in one write from which all but the first refer to the peer's table of headers."""
-LEAST_PAUSE_SECONDS: Final = 0.01
-MOST_PAUSE_SECONDS: Final = 0.05
+"""Minimum number of refusals in one write for which HPACK's dynamic table is used."""
+MIN_PAUSE_SECONDS: Final = 0.01
+MAX_PAUSE_SECONDS: Final = 0.05
 
 _TO_STREAM: Final = 5
-"""Position of the stream's number in a frame."""
+"""Offset of the stream id in a frame header."""
 _BEGINS: Final = FrameKind.HEADERS << 8 | Flag.END_HEADERS
 _ENDS: Final = FrameKind.DATA << 8 | Flag.END_STREAM
 """Kind and flags of the two frames of a call with a single, small message."""
 
 
 class RefusedStreams:
-    """Refuses calls of one connection.
+    """Collects the calls that one connection sheds, and encodes their refusals for a single write.
 
-    With ten times the load that a node can serve, it refuses nine calls for each one that it serves. So that
-    this leaves time for anything else, calls that came whole and with known headers have a shorter way.
+    At ten times its capacity, a node refuses nine calls for each one that it serves, so refusals must be
+    cheap.
     """
 
     def __init__(self) -> None:
         self.timeout = 0.0
-        """Calls that allow fewer seconds are refused; with 0 none."""
-        self.pause = LEAST_PAUSE_SECONDS
+        """Calls with a shorter timeout, in seconds, are shed; 0 sheds none."""
+        self.pause = MIN_PAUSE_SECONDS
         """Seconds for which the socket is not read after refusals, so that the next are refused together."""
         self.streams: list[bytes] = []
-        """Numbers of the streams that are told when all received data has been processed, in four bytes."""
+        """The 4-byte ids of the streams whose refusals have not been sent yet."""
         self.writes = 0
-        """How often they were taken."""
+        """Number of batches of refusals that `take` has returned."""
         self._resets: list[bytes] = []
-        """For those of them on which the client may still send."""
+        """RST_STREAM frames for the refused streams that the client has not half-closed."""
         self._trailers = b""
         self._has_table = True
 
     def begin(self, timeout: float, trailers: bytes, wait: float = 0.0) -> None:
-        """Refuses calls that allow fewer seconds, with the encoded trailers; with 0 none.
+        """Starts to shed calls whose timeout is below `timeout` seconds, with the trailers; 0 stops.
 
-        The calls that were accepted keep the server busy for `wait` seconds.
+        `wait` is the expected time, in seconds, to serve the calls that are already queued.
         """
         self.timeout = timeout
-        self.pause = min(max(wait / 3, LEAST_PAUSE_SECONDS), MOST_PAUSE_SECONDS)
+        self.pause = min(max(wait / 3, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
         if trailers:
-            # As the only headers of the answer, they need those of HTTP, or clients see no gRPC status.
+            # A Trailers-Only response needs the HTTP headers too, or clients see no gRPC status.
             self._trailers = RESPONSE + trailers
 
     def table_announced(self, size: int) -> None:
-        """Must be called with each size, in bytes, that the peer announces for its table of headers."""
+        """Records the peer's SETTINGS_HEADER_TABLE_SIZE, in bytes."""
         self._has_table = self._has_table and size >= TABLE_BYTES
 
-    def add(self, stream: int, *, has_all: bool) -> None:
-        """Refuses the call on that stream. `has_all` tells whether no message will follow."""
+    def add(self, stream: int, *, is_half_closed: bool) -> None:
+        """Queues a refusal for the stream, and a reset unless the client has half-closed it."""
         self.streams.append(stream.to_bytes(4))
-        if not has_all:
+        if not is_half_closed:
             self._resets.append(reset(stream, ErrorCode.NO_ERROR))
 
     def take(self) -> bytes:
-        """Removes and returns the frames. They must leave in a single write: that costs more than all else
-        about them, and any other answer empties the peer's table."""
+        """Removes and returns the frames of the queued refusals.
+
+        They must be sent in one write, because any other response empties the peer's HPACK table.
+        """
         streams, resets = self.streams, self._resets
         self.streams, self._resets = [], []
         self.writes += 1
         first = others = self._trailers
         if self._has_table and len(streams) >= MANY:
             first, others = with_table(first)
-        return b"".join([_answers(streams[:1], first), _answers(streams[1:], others), *resets])
+        return b"".join([_trailer_frames(streams[:1], first), _trailer_frames(streams[1:], others), *resets])
 
     def skip(
         self, data: bytes, position: int, last: int, known: dict[bytes, HeaderBlock]
     ) -> tuple[int, int, int]:
-        """Refuses the calls that begin at the position, as long as one follows the other, each with a single
-        message. `last` is the stream before them. Both sides have ended these streams, so they need no reset.
+        """Fast path: sheds consecutive calls at `position` that have cached headers and one DATA frame.
 
-        Returns the position after them, their last stream, and the size of all their messages.
+        `last` is the highest stream id so far. Returns the position after the calls, the new highest stream
+        id, and the total size of their DATA payloads.
         """
         size: i64 = len(data)
         at: i64 = position
@@ -112,18 +114,18 @@ class RefusedStreams:
 
 
 def _head(data: bytes, at: i64) -> i64:
-    """Length, kind and flags of the frame that begins there, as one number."""
+    """Returns length, type and flags of the frame at offset `at`, packed into one number."""
     number: i64 = data[at]
     return (((number << 8 | data[at + 1]) << 8 | data[at + 2]) << 8 | data[at + 3]) << 8 | data[at + 4]
 
 
 def _stream(data: bytes, at: i64) -> i64:
-    """Stream of the frame that begins there; 0 if the reserved bit is set, which needs a closer look."""
+    """Returns the stream id of the frame at offset `at`; 0 if its reserved bit is set."""
     number: i64 = data[at + 5]
     return 0 if number > 0x7F else ((number << 8 | data[at + 6]) << 8 | data[at + 7]) << 8 | data[at + 8]
 
 
-def _answers(streams: list[bytes], block: bytes) -> bytes:
+def _trailer_frames(streams: list[bytes], block: bytes) -> bytes:
     """Returns a frame for each stream that ends it with the encoded headers."""
     head = header(FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, 0, len(block))[:_TO_STREAM]
     return head + (block + head).join(streams) + block if streams else b""

@@ -1,4 +1,4 @@
-"""Spreads what takes milliseconds over turns of the event loop."""
+"""Runs one expensive step per event loop iteration."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from collections.abc import Callable
 from typing import Final
 
 LARGE_BYTES: Final = 1024 * 1024
-"""Minimum size of messages that are handed on one at a time."""
+"""Minimum size of a message that is delivered in an event loop iteration of its own."""
 
 Soon = Callable[[Callable[[], None]], object]
 """Schedules a function to run after the current callback, like `call_soon` of an event loop."""
 
 
-class Turns:
-    """Lets one large step happen in each turn of the event loop, in order.
+class Scheduler:
+    """A FIFO queue that runs one expensive step per event loop iteration.
 
-    Reading a full buffer, joining a large message, and decoding and storing it take up to some milliseconds
-    each, so the event loop must read and answer small messages in between.
+    Reading a full buffer, or reassembling, decoding or storing a large message, takes milliseconds. Small
+    requests are served between these steps.
     """
 
     def __init__(self, soon: Soon) -> None:
@@ -26,12 +26,12 @@ class Turns:
         self._is_scheduled = False
 
     def wait(self, step: Callable[[], None]) -> None:
-        """Calls the function when it is its turn."""
+        """Queues the step for a later iteration of the event loop."""
         self._waiting.append(step)
         self._schedule()
 
     def pause(self) -> None:
-        """Leaves the next turn to what the current step has begun."""
+        """Skips one iteration, to leave time for work that the current step has started."""
         self._waiting.appendleft(_nothing)
         self._schedule()
 

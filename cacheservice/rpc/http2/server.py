@@ -20,13 +20,13 @@ from cacheservice.rpc.http2.protocol import CLOSE_SECONDS, Http2Protocol
 _log = logging.getLogger(__name__)
 
 HANDSHAKE_SECONDS = 10.0
-TELL_SECONDS = 1.0
+GOAWAY_SECONDS = 1.0
 """Time for clients to learn that they must open no more streams."""
-MAX_TURNED_AWAY = 16
-"""Number of connections without a place that get time to read why. The oldest of more is closed at once."""
+MAX_REJECTED = 16
+"""Maximum number of rejected connections that stay open briefly, so that clients can read GOAWAY."""
 BACKLOG = 1_024
 ACCEPT_PAUSE_SECONDS = 1.0
-NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors that mean that the machine does not have one of a host's addresses, such as ::1 without IPv6."""
 
 LOG_SECONDS = 10.0
@@ -40,10 +40,10 @@ def _next_turn(call: Callable[[], None]) -> None:
 
 
 class Server:
-    """Serves the methods in `handlers`, by path.
+    """An HTTP/2 server that passes each gRPC call to the handler for its path.
 
-    `tls` returns the TLS context for each new connection, or is None for plaintext. All connections share the
-    `buffers`. Without a `limit`, any number of them is accepted. `refusal` judges each new call.
+    `tls` returns the TLS context for each new connection, or is None for plaintext. All connections use the
+    `shared_budget`. `limit` bounds their number. `refusal` can refuse each new call.
     """
 
     def __init__(
@@ -51,22 +51,22 @@ class Server:
         handlers: Mapping[str, Handler],
         max_message_bytes: int,
         tls: Callable[[], ssl.SSLContext] | None = None,
-        buffers: MemoryBudget | None = None,
+        shared_budget: MemoryBudget | None = None,
         limit: ConnectionLimit | None = None,
         refusal: CallCheck | None = None,
     ) -> None:
         self._accept = CallDispatcher(handlers, limit, refusal).accept
         self._max_message_bytes = max_message_bytes
         self._tls = tls
-        self._refused = RefusedCallers()
-        self._buffers = buffers or MemoryBudget(soon=_next_turn)
+        self._refused = HandshakeFailureLog()
+        self._shared_budget = shared_budget or MemoryBudget(soon=_next_turn)
         self._limit = limit
         self._open: set[Http2Protocol] = set()
-        self._further: dict[Http2Protocol, None] = {}
+        self._over_limit: dict[Http2Protocol, None] = {}
         """Connections beyond the limit, the oldest first."""
-        self._turned_away: dict[Http2Protocol, None] = {}
-        """Connections that are being closed because they have no place, the oldest first."""
-        self._placed: set[Http2Protocol] = set()
+        self._rejected: dict[Http2Protocol, None] = {}
+        """Rejected connections that are being closed, the oldest first."""
+        self._admitted: set[Http2Protocol] = set()
         """Connections within the limit."""
         self._logs_at = 0.0
         self._handshakes: dict[asyncio.Task[None], None] = {}
@@ -84,7 +84,7 @@ class Server:
             try:
                 listening = _listening(family, address, port)
             except OSError as error:
-                if error.errno not in NOT_HERE:
+                if error.errno not in ADDRESS_UNAVAILABLE:
                     raise
                 missing = error
             else:
@@ -100,24 +100,24 @@ class Server:
             self._listen(listening)
 
     async def go_away(self) -> None:
-        """Stops accepting connections, and then new calls, once clients know or after TELL_SECONDS.
+        """Stops listening, sends GOAWAY, and waits up to GOAWAY_SECONDS for the clients to acknowledge it.
 
-        Calls in progress continue.
+        Calls in flight continue.
         """
         self.unbind()
         if self._handshakes:
-            await asyncio.wait(self._handshakes, timeout=TELL_SECONDS)
-        if telling := [protocol.go_away() for protocol in self._open]:
-            await asyncio.wait(telling, timeout=TELL_SECONDS)
+            await asyncio.wait(self._handshakes, timeout=GOAWAY_SECONDS)
+        if goaways := [protocol.go_away() for protocol in self._open]:
+            await asyncio.wait(goaways, timeout=GOAWAY_SECONDS)
         for protocol in self._open:
             protocol.connection.go_away()
 
     def end_calls(self, refusal: CallCheck) -> None:
-        """Ends the open calls that are refused by now."""
+        """Ends each open call for which `refusal` returns trailers."""
         for protocol in list(self._open):
             for stream in protocol.connection.streams:
-                if why := refusal(stream, stream.headers.get(":path", "")):
-                    stream.refuse(why)
+                if reason := refusal(stream, stream.headers.get(":path", "")):
+                    stream.refuse(reason)
 
     def unbind(self) -> None:
         """Stops listening. Accepts the connections that are waiting first, because they would be reset."""
@@ -133,7 +133,7 @@ class Server:
         self._listening.clear()
 
     async def close(self) -> None:
-        """Closes all connections; takes at most TELL_SECONDS and CLOSE_SECONDS."""
+        """Closes all connections; takes at most GOAWAY_SECONDS and CLOSE_SECONDS."""
         if not self._is_going_away:
             await self.go_away()
         for task in self._handshakes:
@@ -148,7 +148,7 @@ class Server:
         return Http2Protocol(
             self._max_message_bytes,
             self._accept,
-            self._buffers,
+            self._shared_budget,
             on_open=self._opened,
             on_close=self._closed,
         )
@@ -156,46 +156,46 @@ class Server:
     def _opened(self, protocol: Http2Protocol) -> None:
         limit = self._limit
         self._open.add(protocol)
-        if limit is None or len(self._placed) < limit.most:
-            self._placed.add(protocol)
+        if limit is None or len(self._admitted) < limit.max_connections:
+            self._admitted.add(protocol)
             return
-        self._warn("%d clients are connected, which are the most: others are refused", limit.most)
-        protocol.connection.is_further = True
-        self._further[protocol] = None
-        if len(self._further) > reserve_of(limit):
-            # Nodes keep calls open, so theirs is hardly the oldest without one.
-            idle = (other for other in self._further if not other.connection.streams)
-            self._turn_away(next(idle, protocol))
+        self._warn("%d clients are connected, which is the limit: others are refused", limit.max_connections)
+        protocol.connection.is_over_limit = True
+        self._over_limit[protocol] = None
+        if len(self._over_limit) > reserve_of(limit):
+            # Peers keep streams open, so an idle connection is unlikely to be a peer's.
+            idle = (other for other in self._over_limit if not other.connection.streams)
+            self._reject(next(idle, protocol))
 
-    def _turn_away(self, protocol: Http2Protocol) -> None:
-        del self._further[protocol]
-        self._turned_away[protocol] = None
-        protocol.turn_away("the node has too many connections")
-        if len(self._turned_away) > MAX_TURNED_AWAY:
-            _pop_oldest(self._turned_away).abort()
+    def _reject(self, protocol: Http2Protocol) -> None:
+        del self._over_limit[protocol]
+        self._rejected[protocol] = None
+        protocol.reject("the node has too many connections")
+        if len(self._rejected) > MAX_REJECTED:
+            _pop_oldest(self._rejected).abort()
 
     def _closed(self, protocol: Http2Protocol) -> None:
         self._open.discard(protocol)
-        self._further.pop(protocol, None)
-        self._turned_away.pop(protocol, None)
-        if protocol in self._placed:
-            self._placed.remove(protocol)
-            if self._further:
-                other = _pop_oldest(self._further)
-                other.connection.is_further = False
-                self._placed.add(other)
+        self._over_limit.pop(protocol, None)
+        self._rejected.pop(protocol, None)
+        if protocol in self._admitted:
+            self._admitted.remove(protocol)
+            if self._over_limit:
+                other = _pop_oldest(self._over_limit)
+                other.connection.is_over_limit = False
+                self._admitted.add(other)
 
     def _warn(self, message: str, detail: object) -> None:
-        """Logs a warning, unless there was one lately."""
+        """Logs a warning, at most once per LOG_SECONDS."""
         now = asyncio.get_running_loop().time()
         if now >= self._logs_at:
             self._logs_at = now + LOG_SECONDS
             _log.warning(message, detail)
 
     def _listen(self, listening: socket.socket) -> None:
-        asyncio.get_running_loop().add_reader(listening, self._connection_waits, listening)
+        asyncio.get_running_loop().add_reader(listening, self._on_readable, listening)
 
-    def _connection_waits(self, listening: socket.socket) -> None:
+    def _on_readable(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
             self._accept_connection(listening)
@@ -207,26 +207,26 @@ class Server:
             self._pauses[listening] = loop.call_later(ACCEPT_PAUSE_SECONDS, self._listen, listening)
 
     def _accept_connection(self, listening: socket.socket) -> bool:
-        """Returns False if no connection is waiting."""
+        """Accepts one connection and starts its handshake. Returns False if none is waiting."""
         try:
             accepted, caller = listening.accept()
         except (BlockingIOError, ConnectionAbortedError):
             return False
         accepted.setblocking(False)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        task = asyncio.create_task(self._shake_hands(accepted, str(caller[0])))
+        task = asyncio.create_task(self._handshake(accepted, str(caller[0])))
         self._handshakes[task] = None
         task.add_done_callback(lambda _: self._handshakes.pop(task, None))
         return True
 
     def _limit_handshakes(self) -> None:
-        """Gives up the oldest handshake if there are more than the free places and a reserve."""
+        """Cancels the oldest handshake if there are more than the free connection slots plus the reserve."""
         if (limit := self._limit) is not None:
-            free = limit.most - len(self._placed)
+            free = limit.max_connections - len(self._admitted)
             if len(self._handshakes) > free + reserve_of(limit):
                 _pop_oldest(self._handshakes).cancel()
 
-    async def _shake_hands(self, accepted: socket.socket, caller: str) -> None:
+    async def _handshake(self, accepted: socket.socket, caller: str) -> None:
         """Sets up a connection, over TLS with the current certificates."""
         loop = asyncio.get_running_loop()
         options: dict[str, Any] = {}
@@ -257,13 +257,13 @@ def _addresses(host: str, port: int) -> list[tuple[socket.AddressFamily, str]]:
 def _listening(family: socket.AddressFamily, address: str, port: int) -> socket.socket:
     """Opens a listening socket. As in grpcio, the IPv6 wildcard address also accepts IPv4."""
     is_all = family == socket.AF_INET6 and ip_address(address).is_unspecified
-    made = socket.create_server((address, port), family=family, backlog=BACKLOG, dualstack_ipv6=is_all)
-    made.setblocking(False)
-    return made
+    listener = socket.create_server((address, port), family=family, backlog=BACKLOG, dualstack_ipv6=is_all)
+    listener.setblocking(False)
+    return listener
 
 
 PAUSE_SECONDS: Final = 60.0
-"""How long the same problem is not logged again, however many callers have it."""
+"""Minimum time between two log lines about the same kind of handshake failure."""
 _PROBLEMS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it has no certificate",
     "WRONG_VERSION_NUMBER": "it does not use TLS",
@@ -271,31 +271,31 @@ _PROBLEMS: Final = {
 }
 
 
-class RefusedCallers:
-    """Logs each kind of problem at most once per PAUSE_SECONDS, with the latest caller that has it."""
+class HandshakeFailureLog:
+    """Logs why TLS handshakes fail, each cause at most once per PAUSE_SECONDS."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._told: dict[str, float] = {}
-        self._silent: dict[str, int] = {}
+        self._logged_at: dict[str, float] = {}
+        self._suppressed: dict[str, int] = {}
 
     def add(self, caller: str, error: OSError) -> None:
-        """Logs the error of a handshake. Callers that only hang up, such as probes of a port, are no news."""
+        """Logs a failed handshake. A plain disconnect, as from a port probe, is logged at DEBUG level."""
         if not isinstance(error, ssl.SSLError):
             _log.debug("%s ended its handshake: %s", caller, error)
             return
         problem = _problem(error)
         now = self._clock()
-        if now - self._told.get(problem, -PAUSE_SECONDS) < PAUSE_SECONDS:
-            self._silent[problem] = self._silent.get(problem, 0) + 1
+        if now - self._logged_at.get(problem, -PAUSE_SECONDS) < PAUSE_SECONDS:
+            self._suppressed[problem] = self._suppressed.get(problem, 0) + 1
             return
-        self._told[problem] = now
-        before = self._silent.pop(problem, 0)
+        self._logged_at[problem] = now
+        before = self._suppressed.pop(problem, 0)
         _log.warning("refused %s: %s%s", caller, problem, f" ({before} more since then)" if before else "")
 
 
 def _problem(error: ssl.SSLError) -> str:
-    """One of few texts, so that it can be remembered."""
+    """Describes a handshake error. The set of descriptions is small, so they can be dictionary keys."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not accepted: {error.verify_message}"
     reason = error.reason or "UNKNOWN"

@@ -112,7 +112,7 @@ class NodeBuffers:
 
     @property
     def used(self) -> int:
-        return sum(budget.total + budget.of_calls for budget in (self.of_clients, self.of_peers))
+        return sum(budget.total + budget.call_bytes for budget in (self.of_clients, self.of_peers))
 
 
 class MemoryLimiter:

@@ -69,7 +69,7 @@ class SlowCalls:
         if 2 * queued >= seconds and _are_slower(self._minutes[-1][QUEUE], seconds):
             self.counts[QUEUE] += 1
             return  # Fast path for an overloaded node, where every call is slow.
-        spent = waits.divided(queued, seconds)
+        spent = waits.breakdown(queued, seconds)
         reason = spent.index(max(spent))
         self.counts[reason] += 1
         slowest = self._minutes[-1][reason]

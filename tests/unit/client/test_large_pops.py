@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice import Client
 from cacheservice.errors import AnswerTooLarge
-from cacheservice.rpc.http2 import connection as stream
+from cacheservice.rpc.http2 import connection
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
@@ -63,7 +63,9 @@ async def test_a_batch_leaves_the_elements_that_do_not_fit_into_its_response(tag
         assert [await cache.list(key).size() for key in keys] == [1 - count for count in popped]
 
 
-@pytest.mark.skipif(stream.__file__.endswith(".so"), reason="methods of compiled classes cannot be replaced")
+@pytest.mark.skipif(
+    connection.__file__.endswith(".so"), reason="methods of compiled classes cannot be replaced"
+)
 async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_removes_anything(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -71,7 +73,7 @@ async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_re
         stub = CollectionServiceStub(await channel_to(stack, await started(stack)))
         await stub.ListPush(typed.ListPushRequest(key="queue", elements=[b"job"]))
         has_room = iter([False, True])
-        monkeypatch.setattr(stream.Stream, "has_room_for", lambda *_: next(has_room, False))
+        monkeypatch.setattr(connection.Stream, "has_room_for", lambda *_: next(has_room, False))
 
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await stub.ListPop(typed.ListPopRequest(key="queue"))

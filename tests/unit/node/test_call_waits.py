@@ -17,7 +17,7 @@ class Watch:
 
 
 def test_a_call_that_waits_for_nothing_spends_its_time_here() -> None:
-    spent = CallWaits(Watch()).divided(0.5, 2.5)
+    spent = CallWaits(Watch()).breakdown(0.5, 2.5)
     assert dict(zip(REASONS, spent, strict=True)) == {
         "queue": 0.5,
         "load": 0,
@@ -48,4 +48,4 @@ def test_each_moment_counts_once_for_the_first_of_the_reasons(waits: list[tuple[
         present = [reason for reason, begins, lasts in waits if begins <= moment < begins + lasts]
         expected[min(present, default=EVENT_LOOP)] += 1
         watch.now += 1
-    assert call.divided(3, 15) == pytest.approx(expected)
+    assert call.breakdown(3, 15) == pytest.approx(expected)

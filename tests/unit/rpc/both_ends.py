@@ -58,8 +58,8 @@ class Notary:
         self.data_bytes: dict[int, int] = defaultdict(int)
         self.given: dict[int, int] = defaultdict(int)
         """By the side that writes: to each stream, and to 0 for all of them."""
-        self.first_window = frames.FIRST_WINDOW
-        self.frame_bytes = frames.FIRST_FRAME_BYTES
+        self.first_window = frames.INITIAL_WINDOW
+        self.frame_bytes = frames.DEFAULT_FRAME_BYTES
         self.other: Notary
         self._position = 0
 
@@ -89,7 +89,7 @@ class Notary:
             self.data_bytes[number] += len(payload)
             self.data_bytes[0] += len(payload)
             assert self.data_bytes[number] <= self.other.first_window + self.other.given[number]
-            assert self.data_bytes[0] <= frames.FIRST_WINDOW + self.other.given[0]
+            assert self.data_bytes[0] <= frames.INITIAL_WINDOW + self.other.given[0]
         elif kind == FrameKind.WINDOW_UPDATE:
             self.given[number] += int.from_bytes(payload)
         elif kind == FrameKind.SETTINGS and not flags & Flag.ACK:
@@ -108,7 +108,7 @@ class BothEnds:
         buffers: MemoryBudget | None = None,
     ) -> None:
         self._patch = pytest.MonkeyPatch()
-        self._patch.setattr(connection, "WINDOW_OF_ALL_BYTES", window_of_all)
+        self._patch.setattr(connection, "CONNECTION_WINDOW_BYTES", window_of_all)
         self.from_client, self.from_server = Notary(), Notary()
         self.from_client.other, self.from_server.other = self.from_server, self.from_client
         self.client = Connection(
@@ -154,7 +154,7 @@ class BothEnds:
     def _accept(self, opened: Stream, headers: dict[str, str]) -> None:
         opened.receiver = heard = Heard()
         self.accepted[opened.id] = opened, heard
-        opened.respond()
+        opened.send_headers()
 
     def _client_writes(self, data: bytes) -> None:
         if data.startswith(frames.PREFACE):

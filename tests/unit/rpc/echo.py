@@ -22,7 +22,7 @@ class Echo:
 
     def __init__(self, call: Stream) -> None:
         self.call = call
-        call.respond()
+        call.send_headers()
         self.received = 0
         self.ends: list[End] = []
 

@@ -51,7 +51,7 @@ class EventLoop:
         self.now += 0.000_01
 
     def _read(self, number: int) -> None:
-        _, expected = self.arrivals.wait(self.arrivals.at())
+        _, expected = self.arrivals.wait(self.arrivals.arrival_time())
         if expected >= TIMEOUT:
             self.refused += 1
             self.now += REFUSAL_COST
@@ -88,14 +88,14 @@ def test_after_a_pause_nothing_has_waited() -> None:
     for _ in range(3):
         loop.turn()
         loop.sleep(1_000)
-    assert loop.arrivals.wait(loop.arrivals.at()) == (0.0, 0.0)
+    assert loop.arrivals.wait(loop.arrivals.arrival_time()) == (0.0, 0.0)
 
 
 def test_what_waited_for_several_turns_is_expected_to_wait_again() -> None:
     loop = EventLoop(1)
-    arrived = loop.arrivals.at()
+    arrived = loop.arrivals.arrival_time()
     for _ in range(10):
-        loop.arrivals.at()
+        loop.arrivals.arrival_time()
         loop.turn(accident=0.01)
     waited, expected = loop.arrivals.wait(arrived)
     assert waited == pytest.approx(0.1, abs=0.02)

@@ -56,7 +56,7 @@ async def client(work: Work, servicer: Servicer, buffers: MemoryBudget) -> Async
     many: Any = grpc.unary_stream_rpc_method_handler(servicer.many, bytes, bytes)
     add_handlers(methods, SERVICE, {"One": handler, "Both": both, "Many": many})
     stream = Pipelines().handler(pipelined(pb.GetRequest.FromString, work.begin))
-    server = Server({**methods.handlers, STREAM: stream}, MAX_MESSAGE_BYTES, buffers=buffers)
+    server = Server({**methods.handlers, STREAM: stream}, MAX_MESSAGE_BYTES, shared_budget=buffers)
     port = server.bind("127.0.0.1", 0)
     server.start()
     _, protocol = await asyncio.get_running_loop().create_connection(
@@ -71,7 +71,7 @@ async def client(work: Work, servicer: Servicer, buffers: MemoryBudget) -> Async
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-async def test_a_large_request_counts_until_it_is_answered(
+async def test_a_large_request_counts_until_it_is_served(
     client: Http2Protocol, work: Work, buffers: MemoryBudget, leaves: bool
 ) -> None:
     """Also when its caller has gone: the work goes on."""
@@ -91,7 +91,7 @@ async def test_a_large_request_counts_until_it_is_answered(
     await until(lambda: buffers.total == 0)
 
 
-async def test_who_reads_no_answers_has_no_more_made(
+async def test_who_reads_no_responses_has_no_more_made(
     client: Http2Protocol, servicer: Servicer, buffers: MemoryBudget
 ) -> None:
     """However much room the windows have; and gets all of them when it reads on."""
@@ -108,7 +108,7 @@ async def test_who_reads_no_answers_has_no_more_made(
     while begun != servicer.begun:
         begun = servicer.begun
         await asyncio.sleep(0.2)
-    assert 3 * MiB * begun < 2 * buffers.of_one + 3 * MiB
+    assert 3 * MiB * begun < 2 * buffers.per_connection + 3 * MiB
     transport.resume_reading()
     await until(lambda: all(heard.ends for heard in calls))
     assert [len(message) for heard in calls for message in heard.messages] == [3 * MiB] * CALLS
@@ -122,7 +122,7 @@ async def test_requests_of_a_streaming_method_count_and_wait_for_room(
     for request in [b"wait"] + [bytes(MiB)] * 8:
         stream.send(request)
     await until(lambda: buffers.wanted)
-    assert COPIES * MiB <= buffers.used <= buffers.of_one
+    assert COPIES * MiB <= buffers.used <= buffers.per_connection
     servicer.let_go.set()
     await until(lambda: len(heard.messages) == 9 and buffers.total == 0)
 

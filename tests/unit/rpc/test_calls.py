@@ -14,7 +14,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from cacheservice.errors import AnswerTooLarge, InternalError, InvalidArgument, NotReady, Overloaded
 from cacheservice.frontends.grpc.health import HealthServicer
 from cacheservice.rpc.builtin.calls import MAX_REQUESTS, Methods, ServedCall
-from cacheservice.rpc.builtin.tasks import WRITES_AT_A_TIME
+from cacheservice.rpc.builtin.tasks import WRITES_PER_TURN
 from cacheservice.rpc.http2.connection import MAX_STREAMS
 from cacheservice.rpc.http2.frames import Setting
 from cacheservice.server.readiness import Health
@@ -79,7 +79,7 @@ async def test_a_defect_is_told_without_its_traceback(
     assert await one(channel, b"a") == b"A"
 
 
-async def test_an_answer_that_is_too_long(channel: grpc.aio.Channel) -> None:
+async def test_a_response_that_is_too_long(channel: grpc.aio.Channel) -> None:
     error = await failure(one(channel, str(MAX_MESSAGE_BYTES + 1).encode()))
     assert isinstance(from_rpc_error(error), AnswerTooLarge)
 
@@ -162,7 +162,7 @@ async def test_a_call_of_one_request_has_one(
         await call.write(b"a")
     await call.done_writing()
     assert await call.code() is grpc.StatusCode.UNIMPLEMENTED
-    assert "request in a call of one" in await call.details()
+    assert "takes one request" in await call.details()
     assert servicer.begun == 0
 
 
@@ -189,11 +189,11 @@ async def test_who_takes_all_does_not_keep_the_node_to_itself(
     taking = asyncio.create_task(take_turns())
     assert len([each async for each in many(channel, b"1 1000")]) == 1_000
     taking.cancel()
-    assert turns >= 1_000 // WRITES_AT_A_TIME - 2
+    assert turns >= 1_000 // WRITES_PER_TURN - 2
 
 
 @pytest.mark.parametrize("size", [0, 1_024])
-async def test_callers_that_keep_fewer_headers_are_answered(methods: Methods, size: int) -> None:
+async def test_callers_that_keep_fewer_headers_are_served(methods: Methods, size: int) -> None:
     async with http2_client(methods, {Setting.HEADER_TABLE_SIZE: size}) as (client, _):
         for request in (b"a", b"refused", b"b"):
             client.call("/test.Test/one", request)
@@ -274,11 +274,11 @@ async def test_grpcio_understands_a_refusal_at_the_headers(
     methods: Methods, channel: grpc.aio.Channel
 ) -> None:
     def overload(_: bytes, context: Any) -> bytes:
-        context.refuse_others(0.2, float("inf"))
+        context.start_shedding(0.2, float("inf"))
         return b""
 
     handler = grpc.unary_unary_rpc_method_handler(overload, bytes, bytes)
-    methods.add_registered_method_handlers(SERVICE, {"overload": handler})
+    add_handlers(methods, SERVICE, {"overload": handler})
     method: Any = channel.unary_unary(f"/{SERVICE}/overload")
     await method(b"")
     for request in [b"a"] * 5 + [bytes(1_000_000)]:

@@ -16,8 +16,8 @@ from tests.unit.server.serving import serving
 
 
 async def test_calls_go_on_while_the_connection_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "CLIENT_SECONDS", 0)
-    monkeypatch.setattr(protocol, "SPREAD_SECONDS", 1)
+    monkeypatch.setattr(protocol, "MAX_AGE_SECONDS", 0)
+    monkeypatch.setattr(protocol, "AGE_JITTER_SECONDS", 1)
     connections = set()
     is_held, is_replaced = asyncio.Event(), asyncio.Event()
 

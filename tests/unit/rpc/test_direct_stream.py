@@ -12,7 +12,7 @@ import pytest
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.deferred import Deferred
-from cacheservice.rpc.builtin.pipelines import MAX_AT_WORK, MAX_UNSENT_BYTES, Pipelines
+from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT, MAX_UNSENT_BYTES, Pipelines
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall
 from cacheservice.rpc.http2.headers import request_head
@@ -129,16 +129,16 @@ async def test_each_answer_leaves_when_it_is_ready(caller: Caller, work: Work) -
     await until(lambda: caller.answers == [b"a", b"b", b"slow"])
 
 
-async def test_no_more_is_begun_than_may_be_at_work(caller: Caller, work: Work) -> None:
-    for number in range(MAX_AT_WORK + 5):
+async def test_no_more_is_begun_than_may_be_in_flight(caller: Caller, work: Work) -> None:
+    for number in range(MAX_IN_FLIGHT + 5):
         caller.ask(f"slow {number}")
     caller.ask("last")
-    await until(lambda: len(work.begun) == MAX_AT_WORK)
+    await until(lambda: len(work.begun) == MAX_IN_FLIGHT)
     for _ in range(50):
         await asyncio.sleep(0)
-    assert len(work.begun) == MAX_AT_WORK
+    assert len(work.begun) == MAX_IN_FLIGHT
     work.let_go.set()
-    await until(lambda: len(caller.answers) == MAX_AT_WORK + 6)
+    await until(lambda: len(caller.answers) == MAX_IN_FLIGHT + 6)
     assert set(caller.answers) == {key.encode() for key in work.begun}
 
 
@@ -186,7 +186,7 @@ async def test_after_that_nothing_is_begun_nor_kept(caller: Caller, work: Work, 
     await until(lambda: not streams._open)
 
 
-async def test_a_deadline_ends_the_stream_after_what_was_answered(port: int, streams: Pipelines) -> None:
+async def test_a_deadline_ends_the_stream_after_what_was_served(port: int, streams: Pipelines) -> None:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         call: Any = channel.stream_stream(METHOD)(metadata=(("grpc-timeout", "600S"),))
         await call.write(pb.GetRequest(key="a").SerializeToString())
@@ -211,16 +211,16 @@ async def test_a_defect_is_told_without_its_traceback(
 async def test_a_stream_that_stops_reading_answers_what_was_begun(
     caller: Caller, work: Work, streams: Pipelines
 ) -> None:
-    for number in range(MAX_AT_WORK + 5):
+    for number in range(MAX_IN_FLIGHT + 5):
         caller.ask(f"slow {number}")
-    await until(lambda: len(work.begun) == MAX_AT_WORK)
+    await until(lambda: len(work.begun) == MAX_IN_FLIGHT)
     streams.close()
     caller.ask("late")
     finishing = asyncio.create_task(streams.finished(20))
     work.let_go.set()
     assert await caller.status() == (0, "", b"")
     await finishing
-    assert len(caller.answers) == len(work.begun) == MAX_AT_WORK
+    assert len(caller.answers) == len(work.begun) == MAX_IN_FLIGHT
 
 
 async def test_a_caller_that_comes_too_late_is_sent_away_in_order(caller: Caller, streams: Pipelines) -> None:
@@ -233,11 +233,11 @@ async def test_a_caller_that_comes_too_late_is_sent_away_in_order(caller: Caller
 async def test_who_goes_away_leaves_nothing_behind_and_what_was_begun_goes_on(
     caller: Caller, work: Work, streams: Pipelines
 ) -> None:
-    for number in range(MAX_AT_WORK + 5):
+    for number in range(MAX_IN_FLIGHT + 5):
         caller.ask(f"slow {number}")
-    await until(lambda: len(work.begun) == MAX_AT_WORK)
+    await until(lambda: len(work.begun) == MAX_IN_FLIGHT)
     await caller.stream.close()
     await until(lambda: not streams._open)
     work.let_go.set()
-    await until(lambda: len(work.done) == MAX_AT_WORK)
-    assert len(work.begun) == MAX_AT_WORK
+    await until(lambda: len(work.done) == MAX_IN_FLIGHT)
+    assert len(work.begun) == MAX_IN_FLIGHT

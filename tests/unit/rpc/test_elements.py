@@ -14,15 +14,22 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.server.codecs.decode import MAX_TAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire_format import CHECKED_BYTES, MAX_ELEMENTS, ElementCount, parsed, read_varint
+from cacheservice.wire_format import (
+    CHECKED_BYTES,
+    MAX_MESSAGE_FIELDS,
+    FieldCounter,
+    parse_request,
+    read_varint,
+)
 
 MESSAGES: dict[str, Any] = {
-    "keys": pb.BatchGetRequest(keys=["k"] * (MAX_ELEMENTS + 1)),
-    "batches": pb.ExchangeRequest(more=[pb.ExchangeRequest()] * (MAX_ELEMENTS + 1)),
+    "keys": pb.BatchGetRequest(keys=["k"] * (MAX_MESSAGE_FIELDS + 1)),
+    "batches": pb.ExchangeRequest(more=[pb.ExchangeRequest()] * (MAX_MESSAGE_FIELDS + 1)),
     "batches in batches": pb.ExchangeRequest(
-        more=[pb.ExchangeRequest(more=[pb.ExchangeRequest(batch_id=1)] * 1_000)] * (MAX_ELEMENTS // 1_000)
+        more=[pb.ExchangeRequest(more=[pb.ExchangeRequest(batch_id=1)] * 1_000)]
+        * (MAX_MESSAGE_FIELDS // 1_000)
     ),
-    "numbers": pb.ExchangeRequest(set=pb.SetColumns(keys=["k"], ttl_ms=[1] * (5 * MAX_ELEMENTS))),
+    "numbers": pb.ExchangeRequest(set=pb.SetColumns(keys=["k"], ttl_ms=[1] * (5 * MAX_MESSAGE_FIELDS))),
 }
 
 
@@ -30,7 +37,7 @@ MESSAGES: dict[str, Any] = {
 def test_a_message_of_too_many_parts_is_refused(name: str) -> None:
     data = MESSAGES[name].SerializeToString()
     with pytest.raises(InvalidArgument, match="500,000"):
-        parsed(type(MESSAGES[name]).FromString, data)
+        parse_request(type(MESSAGES[name]).FromString, data)
 
 
 def test_the_largest_batches_pass() -> None:
@@ -53,7 +60,7 @@ def test_the_largest_batches_pass() -> None:
     for message in largest:
         data = message.SerializeToString()
         assert len(data) > CHECKED_BYTES or isinstance(message, pb.ExchangeRequest)
-        assert parsed(type(message).FromString, data) == message
+        assert parse_request(type(message).FromString, data) == message
 
 
 @given(st.binary(max_size=200), st.integers(0, 200))
@@ -61,18 +68,18 @@ def test_what_is_no_message_is_left_to_the_parser(data: bytes, cut: int) -> None
     columns = pb.SetColumns(keys=["key"], values=[data], ttl_ms=[1, 300])
     batch = pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)])
     for each in (data, batch.SerializeToString()[:cut]):
-        assert ElementCount(pb.ExchangeRequest.DESCRIPTOR, each).step()
+        assert FieldCounter(pb.ExchangeRequest.DESCRIPTOR, each).step()
 
 
 def test_a_large_message_that_is_none_is_refused() -> None:
     with pytest.raises(DecodeError):
         pb.SetRequest.FromString(b"\xff" * CHECKED_BYTES)
     with pytest.raises(InvalidArgument, match="a message of its type"):
-        parsed(pb.SetRequest.FromString, b"\xff" * CHECKED_BYTES)
+        parse_request(pb.SetRequest.FromString, b"\xff" * CHECKED_BYTES)
 
 
 def test_a_number_without_end_is_not_read_to_its_end() -> None:
     endless = b"\xff" * CHECKED_BYTES
     assert read_varint(endless[:100], 0)[1] == 10
     with pytest.raises(InvalidArgument):
-        parsed(pb.SetRequest.FromString, endless)
+        parse_request(pb.SetRequest.FromString, endless)

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.rpc.builtin.fair_queue import (
-    CALLS_A_TURN,
-    CALM_SECONDS,
-    CONNECTIONS_A_TURN,
+    CALLS_PER_TURN,
+    CONNECTIONS_PER_TURN,
     LONG_QUEUE,
+    QUIET_SECONDS,
     FairQueue,
 )
 
@@ -64,11 +64,11 @@ class Call:
         assert wait >= 0
         self._node.refused += 1
 
-    def refuse_others(self, wait: float, timeout: float) -> None:
+    def start_shedding(self, wait: float, timeout: float) -> None:
         assert wait < timeout
         self._node.refusing[self.connection] = timeout
 
-    def accept_others(self) -> None:
+    def stop_shedding(self) -> None:
         del self._node.refusing[self.connection]
 
 
@@ -82,12 +82,12 @@ def test_connections_take_turns(callers: list[str]) -> None:
         pass
     assert node.refused == 0
     assert Counter(call.connection for call in node.begun) == Counter(callers)
-    late = [call.connection for call in node.begun[CALLS_A_TURN:]]
+    late = [call.connection for call in node.begun[CALLS_PER_TURN:]]
     left = Counter(late)
     for caller, run in groupby(late):
         count = len(list(run))
         left[caller] -= count
-        assert count <= CALLS_A_TURN // CONNECTIONS_A_TURN or left.total() == left[caller]
+        assert count <= CALLS_PER_TURN // CONNECTIONS_PER_TURN or left.total() == left[caller]
 
 
 def test_ten_times_the_load_keeps_the_node_busy_with_calls_that_are_in_time() -> None:
@@ -107,7 +107,7 @@ def test_ten_times_the_load_keeps_the_node_busy_with_calls_that_are_in_time() ->
 def test_under_lasting_overload_the_queue_is_short_but_for_calls_with_much_more_time() -> None:
     node = Node(cost=0.0001)
     while node.now < 2:
-        for _ in range(10 * CALLS_A_TURN):
+        for _ in range(10 * CALLS_PER_TURN):
             node.call("many")
         node.turn()
     assert len(node.begun) * node.cost > 0.95 * node.now
@@ -149,7 +149,7 @@ def test_afterwards_everybody_is_accepted_again() -> None:
 
 def test_calls_that_have_ended_meanwhile_take_nobodys_turn() -> None:
     node = Node(cost=1e-6)
-    for _ in range(CALLS_A_TURN):
+    for _ in range(CALLS_PER_TURN):
         node.call("first")
     calls = [Call(node, "gone", 1.0) for _ in range(1_000)]
     for call in calls:
@@ -197,10 +197,10 @@ def test_callers_that_give_up_before_their_timeouts_get_a_short_queue() -> None:
         node.call("patient", timeout=100)
         node.call("impatient", timeout=100)
     refused = node.refused
-    assert LONG_QUEUE <= 500 - refused <= LONG_QUEUE + CALLS_A_TURN
+    assert LONG_QUEUE <= 500 - refused <= LONG_QUEUE + CALLS_PER_TURN
     while node.turn():
         pass
-    node.now += 2 * CALM_SECONDS
+    node.now += 2 * QUIET_SECONDS
     node.call("patient")
     node.turn()
     for _ in range(500):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire_format import MAX_FIELDS, parse_large
 
-LEAST_BYTES = 20
+MIN_PROGRESS_BYTES = 20
 
 FIELDS = st.sampled_from(
     [
@@ -20,7 +20,7 @@ FIELDS = st.sampled_from(
         pb.SetRequest(key="a key of more than twenty bytes"),
         pb.SetRequest(value=b""),
         pb.SetRequest(value=b"small"),
-        pb.SetRequest(value=b"v" * LEAST_BYTES),
+        pb.SetRequest(value=b"v" * MIN_PROGRESS_BYTES),
         pb.SetRequest(value=b"w" * 300),
         pb.SetRequest(ttl_seconds=1.5, if_version=2**60, tags=["a", "b" * 30]),
         pb.SetRequest(lease_token=b"t" * 8),
@@ -40,15 +40,17 @@ def test_a_message_says_the_same_as_when_protobuf_parses_it(
     data = [part.SerializeToString() for part in parts]
     message = b"".join([*data[:place], other, *data[place:]])
     expected = pb.SetRequest.FromString(message)
-    found = parse_large(pb.SetRequest, message, LEAST_BYTES)
+    found = parse_large(pb.SetRequest, message, MIN_PROGRESS_BYTES)
     for field in pb.SetRequest.DESCRIPTOR.fields_by_name:
         assert getattr(found, field) == getattr(expected, field)
     assert found.WhichOneof("condition") == expected.WhichOneof("condition")
 
 
 def test_a_large_value_is_not_copied() -> None:
-    message = pb.SetRequest(key="k", value=b"v" * LEAST_BYTES, lease_token=b"token").SerializeToString()
-    found: Any = parse_large(pb.SetRequest, message, LEAST_BYTES)
+    message = pb.SetRequest(
+        key="k", value=b"v" * MIN_PROGRESS_BYTES, lease_token=b"token"
+    ).SerializeToString()
+    found: Any = parse_large(pb.SetRequest, message, MIN_PROGRESS_BYTES)
     assert isinstance(found.value, memoryview)
     assert found.value.obj is message
 
@@ -61,9 +63,9 @@ def test_what_was_cut_off_is_refused(size: int) -> None:
         expected = pb.SetRequest.FromString(message[:size])
     except DecodeError:
         with pytest.raises(DecodeError):
-            parse_large(pb.SetRequest, message[:size], LEAST_BYTES)
+            parse_large(pb.SetRequest, message[:size], MIN_PROGRESS_BYTES)
     else:
-        assert parse_large(pb.SetRequest, message[:size], LEAST_BYTES) == expected
+        assert parse_large(pb.SetRequest, message[:size], MIN_PROGRESS_BYTES) == expected
 
 
 def test_a_message_of_very_many_fields_is_left_to_the_parser() -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from cacheservice.rpc.builtin.pipelines import REQUESTS_A_TURN, PipelinedCall
+from cacheservice.rpc.builtin.pipelines import REQUESTS_PER_TURN, PipelinedCall
 from cacheservice.rpc.http2.memory_budget import ConnectionBudget, MemoryBudget
 from cacheservice.rpc.timing import TIMER_SECONDS, QueueDelayEstimator
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import ELEMENTS_A_STEP
+from cacheservice.wire_format import FIELDS_PER_STEP
 from tests.unit.rpc.handlers import pipelined
 from tests.unit.rpc.victim import Victim
 
@@ -33,7 +33,7 @@ class Loop:
         counts: bool = True,
     ) -> PipelinedCall:
         [call] = Victim(is_server=True).connection.streams
-        call.share.move(self._buffers)
+        call.budget.move(self._buffers)
         method = pipelined(parse, self._answer, split=requests, budget=None if counts else self._buffers)
         return PipelinedCall(call, method, self._arrivals, lambda _: None)
 
@@ -53,7 +53,7 @@ class Loop:
 
 def test_one_busy_stream_goes_on_in_each_turn() -> None:
     loop = Loop()
-    a, b = b"a" * REQUESTS_A_TURN, b"b" * REQUESTS_A_TURN
+    a, b = b"a" * REQUESTS_PER_TURN, b"b" * REQUESTS_PER_TURN
     loop.stream().message_received(3 * a)
     loop.stream().message_received(3 * b)
     assert loop.answers == a + b
@@ -62,19 +62,19 @@ def test_one_busy_stream_goes_on_in_each_turn() -> None:
 
 def test_a_stream_with_few_requests_never_waits_for_a_turn() -> None:
     loop = Loop()
-    loop.stream().message_received(b"a" * 3 * REQUESTS_A_TURN)
+    loop.stream().message_received(b"a" * 3 * REQUESTS_PER_TURN)
     quiet = loop.stream()
-    for _ in range(3 * REQUESTS_A_TURN):
+    for _ in range(3 * REQUESTS_PER_TURN):
         loop.now += TIMER_SECONDS / 10
         loop.timers.pop()()
         quiet.message_received(b"q")
-    assert loop.answers.count(b"q") == 3 * REQUESTS_A_TURN
+    assert loop.answers.count(b"q") == 3 * REQUESTS_PER_TURN
 
 
 def test_the_fields_of_a_large_message_are_counted_in_turns_and_the_next_message_waits() -> None:
     loop = Loop()
     stream = loop.stream(pb.BatchGetRequest.FromString, lambda request: request.keys[0][0].encode())
-    for keys in (["a" * 10] * (3 * ELEMENTS_A_STEP + 1), ["b"]):
+    for keys in (["a" * 10] * (3 * FIELDS_PER_STEP + 1), ["b"]):
         stream.message_received(pb.BatchGetRequest(keys=keys).SerializeToString())
     assert loop.answers == b""
     assert [loop.turn() for _ in range(4)] == [b"", b"", b"ab", b""]
@@ -83,7 +83,7 @@ def test_the_fields_of_a_large_message_are_counted_in_turns_and_the_next_message
 def test_a_message_whose_memory_is_not_counted_is_not_kept_for_that() -> None:
     loop = Loop()
     stream = loop.stream(pb.BatchGetRequest.FromString, lambda _: b"a", counts=False)
-    stream.message_received(pb.BatchGetRequest(keys=["a" * 10] * 3 * ELEMENTS_A_STEP).SerializeToString())
+    stream.message_received(pb.BatchGetRequest(keys=["a" * 10] * 3 * FIELDS_PER_STEP).SerializeToString())
     assert loop.answers == b"a"
 
 
@@ -92,8 +92,8 @@ def test_the_steps_of_one_connection_take_one_place_among_those_of_others() -> N
     buffers, done = MemoryBudget(soon=ready.append), bytearray()
     greedy, other = (ConnectionBudget(buffers, is_bounded=True) for _ in range(2))
     for _ in range(3):
-        greedy.wait_in_line(lambda: done.extend(b"g"))
-    other.wait_in_line(lambda: done.extend(b"o"))
+        greedy.schedule(lambda: done.extend(b"g"))
+    other.schedule(lambda: done.extend(b"o"))
     while ready:
         ready.pop(0)()
     assert done == b"gogg"

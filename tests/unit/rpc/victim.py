@@ -45,7 +45,7 @@ class Victim:
     def _accept(self, stream: Stream, headers: dict[str, str]) -> None:
         self.heard.append(Heard())
         stream.receiver = self.heard[-1]
-        stream.respond()
+        stream.send_headers()
 
     def headers(self, stream: int, flags: int = END_HEADERS) -> bytes:
         return frame(FrameKind.HEADERS, flags, stream, self.encoder.encode(REQUEST))

@@ -13,7 +13,7 @@ from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.frames import ErrorCode
 from cacheservice.rpc.http2.headers import trailers
-from cacheservice.rpc.http2.receiver import NOBODY, Receiver
+from cacheservice.rpc.http2.receiver import NULL_RECEIVER, Receiver
 from cacheservice.rpc.server import call_status
 from cacheservice.v1.cache_pb2 import IncrementRequest
 from tests.unit.rpc.handlers import builtin_of
@@ -43,7 +43,7 @@ class RefusingTwice:
         if self.calls > 2:
             return self._handler(stream)
         self._refuse(stream)
-        return NOBODY
+        return NULL_RECEIVER
 
 
 @pytest.mark.parametrize("refuse", [not_ready, refused_stream])

@@ -17,7 +17,7 @@ from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.columns import Reads
 from cacheservice.rpc.builtin.calls import Methods
-from cacheservice.rpc.builtin.pipelines import MAX_AT_WORK, Pipelines
+from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT, Pipelines
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.server.admission import Admission
@@ -118,11 +118,11 @@ async def test_a_message_may_carry_more_slow_batches_than_the_node_begins_at_onc
     slow = SlowBatches()
     async with serving(slow) as cache:
         call = cache.Exchange()
-        await call.write(carrying(*(reads(number, "slow") for number in range(MAX_AT_WORK + 5))))
-        await slow.waiting(MAX_AT_WORK)
+        await call.write(carrying(*(reads(number, "slow") for number in range(MAX_IN_FLIGHT + 5))))
+        await slow.waiting(MAX_IN_FLIGHT)
         slow.let_go.set()
-        answered = [(await call.read()).batch_id for _ in range(MAX_AT_WORK + 5)]
-        assert sorted(answered) == list(range(MAX_AT_WORK + 5))
+        answered = [(await call.read()).batch_id for _ in range(MAX_IN_FLIGHT + 5)]
+        assert sorted(answered) == list(range(MAX_IN_FLIGHT + 5))
 
 
 async def test_only_the_values_when_no_more_is_asked_for(start_node: StartNode) -> None:
@@ -251,16 +251,16 @@ async def test_the_node_reads_no_further_than_its_bound() -> None:
     slow = SlowBatches()
     async with serving(slow) as cache:
         call = cache.Exchange()
-        for number in range(MAX_AT_WORK + 5):
+        for number in range(MAX_IN_FLIGHT + 5):
             await call.write(reads(number, "slow"))
-        await slow.waiting(MAX_AT_WORK)
+        await slow.waiting(MAX_IN_FLIGHT)
         # Whatever else is going on in the process gets its turn; no further batch is begun.
         for _ in range(100):
             await asyncio.sleep(0)
-        assert slow.begun == MAX_AT_WORK
+        assert slow.begun == MAX_IN_FLIGHT
         slow.let_go.set()
-        answered = [(await call.read()).batch_id for _ in range(MAX_AT_WORK + 5)]
-        assert sorted(answered) == list(range(MAX_AT_WORK + 5))
+        answered = [(await call.read()).batch_id for _ in range(MAX_IN_FLIGHT + 5)]
+        assert sorted(answered) == list(range(MAX_IN_FLIGHT + 5))
 
 
 async def test_a_caller_that_takes_no_answers_stops_its_own_stream_alone(start_node: StartNode) -> None:
@@ -401,14 +401,14 @@ async def test_a_batch_that_has_waited_too_long_is_refused_and_others_have_what_
     slow, now = SlowBatches(), 100.0
     async with serving(slow, arrivals=QueueDelayEstimator(lambda: now)) as cache:
         call = cache.Exchange()
-        late, patient = reads(MAX_AT_WORK, "a"), reads(MAX_AT_WORK + 1, "b")
+        late, patient = reads(MAX_IN_FLIGHT, "a"), reads(MAX_IN_FLIGHT + 1, "b")
         late.timeout_ms, patient.timeout_ms = 50, 60_000
-        await call.write(carrying(*(reads(number, "slow") for number in range(MAX_AT_WORK)), late, patient))
-        await slow.waiting(MAX_AT_WORK)
+        await call.write(carrying(*(reads(number, "slow") for number in range(MAX_IN_FLIGHT)), late, patient))
+        await slow.waiting(MAX_IN_FLIGHT)
         now += 0.06
         slow.let_go.set()
         answers = {}
-        for _ in range(MAX_AT_WORK + 2):
+        for _ in range(MAX_IN_FLIGHT + 2):
             answer = await call.read()
             answers[answer.batch_id] = answer
     error = from_status(answers[late.batch_id].refused)

@@ -20,7 +20,7 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.peers.channels import OpenStream, PeerStream
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
-from cacheservice.wire_format import ELEMENTS_A_STEP, MAX_ELEMENTS
+from cacheservice.wire_format import FIELDS_PER_STEP, MAX_MESSAGE_FIELDS
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, Heard, joining
 from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.serving import settled, started, two_settled
@@ -133,7 +133,7 @@ async def test_they_are_forwarded_and_replicated_in_one_message(
     assert between_nodes == [(message, CALLS) for message in messages]
 
 
-@pytest.mark.parametrize(("fields", "code"), [(15 * ELEMENTS_A_STEP, 0), (MAX_ELEMENTS + 1, 3)])
+@pytest.mark.parametrize(("fields", "code"), [(15 * FIELDS_PER_STEP, 0), (MAX_MESSAGE_FIELDS + 1, 3)])
 async def test_they_do_not_wait_while_the_fields_of_a_large_one_are_counted(fields: int, code: int) -> None:
     unknown_field = b"\x78\x01"
     large = pb.GetRequest.FromString(b"\x0a\x01k" + unknown_field * fields)

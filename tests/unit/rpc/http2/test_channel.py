@@ -40,7 +40,7 @@ class Asked:
 
     def sending_ended(self) -> None:
         if self.request.startswith(b"echo"):
-            self.call.answer(self.request, END)
+            self.call.send_response(self.request, END)
 
     def stream_ended(self, end: End) -> None:
         self.has_ended = True
@@ -98,7 +98,7 @@ def streaming(channel: Channel) -> Callable[..., Any]:
 
 
 @pytest.mark.parametrize("size", [0, 10_000, 100_000, 5_000_000])
-async def test_requests_of_all_sizes_are_answered(channel: Channel, size: int) -> None:
+async def test_requests_of_all_sizes_are_served(channel: Channel, size: int) -> None:
     request = b"echo" + bytes(size)
     answers = await asyncio.gather(*(asking(channel)(request, timeout=60) for _ in range(3)))
     assert answers == [request] * 3
@@ -176,7 +176,7 @@ async def test_who_connects_late_is_told_so(stack: AsyncExitStack) -> None:
     stack.callback(silent.close)
     channel = channel_to(silent.sockets[0].getsockname()[1])
     stack.push_async_callback(channel.close)
-    with pytest.raises(ConnectFailed, match="no answer within") as caught:
+    with pytest.raises(ConnectFailed, match="no response within") as caught:
         await asking(channel)(b"echo", timeout=0.05)
     assert (caught.value.status.code, caught.value.maybe_executed) == (DEADLINE_EXCEEDED, False)
 
@@ -208,7 +208,7 @@ async def test_calls_go_elsewhere_when_the_server_wants_to_end_a_connection(
     await until(lambda: channel._current is not None and not channel._current.accepts_calls)
     assert await ask(b"echo") == b"echo"
     assert server.connections == 2
-    server.calls[0].call.answer(b"late", END)
+    server.calls[0].call.send_response(b"late", END)
     assert await old == b"late"
 
 
@@ -220,12 +220,12 @@ async def test_a_server_that_takes_few_calls_gets_more_connections(stack: AsyncE
             return grpc.unary_unary_rpc_method_handler(answer)
 
     waiting = 0
-    may_answer = asyncio.Event()
+    may_respond = asyncio.Event()
 
     async def answer(request: bytes, _: Any) -> bytes:
         nonlocal waiting
         waiting += 1
-        await may_answer.wait()
+        await may_respond.wait()
         return request
 
     server = grpc.aio.server(options=[("grpc.max_concurrent_streams", 10)])
@@ -238,7 +238,7 @@ async def test_a_server_that_takes_few_calls_gets_more_connections(stack: AsyncE
     await channel.connect()
     calls = [asyncio.create_task(asking(channel)(b"%d" % number, timeout=60)) for number in range(25)]
     await until(lambda: waiting == 25)
-    may_answer.set()
+    may_respond.set()
     assert await asyncio.gather(*calls) == [b"%d" % number for number in range(25)]
     assert len(channel._open) == 3
     for _ in range(3):
@@ -253,7 +253,7 @@ async def test_a_slow_server_gets_no_connection_for_each_late_answer(
 ) -> None:
     for _ in range(10):
         await channel.connect()
-        with pytest.raises(CallFailed, match="no answer in time"):
+        with pytest.raises(CallFailed, match="no response before the deadline"):
             await asking(channel)(b"wait", timeout=0.02)
     assert server.connections <= 2
 
@@ -261,7 +261,7 @@ async def test_a_slow_server_gets_no_connection_for_each_late_answer(
 async def test_an_idle_connection_gets_no_call_while_it_closes(channel: Channel) -> None:
     idle = await channel.connect()
     idle.stays_open = False
-    idle._look()
+    idle._keepalive()
     assert await asking(channel)(b"echo") == b"echo"
     assert idle.closed.done()
 
@@ -272,7 +272,7 @@ async def test_responses_come_in_order_and_wait_for_their_reader(server: Answeri
     reading = asyncio.create_task(anext(responses))
     await until(lambda: server.calls and server.calls[0].request)
     call = server.calls[0].call
-    call.respond()
+    call.send_headers()
     sent = [number.to_bytes(4) + bytes(60_000) for number in range(3 * MAX_WAITING)]
     for message in sent:
         call.send(message)
@@ -286,7 +286,7 @@ async def test_a_stream_ends_with_its_error(server: Answering, channel: Channel)
     responses = streaming(channel)(b"all")
     reading = asyncio.create_task(anext(responses))
     await until(lambda: server.calls and server.calls[0].request)
-    server.calls[0].call.respond()
+    server.calls[0].call.send_headers()
     server.calls[0].call.finish(trailers(CallStatus(7, "not for you")))
     with pytest.raises(CallFailed, match="not for you"):
         await reading
@@ -300,7 +300,7 @@ async def test_closing_waits_for_calls(server: Answering, channel: Channel) -> N
     await asyncio.sleep(0)
     with pytest.raises(ConnectFailed, match="the client was closed"):
         await asking(channel)(b"echo")
-    server.calls[0].call.answer(b"done", END)
+    server.calls[0].call.send_response(b"done", END)
     await closing
     assert await patient == b"done"
 

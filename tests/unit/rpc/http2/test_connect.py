@@ -208,7 +208,7 @@ async def test_a_server_that_hangs_is_found_out(
     stream, _ = await opened(f"127.0.0.1:{await start(never_begins)}", opener)
     for seconds in (protocol.KEEPALIVE_SECONDS, protocol.KEEPALIVE_SECONDS, protocol.PING_TIMEOUT_SECONDS):
         await let_pass(seconds)
-    with pytest.raises(CallFailed, match="the other side does not answer any longer"):
+    with pytest.raises(CallFailed, match="the peer did not respond to a PING"):
         async with asyncio.timeout(20):
             await stream.finished()
     await stream.close()

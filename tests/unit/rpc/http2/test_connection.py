@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.connection import Stream
-from cacheservice.rpc.http2.frames import FIRST_FRAME_BYTES, MAX_FRAME_BYTES, Flag, FrameKind, Setting
+from cacheservice.rpc.http2.frames import DEFAULT_FRAME_BYTES, MAX_FRAME_BYTES, Flag, FrameKind, Setting
 from cacheservice.rpc.http2.headers import CallStatus, status_of, trailers
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
 from tests.effort import examples
@@ -177,7 +177,7 @@ def test_a_paused_client_gets_the_last_messages_before_the_end(ends: BothEnds) -
 
 
 @pytest.mark.parametrize(
-    "size", [0, 1, FIRST_FRAME_BYTES - 5, FIRST_FRAME_BYTES - 4, 65_530, 65_531, 1_000_000]
+    "size", [0, 1, DEFAULT_FRAME_BYTES - 5, DEFAULT_FRAME_BYTES - 4, 65_530, 65_531, 1_000_000]
 )
 def test_sizes_at_the_edges_of_windows(narrow: BothEnds, size: int) -> None:
     (ours, _), (_, theirs) = narrow.opened()
@@ -190,7 +190,7 @@ def test_sizes_at_the_edges_of_windows(narrow: BothEnds, size: int) -> None:
     assert theirs.messages == [message] * 3
 
 
-@pytest.mark.parametrize("size", [FIRST_FRAME_BYTES, MAX_FRAME_BYTES - 5, MAX_FRAME_BYTES - 4, 1_000_000])
+@pytest.mark.parametrize("size", [DEFAULT_FRAME_BYTES, MAX_FRAME_BYTES - 5, MAX_FRAME_BYTES - 4, 1_000_000])
 def test_sizes_at_the_edges_of_frames(ends: BothEnds, size: int) -> None:
     (ours, _), (_, theirs) = ends.opened()
     before = len(ends.from_client.sent)
@@ -264,7 +264,7 @@ def test_small_messages_too_wait_while_the_socket_takes_nothing(ends: BothEnds) 
     assert len(ends.from_server.sent) < 1_000
 
 
-def test_an_answer_that_has_to_wait_costs_the_same_however_many_do(ends: BothEnds) -> None:
+def test_a_response_that_has_to_wait_costs_the_same_however_many_do(ends: BothEnds) -> None:
     """Clients may open a thousand calls, and accept no answer. Compiled functions are not counted."""
     opened = [ends.opened()[1][0] for _ in range(300)]
     ends.server.send_window = 0
@@ -286,12 +286,12 @@ def test_streams_share_a_connection_fairly(narrow: BothEnds) -> None:
         stream.send(bytes(500_000))
     before = dict(narrow.from_server.data_bytes)
     for _ in range(13):
-        narrow.from_client.given[0] += FIRST_FRAME_BYTES
-        narrow.server.receive(frames.window_update(0, FIRST_FRAME_BYTES))
+        narrow.from_client.given[0] += DEFAULT_FRAME_BYTES
+        narrow.server.receive(frames.window_update(0, DEFAULT_FRAME_BYTES))
     # The first stream has left little of its own window, when it had all of the connection's.
     sent = [narrow.from_server.data_bytes[stream.id] - before.get(stream.id, 0) for stream in opened[1:]]
-    assert max(sent) - min(sent) <= FIRST_FRAME_BYTES
-    assert min(sent) >= 2 * FIRST_FRAME_BYTES
+    assert max(sent) - min(sent) <= DEFAULT_FRAME_BYTES
+    assert min(sent) >= 2 * DEFAULT_FRAME_BYTES
 
 
 def test_windows_that_shrink_and_grow_for_streams_that_are_open(ends: BothEnds) -> None:
@@ -343,7 +343,7 @@ def test_a_connection_that_goes_away_lets_its_streams_end(ends: BothEnds) -> Non
 def test_a_stream_that_was_opened_before_its_client_knew_is_served(ends: BothEnds) -> None:
     ends.deliver_all()
     told = []
-    ends.server.on_last = lambda: told.append(True)
+    ends.server.on_goaway_complete = lambda: told.append(True)
     ends.server.go_away()
     stream, heard = ends.open()
     assert not told
@@ -390,10 +390,10 @@ def test_a_message_that_is_too_long_ends_its_stream_alone(ends: BothEnds) -> Non
     assert [stream.id for stream in ends.server.streams] == [other.id]
 
 
-def test_an_answer_that_is_too_long_ends_the_call(ends: BothEnds) -> None:
+def test_a_response_that_is_too_long_ends_the_call(ends: BothEnds) -> None:
     (_, heard), (stream, theirs) = ends.opened()
     stream.send(bytes(MAX_MESSAGE_BYTES + 1))
     ends.deliver_all()
-    assert "1,048,577 bytes" in heard.ends[0].why
+    assert "1,048,577 bytes" in heard.ends[0].reason
     assert len(theirs.ends) == 1
     assert (ends.client.streams, ends.server.streams) == ([], [])

@@ -38,7 +38,7 @@ def test_large_data_leaves_after_what_was_held(writer: CorkedWriter, written: li
     assert b"".join(written) == b"abc"
 
 
-def test_the_answer_to_a_batch_does_not_wait_for_the_next_one(
+def test_the_response_to_a_batch_does_not_wait_for_the_next_one(
     writer: CorkedWriter, written: list[bytes]
 ) -> None:
     writer.cork()
@@ -54,7 +54,7 @@ def test_what_is_held_is_bounded(writer: CorkedWriter, written: list[bytes]) -> 
     assert 100_000 - sum(map(len, written)) <= MAX_HELD_BYTES
 
 
-async def test_the_answers_of_one_turn_leave_together(writer: CorkedWriter, written: list[bytes]) -> None:
+async def test_the_responses_of_one_turn_leave_together(writer: CorkedWriter, written: list[bytes]) -> None:
     writer.write_soon(b"a")
     writer.write(b"b")
     writer.write_soon(b"c")

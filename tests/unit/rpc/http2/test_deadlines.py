@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.rpc.http2 import frames
-from cacheservice.rpc.http2.connection import LEAST_BYTES, MAX_TICKS, Stream
+from cacheservice.rpc.http2.connection import MAX_TICKS, MIN_PROGRESS_BYTES, Stream
 from cacheservice.rpc.http2.frames import ErrorCode, Flag, FrameKind, frame
 from cacheservice.rpc.http2.headers import DONE, trailers
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES
@@ -31,7 +31,7 @@ def prefix(size: int) -> bytes:
 
 
 def make_scarce(server: Victim) -> None:
-    buffers = server.connection.share.buffers
+    buffers = server.connection.budget.shared_budget
     buffers.used += buffers.limit * 2 // 3
 
 
@@ -51,17 +51,17 @@ def test_a_body_that_drips_is_ended(server: Victim, content: bytes, is_scarce: b
         make_scarce(server)
     server.receive(data(prefix(MAX_MESSAGE_BYTES)))
     assert ticks_until_ended(server, data(content)) == (2 if is_scarce else MAX_TICKS + 1)
-    assert server.connection.share.held == 0
-    assert is_scarce or b"5 minutes are the most" in server.written[-1]
+    assert server.connection.budget.held == 0
+    assert is_scarce or b"within 5 minutes" in server.written[-1]
 
 
 def test_a_slow_body_keeps_memory_that_is_scarce(server: Victim) -> None:
     make_scarce(server)
-    server.receive(data(prefix(8 * LEAST_BYTES)))
+    server.receive(data(prefix(8 * MIN_PROGRESS_BYTES)))
     for _ in range(8):
         server.connection.tick()
-        server.receive(data(bytes(LEAST_BYTES)))
-    assert server.heard[0].messages == [bytes(8 * LEAST_BYTES)]
+        server.receive(data(bytes(MIN_PROGRESS_BYTES)))
+    assert server.heard[0].messages == [bytes(8 * MIN_PROGRESS_BYTES)]
 
 
 @pytest.mark.parametrize("sent", [b"", prefix(20_000) + bytes(20_000)], ids=["nothing", "its message"])
@@ -73,24 +73,24 @@ def test_a_single_request_must_be_ended(server: Victim, stream: Stream, sent: by
     server.receive(data(sent))
     stream.keep(len(sent))
     assert ticks_until_ended(server) == (2 if is_scarce else MAX_TICKS + 1)
-    assert server.connection.share.held == 0
+    assert server.connection.budget.held == 0
 
 
 @pytest.mark.parametrize("is_scarce", [False, True])
-def test_an_unread_answer_is_reset(server: Victim, stream: Stream, is_scarce: bool) -> None:
+def test_an_unread_response_is_reset(server: Victim, stream: Stream, is_scarce: bool) -> None:
     """Neither OK nor a refusal would be true."""
     if is_scarce:
         make_scarce(server)
     stream.has_one_request = True
     server.receive(data(prefix(0), Flag.END_STREAM))
-    stream.answer(bytes(MAX_MESSAGE_BYTES), trailers(DONE))
+    stream.send_response(bytes(MAX_MESSAGE_BYTES), trailers(DONE))
     one_byte = frames.window_update(0, 1) + frames.window_update(1, 1)
     assert ticks_until_ended(server, one_byte) == (2 if is_scarce else MAX_TICKS + 1)
     server.has_reset(1, ErrorCode.CANCEL)
-    assert server.connection.share.held == 0
+    assert server.connection.budget.held == 0
 
 
-def test_new_requests_do_not_excuse_unread_answers(server: Victim, stream: Stream) -> None:
+def test_new_requests_do_not_excuse_unread_responses(server: Victim, stream: Stream) -> None:
     stream.send(bytes(MAX_MESSAGE_BYTES))
     assert ticks_until_ended(server, data(prefix(1) + b"x")) == MAX_TICKS + 1
 

@@ -137,7 +137,7 @@ def test_headers_need_not_be_utf_8(server: Victim) -> None:
     assert [stream.id for stream in server.connection.streams] == [1, 3]
 
 
-def test_who_takes_no_answers_has_no_more_calls(server: Victim) -> None:
+def test_who_takes_no_responses_has_no_more_calls(server: Victim) -> None:
     [stream] = server.connection.streams
     part = bytes(1024 * 1024)
     for _ in range(MAX_UNSENT_BYTES // len(part) + 1):
@@ -146,7 +146,7 @@ def test_who_takes_no_answers_has_no_more_calls(server: Victim) -> None:
     assert server.written[-1] == frames.reset(3, ErrorCode.REFUSED_STREAM)
     server.receive(frames.reset(1, ErrorCode.CANCEL) + server.headers(5))
     assert [stream.id for stream in server.connection.streams] == [5]
-    assert server.connection.share.held == 0
+    assert server.connection.budget.held == 0
 
 
 def test_a_few_bytes_that_stand_for_many_headers(server: Victim) -> None:
@@ -183,7 +183,7 @@ def test_an_overloaded_node_refuses_new_calls_and_goes_on_with_the_others(server
         return frame(FrameKind.HEADERS, flags, stream, encode_headers(REQUEST) + timeout_header(0.5))
 
     [stream] = server.connection.streams
-    stream.refuse_others(1.0, full)
+    stream.start_shedding(1.0, full)
     server.receive(brief(3, END_HEADERS) + frame(FrameKind.DATA, END_STREAM, 3, EMPTY_MESSAGE[9:]))
     end = frame(FrameKind.HEADERS, END_HEADERS | END_STREAM, 3, RESPONSE + full)
     assert server.written[-1] == end + frames.reset(3, ErrorCode.NO_ERROR)
@@ -192,7 +192,7 @@ def test_an_overloaded_node_refuses_new_calls_and_goes_on_with_the_others(server
     server.receive(EMPTY_MESSAGE)
     assert server.heard[0].messages == [b""]
     server.receive(server.headers(7))  # It has no deadline.
-    stream.refuse_others(0.1, full)
+    stream.start_shedding(0.1, full)
     server.receive(brief(9, END_HEADERS))
     assert [stream.id for stream in server.connection.streams] == [1, 7, 9]
 
@@ -223,7 +223,7 @@ def test_calls_are_refused_in_the_same_way_however_they_arrive(calls: list[str],
     answers = []
     for is_whole in (True, False):
         server = Victim(is_server=True)
-        server.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")))
+        server.connection.streams[0].start_shedding(1.0, trailers(CallStatus(8, "full")))
         parts = [frames.settings({frames.Setting.HEADER_TABLE_SIZE: table_bytes})]
         for stream, kind in zip(range(3, 99, 2), calls, strict=False):
             timeout = b"" if kind == "patient" else timeout_header(0.5)
@@ -248,7 +248,7 @@ def test_calls_are_refused_in_the_same_way_however_they_arrive(calls: list[str],
 
 
 def test_many_refusals_take_few_bytes_each(server: Victim) -> None:
-    server.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full" * 50, bytes(200))))
+    server.connection.streams[0].start_shedding(1.0, trailers(CallStatus(8, "full" * 50, bytes(200))))
     head = encode_headers(REQUEST) + timeout_header(0.5)
     calls = [frame(FrameKind.HEADERS, END_HEADERS | END_STREAM, stream, head) for stream in range(3, 203, 2)]
     server.receive(b"".join(calls))
@@ -257,7 +257,7 @@ def test_many_refusals_take_few_bytes_each(server: Victim) -> None:
 
 
 def test_calls_that_an_overloaded_node_refuses_are_no_flood(server: Victim) -> None:
-    server.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")))
+    server.connection.streams[0].start_shedding(1.0, trailers(CallStatus(8, "full")))
     head = encode_headers(REQUEST) + timeout_header(0.5)
     for stream in range(3, 2 * MAX_IDLE_FRAMES + 5, 2):
         call = frame(FrameKind.HEADERS, END_HEADERS, stream, head)

@@ -109,4 +109,4 @@ def test_what_is_kept_of_a_connection_is_bounded() -> None:
 def test_the_peer_is_not_told_the_words_of_the_decoder() -> None:
     with pytest.raises(ProtocolError) as caught:
         HeaderReader().read(b"\xff\xff", is_last=True)
-    assert caught.value.why == "headers that cannot be read (HPACKDecodingError)"
+    assert caught.value.reason == "headers that cannot be read (HPACKDecodingError)"

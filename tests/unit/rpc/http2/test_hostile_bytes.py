@@ -21,7 +21,7 @@ from cacheservice.rpc.http2.frames import (
     Setting,
     frame,
 )
-from cacheservice.rpc.http2.memory_budget import CALLERS_WINDOW_BYTES
+from cacheservice.rpc.http2.memory_budget import SERVER_WINDOW_BYTES
 from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES
 from tests.unit.rpc.victim import END_HEADERS, END_STREAM, Victim, held
@@ -91,7 +91,7 @@ def test_nor_of_what_is_no_http2_at_all(data: bytes) -> None:
 @pytest.mark.parametrize("first", [b"GET / HTTP/1.1\r\n", b"PRI * HTTP/1", b"\x16\x03\x01\x02\x00", b"\0"])
 def test_who_speaks_something_else_is_found_out_at_once(first: bytes) -> None:
     connection = Connection(lambda _: None, lambda _: None, MAX_MESSAGE_BYTES, lambda _, __: None)
-    with pytest.raises(ProtocolError, match="no HTTP/2"):
+    with pytest.raises(ProtocolError, match="connection preface"):
         connection.receive(first)
 
 
@@ -136,7 +136,7 @@ BAD = {
         ErrorCode.FLOW_CONTROL_ERROR,
     ),
     "frames that are too small": (
-        frames.settings({Setting.MAX_FRAME_SIZE: frames.FIRST_FRAME_BYTES - 1}),
+        frames.settings({Setting.MAX_FRAME_SIZE: frames.DEFAULT_FRAME_BYTES - 1}),
         ErrorCode.PROTOCOL_ERROR,
     ),
     "frames that are too large": (
@@ -179,7 +179,7 @@ def test_what_breaks_the_protocol(victim: Victim, data: bytes, code: ErrorCode) 
 
 def test_settings_come_first() -> None:
     connection = Connection(lambda _: None, lambda _: None, MAX_MESSAGE_BYTES, lambda _, __: None)
-    with pytest.raises(ProtocolError, match="no SETTINGS at first"):
+    with pytest.raises(ProtocolError, match="first frame must be SETTINGS"):
         connection.receive(PREFACE + frame(FrameKind.DATA, 0, 1, b"x"))
 
 
@@ -249,7 +249,7 @@ def test_more_data_than_the_window(server: Victim) -> None:
     [stream] = server.connection.streams
     stream.pause()
     part = frame(FrameKind.DATA, 0, 1, bytes(16_380))
-    for _ in range(CALLERS_WINDOW_BYTES // 16_380):
+    for _ in range(SERVER_WINDOW_BYTES // 16_380):
         server.receive(part)
     server.refuses(part, ErrorCode.FLOW_CONTROL_ERROR)
 

@@ -17,8 +17,8 @@ from cacheservice.rpc.http2.frames import Flag, FrameKind, frame
 from cacheservice.rpc.http2.headers import RESOURCE_EXHAUSTED, CallStatus, status_of, trailers
 from cacheservice.rpc.http2.memory_budget import (
     COPIES,
-    FEW_CALLS_BYTES,
-    MOST_WANTED,
+    FREE_CALLS_BYTES,
+    MAX_WAITING_FACTOR,
     SMALL_BYTES,
     MemoryBudget,
 )
@@ -179,7 +179,7 @@ def test_calls_that_would_wait_too_long_are_refused(share: Callable[..., Shared]
     shared = share(1)
     shared.buffers.used += LIMIT
     size = LIMIT // COPIES
-    opened = [shared.ends[0].opened()[0] for _ in range(MOST_WANTED + 3)]
+    opened = [shared.ends[0].opened()[0] for _ in range(MAX_WAITING_FACTOR + 3)]
     for ours, _ in opened:
         ours.send(bytes(size))
     shared.deliver_all()
@@ -248,18 +248,18 @@ def test_nothing_is_held_for_a_stream_that_has_ended(share: Callable[..., Shared
     assert (shared.buffers.used, shared.buffers.unsent, shared.buffers.wanted) == (0, 0, 0)
 
 
-def test_a_connection_answers_on_when_its_answers_are_taken(share: Callable[..., Shared]) -> None:
+def test_a_connection_answers_on_when_its_responses_are_taken(share: Callable[..., Shared]) -> None:
     shared = share(1)
     (ours, _), (stream, _) = shared.ends[0].opened()
     _, (other, others) = shared.ends[0].opened()
     ours.pause()
-    assert other.may_answer()
+    assert other.may_respond()
     stream.send(bytes(2 * SMALL_BYTES))
-    assert not other.may_answer()
+    assert not other.may_respond()
     ours.resume()
     shared.deliver_all()
     assert others.writable_calls == 1
-    assert other.may_answer()
+    assert other.may_respond()
 
 
 def test_who_sends_nothing_more_keeps_no_room_that_is_scarce(share: Callable[..., Shared]) -> None:
@@ -359,12 +359,12 @@ def test_open_calls_have_a_limit_for_all_connections_together(share: Callable[..
     shared.deliver_all()
     refused = [status_of(heard.ends[0]) for _, heard in calls if heard.ends]
     assert set(refused) == {FULL}
-    assert LIMIT // 2 <= shared.buffers.of_calls <= LIMIT // 2 + 4 * FEW_CALLS_BYTES
+    assert LIMIT // 2 <= shared.buffers.call_bytes <= LIMIT // 2 + 4 * FREE_CALLS_BYTES
     assert not any(heard.ends for _, heard in few)
     for stream, _ in calls + few:
         stream.cancel()
     shared.deliver_all()
-    assert shared.buffers.of_calls == 0
+    assert shared.buffers.call_bytes == 0
 
 
 def test_many_connections_with_few_calls_leave_room_for_a_busy_one(share: Callable[..., Shared]) -> None:
@@ -384,8 +384,8 @@ def test_open_calls_move_with_their_connection_and_end_with_it(share: Callable[.
     for _ in range(30):
         ends.open()
     shared.deliver_all()
-    counted = shared.buffers.of_calls
-    ends.server.share.move(other)
-    assert other.of_calls == counted > shared.buffers.of_calls == 0
+    counted = shared.buffers.call_bytes
+    ends.server.budget.move(other)
+    assert other.call_bytes == counted > shared.buffers.call_bytes == 0
     ends.server.lost("gone")
-    assert other.of_calls == 0
+    assert other.call_bytes == 0

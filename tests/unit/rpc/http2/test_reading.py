@@ -35,7 +35,7 @@ class Socket(asyncio.Transport):
         self.protocol.data_received(frames.frame(FrameKind.HEADERS, Flag.END_HEADERS, stream, HEAD))
 
     def refuse_calls(self, wait: float = 0.0) -> None:
-        self.protocol.connection.streams[0].refuse_others(1.0, trailers(CallStatus(8, "full")), wait)
+        self.protocol.connection.streams[0].start_shedding(1.0, trailers(CallStatus(8, "full")), wait)
 
     def pause_reading(self) -> None:
         self.is_read = False
@@ -81,7 +81,7 @@ async def test_they_wait_for_a_time_then_for_their_turn(socket: Socket, wait: fl
         await asyncio.sleep(0)
     assert not socket.is_read
     was_read: list[bool] = []
-    turns = socket.protocol.connection.share.buffers.turns
+    turns = socket.protocol.connection.budget.shared_budget.scheduler
     for _ in range(10):
         turns.wait(lambda: was_read.append(socket.is_read))
     await let_pass(0.2 * pause)

@@ -7,7 +7,7 @@ import ssl
 
 import pytest
 
-from cacheservice.rpc.http2.server import PAUSE_SECONDS, RefusedCallers
+from cacheservice.rpc.http2.server import PAUSE_SECONDS, HandshakeFailureLog
 
 
 def failure(reason: str) -> ssl.SSLError:
@@ -20,7 +20,7 @@ def test_the_same_problem_is_told_once_a_minute_with_how_many_had_it(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     now = 0.0
-    refused = RefusedCallers(lambda: now)
+    refused = HandshakeFailureLog(lambda: now)
     with caplog.at_level(logging.WARNING):
         for _ in range(100):
             refused.add("10.0.0.1", failure("WRONG_VERSION_NUMBER"))

@@ -29,7 +29,7 @@ def ends(soon: Soon) -> Iterator[BothEnds]:
     made.close()
 
 
-def test_each_turn_sends_one_slice_and_small_answers_pass(ends: BothEnds, soon: Soon) -> None:
+def test_each_turn_sends_one_slice_and_small_responses_pass(ends: BothEnds, soon: Soon) -> None:
     (_, of_large), (large, writing) = ends.opened()
     (_, of_small), (small, _) = ends.opened()
     ends.server.paused(True)
@@ -50,14 +50,14 @@ def test_each_turn_sends_one_slice_and_small_answers_pass(ends: BothEnds, soon: 
     large.finish(trailers(DONE))
     ends.deliver_all()
     assert of_large.messages == [MESSAGE] * COUNT
-    assert ends.server.share.held == 0
+    assert ends.server.budget.held == 0
 
 
 def test_nothing_more_is_sent_once_the_connection_is_lost(ends: BothEnds, soon: Soon) -> None:
     _, (large, _) = ends.opened()
-    large.answer_in_parts([bytes(4 * SLICE_BYTES)], trailers(DONE))
+    large.send_response_parts([bytes(4 * SLICE_BYTES)], trailers(DONE))
     ends.server.lost("gone")
     sent = ends.from_server.on_the_way
     assert soon.run()
     assert ends.from_server.on_the_way == sent < 2 * SLICE_BYTES
-    assert ends.server.share.held == 0
+    assert ends.server.budget.held == 0

@@ -107,7 +107,7 @@ async def test_calls_that_are_refused_and_nothing_is_kept_of_what_is_sent(
     assert [stream.id for each in echoes._open for stream in each.connection.streams] == [3]
 
 
-async def test_what_is_no_call_is_answered_as_http(port: int, stack: AsyncExitStack) -> None:
+async def test_what_is_no_call_is_served_as_http(port: int, stack: AsyncExitStack) -> None:
     client = await connected(stack, port)
     headers = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "localhost")]
     flags = Flag.END_HEADERS | Flag.END_STREAM
@@ -166,7 +166,7 @@ async def pinged(client: Client) -> bytes:
 async def test_who_has_no_call_yet_is_kept(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol, "CLIENT_SECONDS", 3_600.0)
+    monkeypatch.setattr(protocol, "MAX_AGE_SECONDS", 3_600.0)
     client = await connected(stack, port)
     for _ in range(3):
         client.send(frame(FrameKind.PING, Flag.ACK, 0, await pinged(client)))
@@ -177,8 +177,8 @@ async def test_who_has_no_call_yet_is_kept(
 async def test_clients_are_asked_to_connect_anew_in_time(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol, "CLIENT_SECONDS", 0)
-    monkeypatch.setattr(protocol, "SPREAD_SECONDS", 1)
+    monkeypatch.setattr(protocol, "MAX_AGE_SECONDS", 0)
+    monkeypatch.setattr(protocol, "AGE_JITTER_SECONDS", 1)
     calling, idle = await connected(stack, port), await connected(stack, port)
     calling.call()
     assert await calling.echoes()
@@ -207,13 +207,13 @@ async def test_a_caller_that_hangs_is_given_up(echoes: Echoes, port: int, stack:
     await let_pass(protocol.PING_TIMEOUT_SECONDS)
     assert await client.is_closed()
     [call] = echoes.calls
-    assert call.ends[0].why == "the other side does not answer any longer"
+    assert call.ends[0].reason == "the peer did not respond to a PING"
 
 
 async def test_a_caller_that_answers_is_kept(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol, "CLIENT_SECONDS", 3_600.0)
+    monkeypatch.setattr(protocol, "MAX_AGE_SECONDS", 3_600.0)
     client = await connected(stack, port)
     client.call()
     for _ in range(3):
@@ -334,9 +334,9 @@ async def test_beyond_the_limit_only_certain_calls_are_accepted(
         assert await client.echoes()
     third.call()
     assert (await third.heard(FrameKind.HEADERS)).endswith(trailers(CallStatus(8, "full")))
-    assert caplog.text.count("2 clients are connected, which are the most") == 1
+    assert caplog.text.count("2 clients are connected, which is the limit") == 1
     first.writer.close()
-    await until(lambda: not made._further)
+    await until(lambda: not made._over_limit)
     third.call(3)
     third.message(b"now", 3)
     assert await third.heard(FrameKind.DATA)
@@ -359,7 +359,7 @@ async def test_who_has_no_place_at_all_is_told(stack: AsyncExitStack) -> None:
     assert await clients[1].echoes()
 
 
-async def test_who_is_turned_away_makes_room_once(
+async def test_who_is_rejected_makes_room_once(
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """None of these clients closes its connection, and none gets the place of another."""
@@ -368,14 +368,14 @@ async def test_who_is_turned_away_makes_room_once(
     made = Echoes(limit=limit)
     stack.push_async_callback(made.close)
     port = made.listen()
-    most = limit.most + reserve_of(limit) + server.MAX_TURNED_AWAY
+    most = limit.max_connections + reserve_of(limit) + server.MAX_REJECTED
     clients = []
     for _ in range(2 * most):
         clients.append(await connected(stack, port))
         await clients[-1].heard(FrameKind.SETTINGS)
     await until(lambda: len(made._open) <= most)
     clients[0].writer.close()
-    await until(lambda: len(made._further) < reserve_of(limit))
+    await until(lambda: len(made._over_limit) < reserve_of(limit))
     oldest = clients[-reserve_of(limit)]
     oldest.call()
     assert await oldest.echoes()
@@ -405,7 +405,7 @@ async def test_who_never_finishes_its_headers_is_closed(
         slow.data_received(frame(FrameKind.CONTINUATION, 0, 3))
         await let_pass(protocol.KEEPALIVE_SECONDS)
     assert await client.is_closed()
-    assert echoes.calls[0].ends[0].why == "the other side does not finish its headers"
+    assert echoes.calls[0].ends[0].reason == "the peer does not finish its headers"
 
 
 @pytest.mark.parametrize("size", [10, protocol.DECODED_BYTES])
@@ -435,7 +435,7 @@ async def test_who_is_still_sending_reads_the_last_word(
     client.call()
     assert await client.echoes()
     [protocol] = echoes._open
-    protocol.turn_away("there is no place")
+    protocol.reject("there is no place")
     client.send(frame(FrameKind.PING, 0, 0, bytes(8)))
     for _ in range(200):
         client.message(bytes(16_000))

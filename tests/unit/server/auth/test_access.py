@@ -445,7 +445,7 @@ async def test_nodes_do_not_call_applications_at_the_address_of_a_node(
     server, joins = await joining(
         stack, node_id="n1", access_file=rules, seeds=(address_of(impostor),), **own
     )
-    await until(lambda: "shop.test, 127.0.0.1, which is not that of a node" in server._health.reason)
+    await until(lambda: "shop.test, 127.0.0.1, which does not belong to" in server._health.reason)
     assert not joins.done()
     assert len(impostor._gossip.members) == 1
 

@@ -211,7 +211,7 @@ async def test_a_batch_waits_until_those_before_it_are_answered(
     stack: AsyncExitStack, slow: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_work = MAX_KEPT - 1  # So the last batch is kept, even if all others were slower.
-    monkeypatch.setattr("cacheservice.rpc.builtin.pipelines.MAX_AT_WORK", at_work)
+    monkeypatch.setattr("cacheservice.rpc.builtin.pipelines.MAX_IN_FLIGHT", at_work)
     slow("owned")
     _, channel = await two_nodes(stack)
     cache: Any = CacheServiceStub(channel)
