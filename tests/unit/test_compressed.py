@@ -31,7 +31,7 @@ def compressed(value: bytes) -> bytes:
 
 
 @given(st.lists(VALUES, min_size=1, max_size=5))
-def test_the_data_of_the_dictionary_is_all_that_it_takes_to_expand(values: list[bytes]) -> None:
+def test_the_data_of_the_dictionary_is_all_that_it_takes_to_decompress(values: list[bytes]) -> None:
     assert Decompressor(DATA).decompress_all(list(map(compressed, values))) == values
 
 

@@ -173,7 +173,7 @@ async def test_a_batch_goes_out_in_one_call_to_each_owner() -> None:
 
 
 @pytest.mark.parametrize("fault", ["down", "mute"])
-async def test_the_next_owner_does_what_the_first_one_does_not_answer(fault: str) -> None:
+async def test_the_next_owner_does_what_the_first_one_does_not_respond(fault: str) -> None:
     cluster = Cluster()
     coordinator = cluster.nodes["n1"].coordinator
     keys = [key_owned_by("n2", "n3"), key_owned_by("n1", "n2"), key_owned_by("n3", "n4")]

@@ -94,7 +94,7 @@ async def test_a_replica_gets_what_it_missed_once_it_answers(cluster: Cluster) -
     assert held.peek(gone, cluster.clock.now_ms()) is None
 
 
-async def test_an_owner_gets_what_was_written_while_it_did_not_answer(cluster: Cluster) -> None:
+async def test_an_owner_gets_what_was_written_while_it_did_not_respond(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     await cluster.one("n1", Set(key, b"old"))
     cluster.down.add("n2")

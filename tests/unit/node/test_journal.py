@@ -289,7 +289,7 @@ async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> No
     assert [answer.value for answer in found if isinstance(answer, GetResult)] == [b"1", b"2", b"2"]
 
 
-async def test_who_waits_for_a_disk_that_does_not_answer_is_told_in_time() -> None:
+async def test_who_waits_for_a_disk_that_does_not_respond_is_told_in_time() -> None:
     node, _ = with_journal(ManualClock())
     written = node.primary.set_many([("cart:1", b"v", 0, 0)], 40)
     assert written is not None

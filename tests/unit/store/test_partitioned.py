@@ -90,7 +90,7 @@ def test_a_scan_can_go_on_from_any_entry(store: PartitionedStore, prefix: str) -
     assert sorted(seen) == sorted(key for key in keys if key.startswith(prefix))
 
 
-def test_upkeep_works_on_every_part(store: PartitionedStore) -> None:
+def test_maintenance_works_on_every_part(store: PartitionedStore) -> None:
     for key in ("user:1", "session:1", "x"):
         store.set(key, packed(expires=1_000))
     while store.maintain(10_000):

@@ -162,7 +162,7 @@ def test_lru_evicts_last_what_batches_read(held: int, batches: int) -> None:
     assert all(store.peek(key, 0) for key in hot)
 
 
-def test_when_the_limit_is_lowered_the_upkeep_evicts_down_to_it() -> None:
+def test_when_the_limit_is_lowered_maintenance_evicts_down_to_it() -> None:
     store = Store(3_000, cost=cost_of_one)
     for number in range(3_000):
         store.set(str(number), PLAIN)
@@ -288,7 +288,7 @@ def test_there_is_nothing_to_do_in_an_idle_store_until_an_entry_dies() -> None:
     assert busy == [300_000 + TICK_MS]
 
 
-def test_upkeep_looks_at_so_many_segments_at_a_time_and_then_goes_on(
+def test_maintenance_looks_at_so_many_segments_at_a_time_and_then_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store_module, "SEGMENTS_PER_STEP", 3)
@@ -302,7 +302,7 @@ def test_upkeep_looks_at_so_many_segments_at_a_time_and_then_goes_on(
     )
 
 
-def test_a_huge_entry_evicts_some_at_once_and_the_upkeep_the_rest() -> None:
+def test_a_huge_entry_evicts_some_at_once_and_maintenance_the_rest() -> None:
     store = Store(10 << 20)
     number = 0
     while not store.stats.evictions:

@@ -98,7 +98,7 @@ def test_there_is_room_for_the_most_slots() -> None:
     assert [str(table.find(key, hash(key))) for key in keys] == keys
 
 
-def test_a_large_entry_is_not_copied_and_is_let_go_with_its_table() -> None:
+def test_a_large_entry_is_not_copied_and_is_freed_with_its_table() -> None:
     table, packed = Table(), bytes(SMALL_BYTES + 1)
     alone = getrefcount(packed)
     assert table.packed(table.add("key", 0, packed)) is packed

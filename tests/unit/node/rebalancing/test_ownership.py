@@ -160,7 +160,7 @@ def test_of_too_many_who_gave_their_word_the_first_are_forgotten(monkeypatch: py
     assert warmup.is_complete
 
 
-def test_a_new_node_doubts_what_it_got_from_those_who_may_have_missed_writes(
+def test_a_new_node_verifies_entries_from_nodes_that_may_have_missed_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     seen = view("n1", "n2")

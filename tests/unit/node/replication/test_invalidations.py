@@ -111,7 +111,7 @@ async def test_whoever_gives_no_answer_is_named_and_told_later(cluster: Cluster)
     assert cluster.calls == []
 
 
-async def test_whoever_heard_and_did_not_answer_is_told_again(cluster: Cluster) -> None:
+async def test_whoever_heard_and_did_not_respond_is_told_again(cluster: Cluster) -> None:
     cluster.mute.add("n4")
     assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
     assert held(cluster) == set()
@@ -242,7 +242,7 @@ async def test_a_newer_entry_under_another_tag_that_was_missed_stays(cluster: Cl
     assert shard.change(key) == Change.of(key, newer)
 
 
-async def test_a_new_node_learns_from_the_first_that_answers(cluster: Cluster) -> None:
+async def test_a_new_node_fetches_fences_from_the_first_node_that_responds(cluster: Cluster) -> None:
     await invalidate(cluster, "n2", FenceKind.TAG, "t")
     newcomer = cluster.nodes["n1"] = cluster._make("n1", RING)
     newcomer.set_view(VIEW)
@@ -258,7 +258,7 @@ async def test_a_new_node_learns_from_the_first_that_answers(cluster: Cluster) -
     assert cluster.calls[2:] == [("n1", "n3", 1)]
 
 
-async def test_with_nobody_who_answers_nothing_is_learnt(cluster: Cluster) -> None:
+async def test_no_fences_are_fetched_if_no_node_responds(cluster: Cluster) -> None:
     cluster.down |= {"n2", "n3", "n4"}
     assert not await cluster.nodes["n1"].invalidations.fetch_fences(TIMEOUT_MS)
     alone = ClusterView(Ring([RingMember("n1")]), membership_generations={"n1": 1}, absences={"n1": 0})
@@ -302,7 +302,7 @@ class Hanging(NoTransport):
         raise PeerUnreachable(node_id, "hangs", maybe_executed=True)
 
 
-def test_the_answer_comes_in_time_though_others_hang() -> None:
+def test_the_response_comes_in_time_though_others_hang() -> None:
     async def work() -> None:
         invalidations = Cluster().nodes["n1"].invalidations
         invalidations._transport = Hanging()

@@ -124,7 +124,7 @@ async def test_when_the_caller_goes_the_copies_go_on(
     assert sorted(replicator.hints.nodes()) == ([] if answers else targets)
 
 
-async def test_an_answer_that_lacks_versions_is_none(
+async def test_a_response_that_lacks_versions_is_none(
     transport: SlowTransport, replicator: Replicator
 ) -> None:
     transport.lacks = 1

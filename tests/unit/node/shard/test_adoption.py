@@ -48,7 +48,7 @@ def test_a_new_node_holds_its_first_entry_as_the_sender_has_compressed_it() -> N
     assert receiver.shard.get(Get("a:19")).value == record(19)
 
 
-def test_nodes_that_have_learned_at_the_same_time_agree_on_one_dictionary() -> None:
+def test_nodes_that_have_trained_at_the_same_time_agree_on_one_dictionary() -> None:
     nodes = [after_training(kind) for kind in ("person", "place", "thing")]
     best = max(dictionary_of(at).rank for at in nodes)
     for number, sender in enumerate(nodes, 100):
@@ -95,7 +95,7 @@ def test_a_dictionary_that_was_given_up_is_not_taken_back() -> None:
     assert at.compression.dictionary_for("a") is None
 
 
-def test_what_is_learned_after_another_dictionary_has_arrived_is_not_used() -> None:
+def test_what_is_trained_after_another_dictionary_has_arrived_is_not_used() -> None:
     waiting: list[tuple[TrainingJob, Callable[[bytes | None], None]]] = []
     sender, at = after_training(), Fixture(run_training=lambda *work: waiting.append(work))
     at.write("a", range(100, 120))
@@ -154,7 +154,7 @@ NODES = st.integers(0, 2)
         st.tuples(NODES, NODES, st.sampled_from("ab"), st.sampled_from(["person", "animal"])), max_size=12
     )
 )
-def test_every_copy_can_be_read_whatever_was_learned_and_dropped(
+def test_every_copy_can_be_read_whatever_was_trained_and_dropped(
     steps: list[tuple[int, int, str, str]],
 ) -> None:
     nodes = [Fixture() for _ in range(3)]

@@ -273,7 +273,7 @@ def test_samples_have_a_limit() -> None:
     assert waiting
 
 
-def test_writes_go_on_while_a_dictionary_is_learned() -> None:
+def test_writes_go_on_while_a_dictionary_is_trained() -> None:
     waiting: list[tuple[TrainingJob, object]] = []
     at = Fixture(run_training=lambda *work: waiting.append(work))
     at.write("a", range(200))
@@ -297,7 +297,7 @@ def test_of_two_entries_with_one_version_the_larger_value_wins(at: Fixture) -> N
         assert (at.shard.get(Get("a:99")).value == value) is wins
 
 
-def test_an_answer_is_limited_by_what_values_take_when_they_are_expanded(at: Fixture) -> None:
+def test_a_response_is_limited_by_what_values_take_when_they_are_decompressed(at: Fixture) -> None:
     at.shard.max_response_bytes = 100_000
     at.write("a", range(100))
     keys = [f"a:{number}" for number in range(20)]

@@ -63,7 +63,7 @@ def test_a_late_token_counts_for_a_while_and_is_then_forgotten() -> None:
     assert leases.is_held_with("renewed", renewed.token)
 
 
-async def test_upkeep_drops_long_expired_leases_in_short_steps() -> None:
+async def test_maintenance_drops_long_expired_leases_in_short_steps() -> None:
     at = Fixture()
     leases = at.shard.leases
     for number in range(3 * EXPIRATIONS_PER_STEP):

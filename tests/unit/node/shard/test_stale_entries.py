@@ -67,7 +67,7 @@ def test_what_is_kept_for_errors_is_no_entry_to_conditions(at: Fixture) -> None:
     assert at.set(b"new", if_absent=True).stored
 
 
-def test_known_absence_is_an_answer_with_its_own_time_to_live(at: Fixture) -> None:
+def test_known_absence_is_a_response_with_its_own_time_to_live(at: Fixture) -> None:
     assert at.set(b"", lease_token=at.token(), absent=True).stored
     found = at.read()
     assert (found.outcome, found.value, found.ttl_ms) == (GetOutcome.ABSENT, b"", 400)

@@ -106,7 +106,7 @@ def test_limits_are_for_values_as_they_were_written() -> None:
 
 
 @pytest.mark.parametrize("other", [None, b"", b"\0", b"\0\0\x50 no blocks", b"\1 of another dictionary"])
-def test_a_copy_that_cannot_be_expanded_is_rejected_alone(other: bytes | None) -> None:
+def test_a_copy_that_cannot_be_decompressed_is_rejected_alone(other: bytes | None) -> None:
     good = held_change("person", 0)
     changes, message = sent([good, Change("b", 1, None if other is None else pack(Entry(other, 1, 0)))])
     message.positions.append(1)

@@ -30,7 +30,7 @@ def full(store: Store | PartitionedStore, *namespaces: str) -> Shard:
     return shard
 
 
-def test_the_coldest_spare_copies_go_and_nothing_else() -> None:
+def test_the_coldest_spare_replicas_go_and_nothing_else() -> None:
     shard = full(Store(200_000), "")
     [(_, hottest)] = shard.store.walk()
     before = [key for key, _ in reversed(hottest)]
@@ -43,14 +43,14 @@ def test_the_coldest_spare_copies_go_and_nothing_else() -> None:
     assert 0 < spare_replicas.dropped == len(gone) < len(spare) / 2
 
 
-def test_without_spare_copies_nothing_goes() -> None:
+def test_without_spare_replicas_nothing_goes() -> None:
     shard = full(Store(200_000), "")
     before = list(shard.store)
     SpareReplicas(shard, lambda _: False).make_room("new", 1_000)
     assert list(shard.store) == before
 
 
-def test_new_spare_copies_are_refused_only_until_the_node_has_left() -> None:
+def test_new_spare_replicas_are_refused_only_until_the_node_has_left() -> None:
     spare_replicas = SpareReplicas(full(Store(200_000), ""), lambda _: False)
     for is_moving in (True, False):
         spare_replicas.view_changed(is_moving=is_moving)
@@ -68,7 +68,7 @@ def test_a_namespace_with_memory_of_its_own_makes_its_own_room() -> None:
     assert [key for key in store if not key.startswith("a:")] == others
 
 
-def test_where_spare_copies_are_rare_few_entries_are_looked_at() -> None:
+def test_where_spare_replicas_are_rare_few_entries_are_looked_at() -> None:
     """Each entry that needs room takes some, as those do that are handed over to a full node."""
     shard = full(Store(20_000_000), "")
     asked: Counter[bool] = Counter()

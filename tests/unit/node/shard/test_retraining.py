@@ -76,7 +76,7 @@ def test_entries_give_up_earlier_dictionaries_when_numbers_run_short() -> None:
     check_books(at.store)
 
 
-def test_entries_are_expanded_if_the_number_of_a_dictionary_that_was_given_up_is_needed() -> None:
+def test_entries_are_decompressed_if_the_number_of_a_dictionary_that_was_given_up_is_needed() -> None:
     names = [f"tenant{number}" for number in range(MAX_DICTIONARIES + 1)]
     at = Fixture(Namespaces(by_name=dict.fromkeys(names, NamespacePolicy(is_compressed=True))), never)
     for name in names[:-1]:
@@ -98,7 +98,7 @@ def write_random(at: Fixture, namespace: str) -> None:
         at.shard.apply(Set(f"{namespace}:random", random.randbytes(300)))
 
 
-def test_a_dictionary_that_got_no_number_is_learned_again_as_soon_as_before() -> None:
+def test_a_dictionary_that_got_no_number_is_trained_again_as_soon_as_before() -> None:
     at = after_training()
     for generation in range(2, MAX_DICTIONARIES):
         at.compression.adopt(Dictionary(DATA, 0, "a", generation))
@@ -111,7 +111,7 @@ def test_a_dictionary_that_got_no_number_is_learned_again_as_soon_as_before() ->
 
 
 @pytest.mark.parametrize(("kind", "is_sooner"), [("person", False), ("animal", True)])
-def test_a_namespace_learns_sooner_if_its_values_shrink_less_than_they_did(
+def test_a_namespace_retrains_sooner_if_its_values_shrink_less_than_they_did(
     kind: str, is_sooner: bool
 ) -> None:
     jobs: list[TrainingJob] = []
@@ -138,7 +138,7 @@ def saving(part: float) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("part", "is_worth_it"), [(0.22, False), (0.38, True)])
-def test_a_dictionary_is_learned_and_kept_only_if_it_saves_a_quarter(part: float, is_worth_it: bool) -> None:
+def test_a_dictionary_is_trained_and_kept_only_if_it_saves_a_quarter(part: float, is_worth_it: bool) -> None:
     values = saving(part)
     assert (train(values, None) is not None) == is_worth_it
     at = Fixture(run_training=never)
@@ -148,7 +148,7 @@ def test_a_dictionary_is_learned_and_kept_only_if_it_saves_a_quarter(part: float
     assert at.is_held_compressed("a:1") == is_worth_it
 
 
-def test_a_namespace_for_which_no_number_will_be_free_learns_ever_more_rarely() -> None:
+def test_a_namespace_for_which_no_number_will_be_free_trains_ever_more_rarely() -> None:
     names = [f"tenant{number}" for number in range(MAX_DICTIONARIES + 1)]
     jobs: list[TrainingJob] = []
 

@@ -17,7 +17,7 @@ from tests.unit.node.giver import (
 
 
 @in_virtual_time
-async def test_it_lets_go_once_nobody_is_coming() -> None:
+async def test_it_drops_unowned_entries_once_nobody_is_coming() -> None:
     giver = Giver()
     giver.fill()
     giver.see(["n1"], warming=["n2"])
@@ -33,7 +33,7 @@ async def test_it_lets_go_once_nobody_is_coming() -> None:
 
 
 @in_virtual_time
-async def test_it_lets_go_once_it_has_settled_of_what_the_owners_have_by_then() -> None:
+async def test_it_drops_unowned_entries_after_settling_if_their_owners_have_them() -> None:
     giver = Giver()
     giver.fill()
     giver.see(["n1", "n2"])
@@ -52,7 +52,7 @@ async def test_it_lets_go_once_it_has_settled_of_what_the_owners_have_by_then() 
 
 @pytest.mark.parametrize("trouble", [{"leaving": ["n3"]}, {"suspects": ["n2"]}])
 @in_virtual_time
-async def test_it_does_not_let_go_while_somebody_leaves_or_is_suspected(
+async def test_it_does_not_drop_unowned_entries_while_somebody_leaves_or_is_suspected(
     trouble: dict[str, list[str]],
 ) -> None:
     giver = Giver()
@@ -68,7 +68,7 @@ async def test_it_does_not_let_go_while_somebody_leaves_or_is_suspected(
 
 
 @in_virtual_time
-async def test_it_does_not_let_go_when_somebody_comes_meanwhile() -> None:
+async def test_it_does_not_drop_unowned_entries_when_somebody_comes_meanwhile() -> None:
     giver = Giver()
     giver.fill()
     giver.see(["n1", "n2"])
@@ -99,7 +99,7 @@ async def test_a_node_that_has_left_keeps_what_it_has() -> None:
 
 
 @in_virtual_time
-async def test_it_does_not_let_go_of_what_an_owner_gives_no_answer_about() -> None:
+async def test_it_does_not_drop_entries_whose_owner_does_not_respond() -> None:
     giver = Giver()
     giver.fill()
     giver.see(["n1", "n2"])
@@ -114,7 +114,7 @@ async def test_it_does_not_let_go_of_what_an_owner_gives_no_answer_about() -> No
 
 
 @in_virtual_time
-async def test_it_lets_go_of_strays_that_come_later() -> None:
+async def test_it_drops_unowned_entries_that_come_later() -> None:
     giver = Giver()
     giver.see(["n1", "n2"])
     giver.settle()
