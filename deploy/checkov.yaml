@@ -1,4 +1,4 @@
-# What `make scan` leaves out of Checkov's policies, and why.
+# Checkov policies that `make scan` skips, with the reasons.
 framework: [kubernetes]
 compact: true
 quiet: true

@@ -28,8 +28,8 @@ class DrainRequest(_message.Message):
 
     DEADLINE_SECONDS_FIELD_NUMBER: _builtins.int
     deadline_seconds: _builtins.float
-    """Seconds after which the node leaves whatever is not yet handed over. 0 means the setting
-    drain_seconds. Finite, not negative, at most 3,600.
+    """Seconds after which the node leaves, even if the handoff is incomplete. 0 means the setting drain_seconds.
+    Finite, not negative, at most 3,600.
     """
     def __init__(
         self,
@@ -46,7 +46,7 @@ Global___DrainRequest: _TypeAlias = DrainRequest  # noqa: Y015
 
 @_typing.final
 class DrainResponse(_message.Message):
-    """What draining achieved."""
+    """The result of Drain."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -76,7 +76,7 @@ Global___DrainResponse: _TypeAlias = DrainResponse  # noqa: Y015
 
 @_typing.final
 class StatsRequest(_message.Message):
-    """Asks for the figures."""
+    """Requests a node's statistics."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -93,7 +93,7 @@ Global___StatsRequest: _TypeAlias = StatsRequest  # noqa: Y015
 
 @_typing.final
 class StatsResponse(_message.Message):
-    """The figures of one node."""
+    """The statistics of one node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -137,17 +137,17 @@ class StatsResponse(_message.Message):
     entries: _builtins.int
     """Entries in the store, expired ones not yet collected included."""
     bytes: _builtins.int
-    """What they occupy, keys and overhead included, in bytes."""
+    """Memory used by the entries in bytes, including keys and overhead."""
     max_bytes: _builtins.int
-    """The bound of that, in bytes."""
+    """The memory limit for the entries, in bytes."""
     policy: _builtins.str
     """The eviction policy of the keys without a share of their own."""
     hits: _builtins.int
     """Reads of this store that found a fresh or stale entry."""
     misses: _builtins.int
-    """Reads of this store that did not."""
+    """Reads of this store that found no entry."""
     sets: _builtins.int
-    """Writes taken, replicas included."""
+    """Writes applied, replicas included."""
     deletes: _builtins.int
     """Entries removed by Delete, replicas included."""
     evictions: _builtins.int
@@ -157,7 +157,7 @@ class StatsResponse(_message.Message):
     forwarded: _builtins.int
     """Operations that this node passed on to an owner."""
     failovers: _builtins.int
-    """Operations that a replica took because the owner could not be reached."""
+    """Operations that a replica took because the primary could not be reached."""
     replication_failures: _builtins.int
     """Writes that some replica did not confirm in time."""
     refused: _builtins.int
@@ -165,29 +165,27 @@ class StatsResponse(_message.Message):
     tombstones: _builtins.int
     """Tombstones of removed entries that are held."""
     hints: _builtins.int
-    """Writes that replicas missed and have yet to be told of."""
+    """Hints held for replicas that missed writes (hinted handoff)."""
     handed_off: _builtins.int
     """Entries given to other nodes because the ring changed, and hot ones to replicas that had evicted them."""
     let_go: _builtins.int
-    """Entries dropped because other nodes own them since the ring changed, and have them."""
+    """Entries dropped after their handoff to new owners."""
     left_to_hand_off: _builtins.int
-    """Entries of which it has yet to be made sure that their owners have them; 0 when the ring has not
-    changed lately.
-    """
+    """Entries whose handoff is not confirmed yet; 0 if the ring has not changed recently."""
     too_far_ahead: _builtins.int
-    """Versions from other nodes that were more than a minute ahead of this node's clock: some node's clock is
-    wrong. They are followed, so that nothing else comes of it.
+    """Versions from other nodes that were more than a minute ahead of this node's clock, a sign of clock skew. The
+    node accepts them and advances its logical clock.
     """
     leases_granted: _builtins.int
     """Leases that the node has given to callers who load values."""
     early_refreshes: _builtins.int
-    """Of those, for entries that had not expired yet."""
+    """Leases granted for entries that had not expired yet."""
     fills_refused: _builtins.int
     """Values that were loaded and not stored, because their lease was void or unknown."""
     loads_failed: _builtins.int
-    """Loads that failed, or of which nothing was heard in time."""
+    """Loads that failed, or whose lease expired."""
     waiting: _builtins.int
-    """Callers that wait at this node for what others load."""
+    """Callers that are waiting at this node for another caller's load."""
     loads_delayed: _builtins.int
     """Loads that had to wait because of max_loads_per_second."""
     ring_epoch: _builtins.int
@@ -198,14 +196,13 @@ class StatsResponse(_message.Message):
 
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceUsage]:
-        """The hundred largest namespaces, largest first, whether or not they have a share, and others that are
-        read. Counted in a sample of the entries when there are more than a quarter of a million. Of more than
-        10,000 namespaces the rest are told together, as "*"; so are the reads of all but a hundred.
+        """The hundred largest namespaces, largest first, and others that are read. Estimated from a sample above 250,000
+        entries. Namespaces beyond 10,000 are summed up as "*", as are the reads of all but a hundred.
         """
 
     @_builtins.property
     def callers(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallerUsage]:
-        """What the calling applications have read. The reads of all but a hundred are told together, as "*"."""
+        """Reads by calling application. Applications beyond a hundred are summed up as "*"."""
 
     @_builtins.property
     def slow_calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlowCall]:
@@ -287,15 +284,15 @@ class StorePart(_message.Message):
     entries: _builtins.int
     """Entries in it, expired ones not yet removed included."""
     bytes: _builtins.int
-    """What they occupy, keys and overhead included, in bytes."""
+    """Memory used by the entries in bytes, including keys and overhead."""
     max_bytes: _builtins.int
-    """The bound of that, in bytes."""
+    """The memory limit for the entries, in bytes."""
     hits: _builtins.int
     """Reads that found a fresh or stale entry."""
     misses: _builtins.int
-    """Reads that did not."""
+    """Reads that found no entry."""
     sets: _builtins.int
-    """Writes taken."""
+    """Writes applied."""
     deletes: _builtins.int
     """Entries removed by Delete."""
     evictions: _builtins.int
@@ -307,12 +304,10 @@ class StorePart(_message.Message):
     invalidated: _builtins.int
     """Entries removed by InvalidateTag and InvalidatePrefix."""
     limit_bytes: _builtins.int
-    """What they may occupy at present, in bytes: less than max_bytes while the process is larger than it
-    may be, because the allocator cannot use the memory that evicted entries left.
-    """
+    """The current memory limit in bytes. It is below max_bytes while fragmentation keeps the process above its bound."""
     @_builtins.property
     def estimates(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemoryEstimate]:
-        """What the hit ratio would be with another amount of memory, from a sample of the keys."""
+        """Estimated hit ratios with other amounts of memory, from a sample of the keys."""
 
     def __init__(
         self,
@@ -343,7 +338,7 @@ Global___StorePart: _TypeAlias = StorePart  # noqa: Y015
 
 @_typing.final
 class MemoryEstimate(_message.Message):
-    """What a part of the store would do with more or less memory."""
+    """The estimated hit ratio of a store part with more or less memory."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -369,7 +364,7 @@ Global___MemoryEstimate: _TypeAlias = MemoryEstimate  # noqa: Y015
 
 @_typing.final
 class NamespaceUsage(_message.Message):
-    """What a namespace occupies, and what it is good for."""
+    """Memory use and read statistics of a namespace."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -385,20 +380,17 @@ class NamespaceUsage(_message.Message):
     entries: _builtins.int
     """Its entries."""
     bytes: _builtins.int
-    """What they occupy, keys and overhead included, in bytes."""
+    """Memory used by the entries in bytes, including keys and overhead."""
     hits: _builtins.int
-    """Reads of keys that the node owns that found an entry, fresh, stale, or the knowledge that there is no
-    value, since the node started. This and the following are estimates when there are more than 1,000
-    operations a second.
+    """Reads of keys that the node owns which found a fresh, stale or negative entry, since the node started. This and
+    the following fields are estimates above 1,000 operations per second.
     """
     misses: _builtins.int
-    """Reads that did not."""
+    """Reads that found no entry."""
     saved_seconds: _builtins.float
-    """Seconds that loading the values would have taken that were found instead, as far as their writers said
-    how long that takes (SetRequest.load_seconds).
-    """
+    """Load time that the hits saved, in seconds, according to SetRequest.load_seconds."""
     saved_bytes: _builtins.int
-    """How many bytes more they would occupy if the node had compressed no values."""
+    """Bytes saved by compression."""
     def __init__(
         self,
         *,
@@ -420,8 +412,8 @@ Global___NamespaceUsage: _TypeAlias = NamespaceUsage  # noqa: Y015
 
 @_typing.final
 class CallerUsage(_message.Message):
-    """What an application has read of the keys that the node owns, since that was started. Estimates when there are
-    more than 1,000 operations a second.
+    """One application's reads of the keys that the node owns, since the node started. Estimates above 1,000 operations
+    per second.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -435,11 +427,11 @@ class CallerUsage(_message.Message):
     it has neither.
     """
     hits: _builtins.int
-    """Reads that found an entry: a value, or the knowledge that there is none."""
+    """Reads that found a value or a negative entry."""
     misses: _builtins.int
-    """Reads that did not."""
+    """Reads that found no entry."""
     saved_seconds: _builtins.float
-    """Seconds that loading the values would have taken that were found instead."""
+    """Load time that the hits saved, in seconds."""
     def __init__(
         self,
         *,
@@ -458,7 +450,7 @@ Global___CallerUsage: _TypeAlias = CallerUsage  # noqa: Y015
 
 @_typing.final
 class SlowCall(_message.Message):
-    """A call that took the node long."""
+    """One slow call, with a breakdown of its latency."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -477,12 +469,12 @@ class SlowCall(_message.Message):
     caller: _builtins.str
     """The calling application, as in CallerUsage."""
     seconds: _builtins.float
-    """Seconds from its arrival to the answer."""
+    """Seconds from its arrival to the response."""
     seconds_ago: _builtins.float
-    """Seconds since the answer."""
+    """Seconds since the response."""
     @_builtins.property
     def spent(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimeSpent]:
-        """What these seconds were spent on, the longest part first. Together they are `seconds`."""
+        """Breakdown of `seconds`, the longest part first."""
 
     def __init__(
         self,
@@ -511,13 +503,12 @@ class TimeSpent(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     SECONDS_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """What it was spent on: "queue" (waiting until the node began the call), "load" (waiting for a value that
-    another caller was loading), "owners" (for other nodes that own the keys), "replicas" (for nodes that hold
-    copies), "disk" (until this node's disk has what was written), or "event loop" (the node's work on this
-    call, and on others before it got back to this one).
+    """One of: "queue" (before the node started the call), "load" (waiting for another caller's load), "owners"
+    (waiting for forwarded operations), "replicas" (waiting for replication), "disk" (waiting for the journal), or
+    "event loop" (processing this and other calls).
     """
     seconds: _builtins.float
-    """How long."""
+    """Duration in seconds."""
     def __init__(
         self,
         *,
@@ -572,7 +563,7 @@ class HotKey(_message.Message):
     key: _builtins.str
     """The key."""
     operations_per_second: _builtins.float
-    """Estimated operations a second over the last ten seconds. 0 if the request has an hour."""
+    """Estimated operations per second over the last ten seconds. 0 if the request has an hour."""
     reads: _builtins.int
     """Estimated number of reads in the hour of the request."""
     def __init__(
@@ -753,7 +744,7 @@ class FlushRequest(_message.Message):
 
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
-    """The cluster's id, typed back."""
+    """The cluster's id, as a confirmation."""
     def __init__(
         self,
         *,
@@ -769,7 +760,7 @@ Global___FlushRequest: _TypeAlias = FlushRequest  # noqa: Y015
 
 @_typing.final
 class FlushResponse(_message.Message):
-    """What a flush removed."""
+    """The result of Flush."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -811,22 +802,22 @@ class RelayRequest(_message.Message):
     BIG_KEYS_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
-    """The member that is to answer."""
+    """The member to which the request is relayed."""
     @_builtins.property
     def stats(self) -> Global___StatsRequest:
-        """For its rpc Stats."""
+        """A request of the rpc Stats."""
 
     @_builtins.property
     def hot_keys(self) -> Global___HotKeysRequest:
-        """For its rpc HotKeys."""
+        """A request of the rpc HotKeys."""
 
     @_builtins.property
     def big_keys(self) -> Global___BigKeysRequest:
-        """For its rpc BigKeys."""
+        """A request of the rpc BigKeys."""
 
     @_builtins.property
     def snapshot(self) -> Global___SnapshotRequest:
-        """For its rpc Snapshot."""
+        """A request of the rpc Snapshot."""
 
     def __init__(
         self,
@@ -849,7 +840,7 @@ Global___RelayRequest: _TypeAlias = RelayRequest  # noqa: Y015
 
 @_typing.final
 class RelayResponse(_message.Message):
-    """The answer of that member."""
+    """The response of that member."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -862,19 +853,19 @@ class RelayResponse(_message.Message):
     """The called node's ring epoch."""
     @_builtins.property
     def stats(self) -> Global___StatsResponse:
-        """Of its rpc Stats."""
+        """The response to `stats`."""
 
     @_builtins.property
     def hot_keys(self) -> Global___HotKeysResponse:
-        """Of its rpc HotKeys."""
+        """The response to `hot_keys`."""
 
     @_builtins.property
     def big_keys(self) -> Global___BigKeysResponse:
-        """Of its rpc BigKeys."""
+        """The response to `big_keys`."""
 
     @_builtins.property
     def snapshot(self) -> Global___SnapshotResponse:
-        """Of its rpc Snapshot."""
+        """The response to `snapshot`."""
 
     def __init__(
         self,

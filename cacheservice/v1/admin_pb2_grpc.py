@@ -113,15 +113,15 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Flush(self, request, context):
-        """Removes every entry on all nodes. Idempotent; FAILED_PRECONDITION with reason
-        CLUSTER_ID_MISMATCH unless the cluster's id is typed back.
+        """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
+        unless the request has the cluster's id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Relay(self, request, context):
-        """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+        """Passes a request on to another member and returns its response or its error, for callers that reach only one
         node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -48,11 +48,11 @@ class AdminServiceStub:
     Snapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]
-    """Removes every entry on all nodes. Idempotent; FAILED_PRECONDITION with reason
-    CLUSTER_ID_MISMATCH unless the cluster's id is typed back.
+    """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
+    unless the request has the cluster's id.
     """
     Relay: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]
-    """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+    """Passes a request on to another member and returns its response or its error, for callers that reach only one
     node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
     """
 
@@ -74,11 +74,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Snapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]  # type: ignore[assignment]
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _aio.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]  # type: ignore[assignment]
-    """Removes every entry on all nodes. Idempotent; FAILED_PRECONDITION with reason
-    CLUSTER_ID_MISMATCH unless the cluster's id is typed back.
+    """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
+    unless the request has the cluster's id.
     """
     Relay: _aio.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]  # type: ignore[assignment]
-    """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+    """Passes a request on to another member and returns its response or its error, for callers that reach only one
     node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
     """
 
@@ -133,8 +133,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.FlushRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FlushResponse, _abc.Awaitable[_admin_pb2.FlushResponse]]:
-        """Removes every entry on all nodes. Idempotent; FAILED_PRECONDITION with reason
-        CLUSTER_ID_MISMATCH unless the cluster's id is typed back.
+        """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
+        unless the request has the cluster's id.
         """
 
     @_abc_1.abstractmethod
@@ -143,7 +143,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RelayRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RelayResponse, _abc.Awaitable[_admin_pb2.RelayResponse]]:
-        """Passes a request on to another member and returns its answer or its error, for callers that reach only one
+        """Passes a request on to another member and returns its response or its error, for callers that reach only one
         node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
         """
 

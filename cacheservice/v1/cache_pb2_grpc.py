@@ -124,15 +124,15 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Set(self, request, context):
-        """Writes one entry, on its owner and its replicas, before it answers. Idempotent without a condition;
-        with one, a repeated call may find its own first attempt and answer NOT_STORED.
+        """Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
+        own first attempt and return NOT_STORED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Removes one entry. Idempotent: removing what is not there answers NOT_FOUND.
+        """Removes one entry. Idempotent: a missing key returns NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -155,7 +155,7 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def BatchGet(self, request, context):
-        """Reads up to 10,000 keys. Not atomic across keys: each result is its key's own. Idempotent.
+        """Reads up to 10,000 keys, each with its own result. Not atomic across keys. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -177,40 +177,44 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Exchange(self, request_iterator, context):
-        """The hot path: batches in both directions on one long-lived stream, as columns, or as a list of operations
-        of any kind on single keys. A call costs far more than a key, so callers send together what is waiting. Answers come in the order in which they are
-        ready; batch_id pairs them with their requests. A batch of keys that all are the node's own is done
-        before the next one is begun; one for which it has to ask other nodes is done beside those after it. Beyond
-        64 batches at work, or 1 MiB of answers that the caller does not take, the node reads no further. Not
-        atomic across keys. Ends with OK when the node drains: batches not answered by then were not done.
-        tests/e2e/go_client/main.go has an example in Go. With the header `cacheservice-dictionaries: zstd`
-        the caller says that it expands compressed values itself; see Dictionary.
+        """The fastest way to read and write: batches on one long-lived stream, as columns or as a list of single-key
+        operations. A call costs far more than a key, so clients should batch concurrent requests. Not atomic across
+        keys.
+
+        Responses may arrive out of order; batch_id pairs them with requests. A batch whose keys the node owns is
+        executed before the next one starts; a batch that needs other nodes runs concurrently with later ones. The node
+        stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
+        drains: batches without a response were not executed.
+
+        With the header `cacheservice-dictionaries: zstd`, the caller decompresses values itself; see Dictionary.
+        tests/e2e/go_client/main.go has an example in Go.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseLease(self, request, context):
-        """Gives the lease on a key back, because its value could not be loaded, or is no longer wanted. Idempotent.
+        """Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewLeases(self, request, context):
-        """Keeps up to 10,000 leases whose values are still being loaded: each lasts for its lease_ms from now on.
-        To be called every third of that while the loader lives, for then no other caller loads. Idempotent.
+        """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, so that no
+        other caller gets the lease. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Streams invalidations of the keys under the given prefixes, for near caches: every change of what a node
-        holds, as owner or as replica, but for expiry and eviction. The first message is a heartbeat: what happens
-        from then on is sent. Ends with UNAVAILABLE when the node drains; what happened until the next stream
-        begins counts as a gap. A node has room for a thousand watchers, or fewer with long prefixes; an application of
-        the access file for three quarters of the room that others leave. RESOURCE_EXHAUSTED tells the rest.
+        """Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
+        except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
+        UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
+
+        A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
+        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ClusterServiceStub(object):
-    """The cluster's members and the ring that they form. Answers come from the called node's own view.
+    """The cluster's members and the ring that they form. Responses come from the called node's own view.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class ClusterServiceStub(object):
 
 
 class ClusterServiceServicer(object):
-    """The cluster's members and the ring that they form. Answers come from the called node's own view.
+    """The cluster's members and the ring that they form. Responses come from the called node's own view.
     """
 
     def Describe(self, request, context):
@@ -87,7 +87,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ClusterService(object):
-    """The cluster's members and the ring that they form. Answers come from the called node's own view.
+    """The cluster's members and the ring that they form. Responses come from the called node's own view.
     """
 
     @staticmethod

@@ -10,19 +10,19 @@ The conventions of cache.proto hold here, too. In addition:
     reason COLLECTION_TOO_LARGE, and changes nothing.
   - Members and the names of fields are UTF-8 text of 1 to 1,024 bytes. Elements of lists and the values of
     fields are 0 bytes to max_collection_bytes.
-  - An empty collection does not exist: what removes the last member removes the entry, and so does the expiry of
+  - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
     the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
-    metadata `found` says what: value, sorted_set, hash, list or set. So does Get on a collection, which
-    also tells its `version` and `age_ms`.
-  - Watch tells of each change by the key. It also tells of a write that finds no collection to change, because
+    metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection, which
+    also reports its `version` and `age_ms`.
+  - Watch reports each change by its key. It also reports a write that finds no collection to change, because
     near caches may have copies of one that was evicted.
   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,
     it also removes an entry that says that the key is absent.
   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
-    response tells of the members, fields or elements that were there.
-  - A request lists at most 10,000 members, fields or elements, and so does an answer, but for one with all fields
-    of a hash, or to a request with `unlimited`. An answer that its limit has cut says so in `has_more`.
+    response reveals the members, fields or elements that were there.
+  - A request lists at most 10,000 members, fields or elements, and so does a response, except for one with all fields
+    of a hash, or to a request with `unlimited`. A response that its limit has cut says so in `has_more`.
   - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
     no collection.
 """
@@ -53,11 +53,11 @@ class _CollectionOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Col
     COLLECTION_OUTCOME_UNSPECIFIED: _CollectionOutcome.ValueType  # 0
     """Never sent."""
     COLLECTION_OUTCOME_DONE: _CollectionOutcome.ValueType  # 1
-    """It did."""
+    """The write was applied."""
     COLLECTION_OUTCOME_CONFLICT: _CollectionOutcome.ValueType  # 2
     """The collection has another version than if_version, or does not exist with if_present; nothing changed."""
     COLLECTION_OUTCOME_ALREADY_DONE: _CollectionOutcome.ValueType  # 3
-    """It took place before, with the same request_id; nothing changed now, and the answer tells what there is."""
+    """A write with the same request_id was applied earlier. Nothing changed; the response has the current state."""
     COLLECTION_OUTCOME_LEASE_VOID: _CollectionOutcome.ValueType  # 4
     """The lease with the given lease_token no longer allows to write the key; nothing changed."""
 
@@ -67,11 +67,11 @@ class CollectionOutcome(_CollectionOutcome, metaclass=_CollectionOutcomeEnumType
 COLLECTION_OUTCOME_UNSPECIFIED: CollectionOutcome.ValueType  # 0
 """Never sent."""
 COLLECTION_OUTCOME_DONE: CollectionOutcome.ValueType  # 1
-"""It did."""
+"""The write was applied."""
 COLLECTION_OUTCOME_CONFLICT: CollectionOutcome.ValueType  # 2
 """The collection has another version than if_version, or does not exist with if_present; nothing changed."""
 COLLECTION_OUTCOME_ALREADY_DONE: CollectionOutcome.ValueType  # 3
-"""It took place before, with the same request_id; nothing changed now, and the answer tells what there is."""
+"""A write with the same request_id was applied earlier. Nothing changed; the response has the current state."""
 COLLECTION_OUTCOME_LEASE_VOID: CollectionOutcome.ValueType  # 4
 """The lease with the given lease_token no longer allows to write the key; nothing changed."""
 Global___CollectionOutcome: _TypeAlias = CollectionOutcome  # noqa: Y015
@@ -134,7 +134,7 @@ Global___SetCombination: _TypeAlias = SetCombination  # noqa: Y015
 
 @_typing.final
 class CollectionTerms(_message.Message):
-    """What every write says besides its content."""
+    """Options common to all collection writes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -150,15 +150,14 @@ class CollectionTerms(_message.Message):
     that has no time to live, and with `renews` for any; others keep theirs.
     """
     renews: _builtins.bool
-    """True: the time to live begins anew with this write. INVALID_ARGUMENT if neither ttl_seconds nor the namespace
+    """True: the time to live restarts with this write. INVALID_ARGUMENT if neither ttl_seconds nor the namespace
     gives one, because the collection would never expire.
     """
     if_version: _builtins.int
     """Write only if the collection has this version; 0: only if there is none. Absent: always."""
     request_id: _builtins.bytes
-    """Not empty: names this write among those of the key, 1 to 64 bytes, so that it can be repeated when its answer
-    was lost. They are remembered for a minute, the last 1,000 of each key: a write with one of these changes
-    nothing, and has the outcome ALREADY_DONE.
+    """An optional idempotency key of 1 to 64 bytes, which makes retries safe. The last 1,000 ids of each key are kept
+    for a minute. A write with a known id changes nothing, and has the outcome ALREADY_DONE.
     """
     lease_token: _builtins.bytes
     """Not empty: the contents were loaded from their origin with this lease of the key, and replace the collection
@@ -193,7 +192,7 @@ Global___CollectionTerms: _TypeAlias = CollectionTerms  # noqa: Y015
 
 @_typing.final
 class CollectionState(_message.Message):
-    """What every write of a collection answers."""
+    """The outcome of a write, and the collection's state after it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -208,7 +207,7 @@ class CollectionState(_message.Message):
     size: _builtins.int
     """How many members, fields or elements it has then."""
     replicas: _builtins.int
-    """How many nodes held it when the answer was sent, the owner among them."""
+    """How many nodes held it when the response was sent, including the primary."""
     def __init__(
         self,
         *,
@@ -227,9 +226,8 @@ Global___CollectionState: _TypeAlias = CollectionState  # noqa: Y015
 
 @_typing.final
 class CopyTerms(_message.Message):
-    """What a near cache needs to keep the answer to a read, until Watch tells of a higher version of the key. It does not
-    cover the members' own values. Only the key's primary sends it, of a collection that exists. Nodes of earlier
-    versions never do.
+    """Allows a near cache to keep a read's response until Watch reports a higher version of the key. It does not cover
+    values fetched with values_under. Only the key's primary sends it, and only for an existing collection.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -239,7 +237,7 @@ class CopyTerms(_message.Message):
     ttl_ms: _builtins.int
     """Milliseconds until the collection expires, or the next field of a hash, read or not; 0 for never."""
     ring_epoch: _builtins.int
-    """The ring epoch of that owner, which need not be the called node."""
+    """The ring epoch of the primary, which need not be the called node."""
     def __init__(
         self,
         *,
@@ -299,16 +297,16 @@ class SortedSetAddRequest(_message.Message):
     rule: Global___ScoreRule.ValueType
     """Which scores are written."""
     keep_highest: _builtins.int
-    """Not 0: afterwards only so many members with the highest scores stay."""
+    """Not 0: trim the set to this many members with the highest scores."""
     keep_lowest: _builtins.int
-    """Not 0: the same for the lowest. At most one of the two."""
+    """Not 0: trim the set to this many members with the lowest scores. Excludes keep_highest."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScoredMember]:
         """At most 10,000 members; the last score counts if one is there several times."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live, condition and name of the write."""
+        """Time to live, conditions and request id."""
 
     def __init__(
         self,
@@ -330,7 +328,7 @@ Global___SortedSetAddRequest: _TypeAlias = SortedSetAddRequest  # noqa: Y015
 
 @_typing.final
 class SortedSetAddResponse(_message.Message):
-    """What SortedSetAdd did."""
+    """The result of SortedSetAdd."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -339,7 +337,7 @@ class SortedSetAddResponse(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     added: _builtins.int
-    """Members that were not there before, even if they did not stay."""
+    """Number of new members, including any that were trimmed at once."""
     changed: _builtins.int
     """Members whose scores changed."""
     ring_epoch: _builtins.int
@@ -381,7 +379,7 @@ class SortedSetIncrementRequest(_message.Message):
     member: _builtins.str
     """The member; it is added with the score 0 if it is absent."""
     delta: _builtins.float
-    """What to add; may be negative. A sum that is no number is FAILED_PRECONDITION. So is, with reason
+    """The amount to add; may be negative. A sum that is no number is FAILED_PRECONDITION. So is, with reason
     COUNTER_OVERFLOW, one that overflows, or a sum of whole numbers below 2^64 that a double cannot hold exactly.
     """
     keep_highest: _builtins.int
@@ -390,7 +388,7 @@ class SortedSetIncrementRequest(_message.Message):
     """As in SortedSetAddRequest."""
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live, condition and name of the write."""
+        """Time to live, conditions and request id."""
 
     def __init__(
         self,
@@ -551,19 +549,19 @@ class SortedSetRemoveRequest(_message.Message):
     """True: ranks count from the highest score."""
     @_builtins.property
     def members(self) -> Global___Names:
-        """These."""
+        """Members by name."""
 
     @_builtins.property
     def ranks(self) -> Global___RankRange:
-        """Those at these ranks."""
+        """Members by rank."""
 
     @_builtins.property
     def scores(self) -> Global___ScoreRange:
-        """Those with these scores."""
+        """Members by score."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live, condition and name of the write."""
+        """Time to live, conditions and request id."""
 
     def __init__(
         self,
@@ -587,7 +585,7 @@ Global___SortedSetRemoveRequest: _TypeAlias = SortedSetRemoveRequest  # noqa: Y0
 
 @_typing.final
 class SortedSetRemoveResponse(_message.Message):
-    """What SortedSetRemove did."""
+    """The result of SortedSetRemove."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -640,22 +638,22 @@ class SortedSetRangeRequest(_message.Message):
     offset: _builtins.int
     """Of a range of scores, how many to skip first."""
     limit: _builtins.int
-    """At most so many members; 0 means 10,000, which is also the most."""
+    """Maximum number of members, up to 10,000; 0 means 10,000."""
     values_under: _builtins.str
-    """Present: send the members' own values, too, whose keys are this text followed by the member."""
+    """Present: also return, for each member, the value of the key made of this prefix and the member."""
     without_scores: _builtins.bool
-    """True: leave the scores out of the answer."""
+    """True: leave the scores out of the response."""
     unlimited: _builtins.bool
     """True: the whole range, however long. `limit` must be 0, and values_under absent."""
     for_copy: _builtins.bool
-    """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
+    """True: return copy_terms, so that a near cache can keep the response."""
     @_builtins.property
     def ranks(self) -> Global___RankRange:
-        """Those at these ranks."""
+        """Members by rank."""
 
     @_builtins.property
     def scores(self) -> Global___ScoreRange:
-        """Those with these scores."""
+        """Members by score."""
 
     def __init__(
         self,
@@ -695,7 +693,7 @@ class MemberError(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The member's position in the answer, from 0."""
+    """The member's position in the response, from 0."""
     @_builtins.property
     def status(self) -> _status_pb2.Status:
         """The status that Get would have ended with."""
@@ -759,11 +757,11 @@ class SortedSetRangeResponse(_message.Message):
 
     @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberError]:
-        """Those whose entries could not be read."""
+        """Members whose entries could not be read."""
 
     @_builtins.property
     def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the answer may be kept. Absent: not at all."""
+        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -800,7 +798,7 @@ class SortedSetScoresRequest(_message.Message):
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     for_copy: _builtins.bool
-    """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
+    """True: return copy_terms, so that a near cache can keep the response."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 10,000 members."""
@@ -822,7 +820,7 @@ Global___SortedSetScoresRequest: _TypeAlias = SortedSetScoresRequest  # noqa: Y0
 
 @_typing.final
 class MemberScore(_message.Message):
-    """The place of a member."""
+    """The score and rank of a member."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -873,7 +871,7 @@ class SortedSetScoresResponse(_message.Message):
 
     @_builtins.property
     def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the answer may be kept. Absent: not at all."""
+        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -942,7 +940,7 @@ class HashSetRequest(_message.Message):
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live of the hash, condition and name of the write."""
+        """Time to live of the hash, conditions and request id."""
 
     def __init__(
         self,
@@ -962,7 +960,7 @@ Global___HashSetRequest: _TypeAlias = HashSetRequest  # noqa: Y015
 
 @_typing.final
 class HashSetResponse(_message.Message):
-    """What HashSet did."""
+    """The result of HashSet."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1004,7 +1002,7 @@ class HashGetRequest(_message.Message):
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     for_copy: _builtins.bool
-    """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
+    """True: return copy_terms, so that a near cache can keep the response."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Their names, at most 10,000; none means all fields."""
@@ -1043,11 +1041,11 @@ class HashGetResponse(_message.Message):
     """The called node's ring epoch."""
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashField]:
-        """Those that exist, in the order of the request; if it names none, in the order of their names."""
+        """The existing fields, in the order of the request, or sorted by name if it names none."""
 
     @_builtins.property
     def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the answer may be kept. Absent: not at all."""
+        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1083,7 +1081,7 @@ class HashRemoveRequest(_message.Message):
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live of the hash, condition and name of the write."""
+        """Time to live of the hash, conditions and request id."""
 
     def __init__(
         self,
@@ -1102,7 +1100,7 @@ Global___HashRemoveRequest: _TypeAlias = HashRemoveRequest  # noqa: Y015
 
 @_typing.final
 class HashRemoveResponse(_message.Message):
-    """What HashRemove did."""
+    """The result of HashRemove."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1148,12 +1146,12 @@ class HashIncrementRequest(_message.Message):
     name: _builtins.str
     """The field. It keeps its time to live."""
     delta: _builtins.int
-    """What to add; may be negative. Errors as in IncrementResponse."""
+    """The amount to add; may be negative. Errors as in IncrementResponse."""
     initial: _builtins.int
-    """What the counter is taken to be before the addition when it is absent."""
+    """The starting value of a counter that does not exist yet."""
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live of the hash, condition and name of the write."""
+        """Time to live of the hash, conditions and request id."""
 
     def __init__(
         self,
@@ -1220,14 +1218,14 @@ class ListPushRequest(_message.Message):
     at_front: _builtins.bool
     """True: at the front; the last element of the request is then the first one of the list. False: at the end."""
     keep_newest: _builtins.int
-    """Not 0: afterwards only so many elements stay; the oldest go, at the other end."""
+    """Not 0: trim the list to this many elements, from the opposite end."""
     @_builtins.property
     def elements(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """At most 10,000 elements, in the order in which they are added one by one."""
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live, condition and name of the write."""
+        """Time to live, conditions and request id."""
 
     def __init__(
         self,
@@ -1248,7 +1246,7 @@ Global___ListPushRequest: _TypeAlias = ListPushRequest  # noqa: Y015
 
 @_typing.final
 class ListPushResponse(_message.Message):
-    """What ListPush did."""
+    """The result of ListPush."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1288,7 +1286,7 @@ class ListPopRequest(_message.Message):
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     count: _builtins.int
-    """How many at most, 1 to 10,000; 0 means 1."""
+    """Maximum number of elements, 1 to 10,000; 0 means 1."""
     at_front: _builtins.bool
     """True: from the front. False: from the end."""
     max_bytes: _builtins.int
@@ -1300,7 +1298,7 @@ class ListPopRequest(_message.Message):
     """
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live, condition and name of the write."""
+        """Time to live, conditions and request id."""
 
     def __init__(
         self,
@@ -1321,7 +1319,7 @@ Global___ListPopRequest: _TypeAlias = ListPopRequest  # noqa: Y015
 
 @_typing.final
 class ListPopResponse(_message.Message):
-    """What was taken."""
+    """The result of ListPop."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1343,7 +1341,7 @@ class ListPopResponse(_message.Message):
 
     @_builtins.property
     def elements(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The elements, the one that stood outermost first. None after ALREADY_DONE."""
+        """The elements in the order in which they were popped. Empty after ALREADY_DONE."""
 
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1383,11 +1381,11 @@ class ListRangeRequest(_message.Message):
     first: _builtins.int
     """Position of the first one: from 0, or from the end if negative, where -1 is the last element."""
     count: _builtins.int
-    """How many at most; 0 means 10,000, which is also the most."""
+    """Maximum number of elements, up to 10,000; 0 means 10,000."""
     unlimited: _builtins.bool
     """True: all elements from `first` on, however many. `count` must be 0."""
     for_copy: _builtins.bool
-    """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
+    """True: return copy_terms, so that a near cache can keep the response."""
     def __init__(
         self,
         *,
@@ -1431,7 +1429,7 @@ class ListRangeResponse(_message.Message):
 
     @_builtins.property
     def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the answer may be kept. Absent: not at all."""
+        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1468,7 +1466,7 @@ class SetAddRequest(_message.Message):
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live, condition and name of the write."""
+        """Time to live, conditions and request id."""
 
     def __init__(
         self,
@@ -1487,7 +1485,7 @@ Global___SetAddRequest: _TypeAlias = SetAddRequest  # noqa: Y015
 
 @_typing.final
 class SetAddResponse(_message.Message):
-    """What SetAdd did."""
+    """The result of SetAdd."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1534,7 +1532,7 @@ class SetRemoveRequest(_message.Message):
 
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
-        """Time to live, condition and name of the write."""
+        """Time to live, conditions and request id."""
 
     def __init__(
         self,
@@ -1553,7 +1551,7 @@ Global___SetRemoveRequest: _TypeAlias = SetRemoveRequest  # noqa: Y015
 
 @_typing.final
 class SetRemoveResponse(_message.Message):
-    """What SetRemove did."""
+    """The result of SetRemove."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1595,7 +1593,7 @@ class SetContainsRequest(_message.Message):
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     for_copy: _builtins.bool
-    """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
+    """True: return copy_terms, so that a near cache can keep the response."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 10,000 members."""
@@ -1617,7 +1615,7 @@ Global___SetContainsRequest: _TypeAlias = SetContainsRequest  # noqa: Y015
 
 @_typing.final
 class SetContainsResponse(_message.Message):
-    """Which of them are there."""
+    """The result of SetContains."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1638,7 +1636,7 @@ class SetContainsResponse(_message.Message):
 
     @_builtins.property
     def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the answer may be kept. Absent: not at all."""
+        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1673,11 +1671,11 @@ class SetMembersRequest(_message.Message):
     after: _builtins.str
     """Only members that come after this one, in the order of their bytes: the last one of the page before."""
     limit: _builtins.int
-    """At most so many; 0 means 10,000, which is also the most."""
+    """Maximum number of members, up to 10,000; 0 means 10,000."""
     at_random: _builtins.bool
     """True: members that are chosen at random, none twice. `after` must be empty."""
     for_copy: _builtins.bool
-    """True: the caller wants to keep a copy of the answer, and asks for copy_terms."""
+    """True: return copy_terms, so that a near cache can keep the response."""
     def __init__(
         self,
         *,
@@ -1721,7 +1719,7 @@ class SetMembersResponse(_message.Message):
 
     @_builtins.property
     def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the answer may be kept. Absent: not at all."""
+        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1751,9 +1749,9 @@ class SetCombineRequest(_message.Message):
     COMBINATION_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     combination: Global___SetCombination.ValueType
-    """How."""
+    """Union or intersection."""
     limit: _builtins.int
-    """At most so many members; 0 means 10,000, which is also the most."""
+    """Maximum number of members, up to 10,000; 0 means 10,000."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 100 keys with the same hash tag, so that one node has them all."""
@@ -1834,71 +1832,71 @@ class CollectionOperation(_message.Message):
     SET_COMBINE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def sorted_set_add(self) -> Global___SortedSetAddRequest:
-        """As the rpc of that name; so are all others."""
+        """A request of the rpc SortedSetAdd."""
 
     @_builtins.property
     def sorted_set_increment(self) -> Global___SortedSetIncrementRequest:
-        """See above."""
+        """A request of the rpc SortedSetIncrement."""
 
     @_builtins.property
     def sorted_set_remove(self) -> Global___SortedSetRemoveRequest:
-        """See above."""
+        """A request of the rpc SortedSetRemove."""
 
     @_builtins.property
     def sorted_set_range(self) -> Global___SortedSetRangeRequest:
-        """See above."""
+        """A request of the rpc SortedSetRange."""
 
     @_builtins.property
     def sorted_set_scores(self) -> Global___SortedSetScoresRequest:
-        """See above."""
+        """A request of the rpc SortedSetScores."""
 
     @_builtins.property
     def hash_set(self) -> Global___HashSetRequest:
-        """See above."""
+        """A request of the rpc HashSet."""
 
     @_builtins.property
     def hash_get(self) -> Global___HashGetRequest:
-        """See above."""
+        """A request of the rpc HashGet."""
 
     @_builtins.property
     def hash_remove(self) -> Global___HashRemoveRequest:
-        """See above."""
+        """A request of the rpc HashRemove."""
 
     @_builtins.property
     def hash_increment(self) -> Global___HashIncrementRequest:
-        """See above."""
+        """A request of the rpc HashIncrement."""
 
     @_builtins.property
     def list_push(self) -> Global___ListPushRequest:
-        """See above."""
+        """A request of the rpc ListPush."""
 
     @_builtins.property
     def list_pop(self) -> Global___ListPopRequest:
-        """See above."""
+        """A request of the rpc ListPop."""
 
     @_builtins.property
     def list_range(self) -> Global___ListRangeRequest:
-        """See above."""
+        """A request of the rpc ListRange."""
 
     @_builtins.property
     def set_add(self) -> Global___SetAddRequest:
-        """See above."""
+        """A request of the rpc SetAdd."""
 
     @_builtins.property
     def set_remove(self) -> Global___SetRemoveRequest:
-        """See above."""
+        """A request of the rpc SetRemove."""
 
     @_builtins.property
     def set_contains(self) -> Global___SetContainsRequest:
-        """See above."""
+        """A request of the rpc SetContains."""
 
     @_builtins.property
     def set_members(self) -> Global___SetMembersRequest:
-        """See above."""
+        """A request of the rpc SetMembers."""
 
     @_builtins.property
     def set_combine(self) -> Global___SetCombineRequest:
-        """See above."""
+        """A request of the rpc SetCombine."""
 
     def __init__(
         self,
@@ -1956,71 +1954,71 @@ class CollectionResult(_message.Message):
     SET_COMBINE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def sorted_set_add(self) -> Global___SortedSetAddResponse:
-        """Of the rpc of that name; so are all others."""
+        """The response to `sorted_set_add`."""
 
     @_builtins.property
     def sorted_set_increment(self) -> Global___SortedSetIncrementResponse:
-        """See above."""
+        """The response to `sorted_set_increment`."""
 
     @_builtins.property
     def sorted_set_remove(self) -> Global___SortedSetRemoveResponse:
-        """See above."""
+        """The response to `sorted_set_remove`."""
 
     @_builtins.property
     def sorted_set_range(self) -> Global___SortedSetRangeResponse:
-        """See above."""
+        """The response to `sorted_set_range`."""
 
     @_builtins.property
     def sorted_set_scores(self) -> Global___SortedSetScoresResponse:
-        """See above."""
+        """The response to `sorted_set_scores`."""
 
     @_builtins.property
     def hash_set(self) -> Global___HashSetResponse:
-        """See above."""
+        """The response to `hash_set`."""
 
     @_builtins.property
     def hash_get(self) -> Global___HashGetResponse:
-        """See above."""
+        """The response to `hash_get`."""
 
     @_builtins.property
     def hash_remove(self) -> Global___HashRemoveResponse:
-        """See above."""
+        """The response to `hash_remove`."""
 
     @_builtins.property
     def hash_increment(self) -> Global___HashIncrementResponse:
-        """See above."""
+        """The response to `hash_increment`."""
 
     @_builtins.property
     def list_push(self) -> Global___ListPushResponse:
-        """See above."""
+        """The response to `list_push`."""
 
     @_builtins.property
     def list_pop(self) -> Global___ListPopResponse:
-        """See above."""
+        """The response to `list_pop`."""
 
     @_builtins.property
     def list_range(self) -> Global___ListRangeResponse:
-        """See above."""
+        """The response to `list_range`."""
 
     @_builtins.property
     def set_add(self) -> Global___SetAddResponse:
-        """See above."""
+        """The response to `set_add`."""
 
     @_builtins.property
     def set_remove(self) -> Global___SetRemoveResponse:
-        """See above."""
+        """The response to `set_remove`."""
 
     @_builtins.property
     def set_contains(self) -> Global___SetContainsResponse:
-        """See above."""
+        """The response to `set_contains`."""
 
     @_builtins.property
     def set_members(self) -> Global___SetMembersResponse:
-        """See above."""
+        """The response to `set_members`."""
 
     @_builtins.property
     def set_combine(self) -> Global___SetCombineResponse:
-        """See above."""
+        """The response to `set_combine`."""
 
     def __init__(
         self,

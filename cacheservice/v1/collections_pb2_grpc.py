@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class CollectionServiceStub(object):
-    """Sorted sets, hashes, lists and sets. A write is on the key's owner and its replicas before it is answered.
+    """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas.
     """
 
     def __init__(self, channel):
@@ -123,11 +123,11 @@ class CollectionServiceStub(object):
 
 
 class CollectionServiceServicer(object):
-    """Sorted sets, hashes, lists and sets. A write is on the key's owner and its replicas before it is answered.
+    """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas.
     """
 
     def SortedSetAdd(self, request, context):
-        """Adds members to a sorted set, or changes their scores. Idempotent, but for a condition on the version.
+        """Adds members to a sorted set, or changes their scores. Idempotent, except for a condition on the version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -162,7 +162,7 @@ class CollectionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def HashSet(self, request, context):
-        """Writes fields of a hash. Idempotent, but for conditions.
+        """Writes fields of a hash. Idempotent, except for conditions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -225,7 +225,7 @@ class CollectionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetContains(self, request, context):
-        """Tells which members are in a set. Idempotent.
+        """Checks which members are in a set. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -342,7 +342,7 @@ def add_CollectionServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CollectionService(object):
-    """Sorted sets, hashes, lists and sets. A write is on the key's owner and its replicas before it is answered.
+    """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas.
     """
 
     @staticmethod

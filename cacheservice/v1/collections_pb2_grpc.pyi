@@ -10,19 +10,19 @@ The conventions of cache.proto hold here, too. In addition:
     reason COLLECTION_TOO_LARGE, and changes nothing.
   - Members and the names of fields are UTF-8 text of 1 to 1,024 bytes. Elements of lists and the values of
     fields are 0 bytes to max_collection_bytes.
-  - An empty collection does not exist: what removes the last member removes the entry, and so does the expiry of
+  - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
     the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
-    metadata `found` says what: value, sorted_set, hash, list or set. So does Get on a collection, which
-    also tells its `version` and `age_ms`.
-  - Watch tells of each change by the key. It also tells of a write that finds no collection to change, because
+    metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection, which
+    also reports its `version` and `age_ms`.
+  - Watch reports each change by its key. It also reports a write that finds no collection to change, because
     near caches may have copies of one that was evicted.
   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,
     it also removes an entry that says that the key is absent.
   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
-    response tells of the members, fields or elements that were there.
-  - A request lists at most 10,000 members, fields or elements, and so does an answer, but for one with all fields
-    of a hash, or to a request with `unlimited`. An answer that its limit has cut says so in `has_more`.
+    response reveals the members, fields or elements that were there.
+  - A request lists at most 10,000 members, fields or elements, and so does a response, except for one with all fields
+    of a hash, or to a request with `unlimited`. A response that its limit has cut says so in `has_more`.
   - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
     no collection.
 """
@@ -51,14 +51,14 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class CollectionServiceStub:
-    """Sorted sets, hashes, lists and sets. A write is on the key's owner and its replicas before it is answered."""
+    """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CollectionServiceAsyncStub: ...
     SortedSetAdd: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetAddRequest, _collections_pb2.SortedSetAddResponse]
-    """Adds members to a sorted set, or changes their scores. Idempotent, but for a condition on the version."""
+    """Adds members to a sorted set, or changes their scores. Idempotent, except for a condition on the version."""
     SortedSetIncrement: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetIncrementRequest, _collections_pb2.SortedSetIncrementResponse]
     """Adds to the score of a member, which begins at 0. Not idempotent without a request_id."""
     SortedSetRemove: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetRemoveRequest, _collections_pb2.SortedSetRemoveResponse]
@@ -68,7 +68,7 @@ class CollectionServiceStub:
     SortedSetScores: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetScoresRequest, _collections_pb2.SortedSetScoresResponse]
     """Reads the scores and ranks of members. Idempotent."""
     HashSet: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashSetRequest, _collections_pb2.HashSetResponse]
-    """Writes fields of a hash. Idempotent, but for conditions."""
+    """Writes fields of a hash. Idempotent, except for conditions."""
     HashGet: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashGetRequest, _collections_pb2.HashGetResponse]
     """Reads some fields of a hash, or all. Idempotent."""
     HashRemove: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashRemoveRequest, _collections_pb2.HashRemoveResponse]
@@ -86,7 +86,7 @@ class CollectionServiceStub:
     SetRemove: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetRemoveRequest, _collections_pb2.SetRemoveResponse]
     """Removes members from a set. Idempotent."""
     SetContains: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetContainsRequest, _collections_pb2.SetContainsResponse]
-    """Tells which members are in a set. Idempotent."""
+    """Checks which members are in a set. Idempotent."""
     SetMembers: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetMembersRequest, _collections_pb2.SetMembersResponse]
     """Reads members of a set: by page, or at random. Idempotent."""
     SetCombine: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetCombineRequest, _collections_pb2.SetCombineResponse]
@@ -94,11 +94,11 @@ class CollectionServiceStub:
 
 @_typing.type_check_only
 class CollectionServiceAsyncStub(CollectionServiceStub):
-    """Sorted sets, hashes, lists and sets. A write is on the key's owner and its replicas before it is answered."""
+    """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SortedSetAdd: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetAddRequest, _collections_pb2.SortedSetAddResponse]  # type: ignore[assignment]
-    """Adds members to a sorted set, or changes their scores. Idempotent, but for a condition on the version."""
+    """Adds members to a sorted set, or changes their scores. Idempotent, except for a condition on the version."""
     SortedSetIncrement: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetIncrementRequest, _collections_pb2.SortedSetIncrementResponse]  # type: ignore[assignment]
     """Adds to the score of a member, which begins at 0. Not idempotent without a request_id."""
     SortedSetRemove: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetRemoveRequest, _collections_pb2.SortedSetRemoveResponse]  # type: ignore[assignment]
@@ -108,7 +108,7 @@ class CollectionServiceAsyncStub(CollectionServiceStub):
     SortedSetScores: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetScoresRequest, _collections_pb2.SortedSetScoresResponse]  # type: ignore[assignment]
     """Reads the scores and ranks of members. Idempotent."""
     HashSet: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashSetRequest, _collections_pb2.HashSetResponse]  # type: ignore[assignment]
-    """Writes fields of a hash. Idempotent, but for conditions."""
+    """Writes fields of a hash. Idempotent, except for conditions."""
     HashGet: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashGetRequest, _collections_pb2.HashGetResponse]  # type: ignore[assignment]
     """Reads some fields of a hash, or all. Idempotent."""
     HashRemove: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashRemoveRequest, _collections_pb2.HashRemoveResponse]  # type: ignore[assignment]
@@ -126,14 +126,14 @@ class CollectionServiceAsyncStub(CollectionServiceStub):
     SetRemove: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetRemoveRequest, _collections_pb2.SetRemoveResponse]  # type: ignore[assignment]
     """Removes members from a set. Idempotent."""
     SetContains: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetContainsRequest, _collections_pb2.SetContainsResponse]  # type: ignore[assignment]
-    """Tells which members are in a set. Idempotent."""
+    """Checks which members are in a set. Idempotent."""
     SetMembers: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetMembersRequest, _collections_pb2.SetMembersResponse]  # type: ignore[assignment]
     """Reads members of a set: by page, or at random. Idempotent."""
     SetCombine: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetCombineRequest, _collections_pb2.SetCombineResponse]  # type: ignore[assignment]
     """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent."""
 
 class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Sorted sets, hashes, lists and sets. A write is on the key's owner and its replicas before it is answered."""
+    """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas."""
 
     @_abc_1.abstractmethod
     def SortedSetAdd(
@@ -141,7 +141,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.SortedSetAddRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.SortedSetAddResponse, _abc.Awaitable[_collections_pb2.SortedSetAddResponse]]:
-        """Adds members to a sorted set, or changes their scores. Idempotent, but for a condition on the version."""
+        """Adds members to a sorted set, or changes their scores. Idempotent, except for a condition on the version."""
 
     @_abc_1.abstractmethod
     def SortedSetIncrement(
@@ -181,7 +181,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.HashSetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.HashSetResponse, _abc.Awaitable[_collections_pb2.HashSetResponse]]:
-        """Writes fields of a hash. Idempotent, but for conditions."""
+        """Writes fields of a hash. Idempotent, except for conditions."""
 
     @_abc_1.abstractmethod
     def HashGet(
@@ -253,7 +253,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.SetContainsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.SetContainsResponse, _abc.Awaitable[_collections_pb2.SetContainsResponse]]:
-        """Tells which members are in a set. Idempotent."""
+        """Checks which members are in a set. Idempotent."""
 
     @_abc_1.abstractmethod
     def SetMembers(

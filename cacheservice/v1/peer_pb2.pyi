@@ -51,19 +51,17 @@ class PeerServiceExchangeRequest(_message.Message):
     """Milliseconds until the caller gives up."""
     @_builtins.property
     def forward(self) -> Global___ForwardRequest:
-        """Has operations done by the node that the sender takes for their owner. That node passes on what it
-        does not own while hops_left allows, and else refuses the operation with reason WRONG_OWNER.
+        """Forwards operations to their presumed owner. It forwards keys that it does not own while hops_left allows,
+        and otherwise rejects them with reason WRONG_OWNER.
         """
 
     @_builtins.property
     def replicate(self) -> Global___ReplicateRequest:
-        """Stores copies of what the sender, as owner, has written. Idempotent: the higher version stays."""
+        """Replicates the sender's writes. Idempotent: the higher version wins."""
 
     @_builtins.property
     def fetch(self) -> Global___FetchRequest:
-        """Gives the sender what the receiver holds of some keys, for an owner that is new and does not have
-        them yet. Idempotent.
-        """
+        """Fetches the receiver's entries for read repair. Idempotent."""
 
     @_builtins.property
     def held(self) -> Global___HeldRequest:
@@ -71,11 +69,11 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def hand_over(self) -> Global___HandOverRequest:
-        """Gives the receiver what it owns since the ring changed. Idempotent: the higher version stays."""
+        """Hands entries off to their new owner after a ring change. Idempotent: the higher version wins."""
 
     @_builtins.property
     def handed_over(self) -> Global___HandedOverRequest:
-        """Gives word that there is no more to hand over. Idempotent."""
+        """Reports that the handoff is complete. Idempotent."""
 
     @_builtins.property
     def reading(self) -> Global___ReadingRequest:
@@ -83,11 +81,11 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def invalidate(self) -> Global___InvalidateRequest:
-        """Has the receiver remove what was invalidated as a whole. Idempotent."""
+        """Applies invalidations by tag or prefix. Idempotent."""
 
     @_builtins.property
     def scan(self) -> Global___ScanNodeRequest:
-        """Lists what the receiver is the first to own. Idempotent."""
+        """Lists the entries of which the receiver is the primary. Idempotent."""
 
     @_builtins.property
     def fences(self) -> Global___FencesRequest:
@@ -95,14 +93,13 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def owned(self) -> Global___OwnedRequest:
-        """Has reads or plain writes done of keys that are all the receiver's own. Where it does not own them, is
-        not sure to know everything of them, or writes nothing now, the whole is `refused` with reason
-        WRONG_OWNER, and the sender forwards them one by one.
+        """Fast path for reads and plain writes of keys that the receiver owns. If it does not own them all, may be out
+        of date, or accepts no writes, the batch is `refused` with reason WRONG_OWNER, and the sender uses `forward`.
         """
 
     @_builtins.property
     def topics(self) -> Global___TopicsRequest:
-        """What nodes have to say to each other about topics."""
+        """Publish/subscribe traffic between nodes."""
 
     @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -110,7 +107,7 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def compressed(self) -> _cache_pb2.CompressedValues:
-        """The copies of `replicate` or `hand_over` whose values are compressed; only after an answer on this stream had
+        """The copies of `replicate` or `hand_over` whose values are compressed; only after a response on this stream had
         `takes_compressed`. Each value refers to a dictionary here by its number. One that was sent on this stream
         before, as the last with its number, has only `number` and `id`.
         """
@@ -147,7 +144,7 @@ Global___PeerServiceExchangeRequest: _TypeAlias = PeerServiceExchangeRequest  # 
 
 @_typing.final
 class PeerServiceExchangeResponse(_message.Message):
-    """The answer to one request."""
+    """The response to one request."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -175,55 +172,55 @@ class PeerServiceExchangeResponse(_message.Message):
     """True: the called node compresses values, and takes copies in that form."""
     @_builtins.property
     def forward(self) -> Global___ForwardResponse:
-        """To a forward."""
+        """The response to `forward`."""
 
     @_builtins.property
     def replicate(self) -> Global___ReplicateResponse:
-        """To a replicate."""
+        """The response to `replicate`."""
 
     @_builtins.property
     def fetch(self) -> Global___FetchResponse:
-        """To a fetch."""
+        """The response to `fetch`."""
 
     @_builtins.property
     def held(self) -> Global___HeldResponse:
-        """To a held."""
+        """The response to `held`."""
 
     @_builtins.property
     def hand_over(self) -> Global___HandOverResponse:
-        """To a hand_over."""
+        """The response to `hand_over`."""
 
     @_builtins.property
     def handed_over(self) -> Global___HandedOverResponse:
-        """To a handed_over."""
+        """The response to `handed_over`."""
 
     @_builtins.property
     def reading(self) -> Global___ReadingResponse:
-        """To a reading."""
+        """The response to `reading`."""
 
     @_builtins.property
     def invalidate(self) -> Global___InvalidateResponse:
-        """To an invalidate."""
+        """The response to `invalidate`."""
 
     @_builtins.property
     def scan(self) -> _cache_pb2.ScanResponse:
-        """To a scan."""
+        """The response to `scan`."""
 
     @_builtins.property
     def fences(self) -> Global___FencesResponse:
-        """To a fences."""
+        """The response to `fences`."""
 
     @_builtins.property
     def owned(self) -> _cache_pb2.ExchangeResponse:
-        """To an owned."""
+        """The response to `owned`."""
 
     @_builtins.property
     def topics(self) -> Global___TopicsResponse:
-        """To a topics."""
+        """The response to `topics`."""
 
     @_builtins.property
     def error(self) -> _status_pb2.Status:
-        """Nothing of it was done."""
+        """The request failed, and nothing was executed."""
 
     def __init__(
         self,
@@ -257,7 +254,7 @@ Global___PeerServiceExchangeResponse: _TypeAlias = PeerServiceExchangeResponse  
 
 @_typing.final
 class PeerHeader(_message.Message):
-    """Whom a request is meant for."""
+    """Identifies the sender and the intended receiver of a request."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -329,11 +326,11 @@ class Operation(_message.Message):
 
     @_builtins.property
     def release(self) -> _cache_pb2.ReleaseLeaseRequest:
-        """A lease that is given back."""
+        """A lease that is released."""
 
     @_builtins.property
     def renew(self) -> _cache_pb2.HeldLease:
-        """A lease that is kept."""
+        """A lease to renew."""
 
     @_builtins.property
     def collection(self) -> _collections_pb2.CollectionOperation:
@@ -363,7 +360,7 @@ Global___Operation: _TypeAlias = Operation  # noqa: Y015
 
 @_typing.final
 class OperationResult(_message.Message):
-    """The result of one operation. On the wire it is the same as a KeyResult, but for the error."""
+    """The result of one operation. On the wire it is the same as a KeyResult, except for the error."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -377,38 +374,38 @@ class OperationResult(_message.Message):
     COLLECTION_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     renewed: _builtins.bool
-    """Whether a lease was kept."""
+    """Whether a lease was renewed."""
     @_builtins.property
     def get(self) -> _cache_pb2.GetResponse:
-        """Of a read."""
+        """The response to `get`."""
 
     @_builtins.property
     def set(self) -> _cache_pb2.SetResponse:
-        """Of a write."""
+        """The response to `set`."""
 
     @_builtins.property
     def delete(self) -> _cache_pb2.DeleteResponse:
-        """Of a removal."""
+        """The response to `delete`."""
 
     @_builtins.property
     def touch(self) -> _cache_pb2.TouchResponse:
-        """Of a new time to live."""
+        """The response to `touch`."""
 
     @_builtins.property
     def increment(self) -> _cache_pb2.IncrementResponse:
-        """Of an addition."""
+        """The response to `increment`."""
 
     @_builtins.property
     def release(self) -> _cache_pb2.ReleaseLeaseResponse:
-        """Of a lease that was given back."""
+        """The response to `release`."""
 
     @_builtins.property
     def collection(self) -> _collections_pb2.CollectionResult:
-        """Of an operation on a collection."""
+        """The result of a collection operation."""
 
     @_builtins.property
     def error(self) -> _status_pb2.Status:
-        """Why there is none."""
+        """The operation's error."""
 
     def __init__(
         self,
@@ -447,7 +444,7 @@ class ForwardRequest(_message.Message):
     """How many more times the operations may be passed on."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -455,7 +452,7 @@ class ForwardRequest(_message.Message):
 
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
-        """The operations, at most 10,000; those of one key are done in their order."""
+        """The operations, at most 10,000; those of one key are executed in order."""
 
     def __init__(
         self,
@@ -475,7 +472,7 @@ Global___ForwardRequest: _TypeAlias = ForwardRequest  # noqa: Y015
 
 @_typing.final
 class ForwardResponse(_message.Message):
-    """Their results."""
+    """The results of forwarded operations."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -499,7 +496,7 @@ Global___ForwardResponse: _TypeAlias = ForwardResponse  # noqa: Y015
 
 @_typing.final
 class OwnedRequest(_message.Message):
-    """Keys that the sender takes to be all the receiver's own."""
+    """A batch whose keys all belong to the receiver, according to the sender's ring."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -507,11 +504,11 @@ class OwnedRequest(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def batch(self) -> _cache_pb2.ExchangeRequest:
-        """What is to be done: `get` without a lease, or `set`."""
+        """The batch: `get` without a lease, or `set`."""
 
     def __init__(
         self,
@@ -529,7 +526,7 @@ Global___OwnedRequest: _TypeAlias = OwnedRequest  # noqa: Y015
 
 @_typing.final
 class ReplicaEntry(_message.Message):
-    """A copy of an entry, or of its removal."""
+    """A replicated entry or tombstone."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -549,7 +546,7 @@ class ReplicaEntry(_message.Message):
     key: _builtins.str
     """The key."""
     version: _builtins.int
-    """The version that the owner gave it."""
+    """The version that the primary assigned."""
     removed: _builtins.bool
     """True: the entry was removed; only key and version count."""
     value: _builtins.bytes
@@ -571,7 +568,7 @@ class ReplicaEntry(_message.Message):
     stale_if_error_ms: _builtins.int
     """Milliseconds past the time to live during which it is kept for the case that its value cannot be loaded."""
     absent: _builtins.bool
-    """True: the entry says that there is no such value at the origin."""
+    """True for a negative entry."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
@@ -609,7 +606,7 @@ Global___ReplicaEntry: _TypeAlias = ReplicaEntry  # noqa: Y015
 
 @_typing.final
 class CollectionCopy(_message.Message):
-    """What a replica needs of a collection, beside what all entries have."""
+    """The fields of a replicated entry that are specific to collections."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -617,13 +614,13 @@ class CollectionCopy(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     PATCH_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """The version that the owner gave it."""
+    """The version that the primary assigned."""
     value: _builtins.bytes
     """Its packed value; see cacheservice/node/collections. Empty when there is a patch."""
     @_builtins.property
     def patch(self) -> Global___ValuePatch:
-        """Present: what the write has changed. A receiver that does not hold the version before answers with the one
-        that it holds, and is sent the value.
+        """Present: the write as a delta. A receiver without the base version returns its own version, and is then sent
+        the whole value.
         """
 
     def __init__(
@@ -643,7 +640,7 @@ Global___CollectionCopy: _TypeAlias = CollectionCopy  # noqa: Y015
 
 @_typing.final
 class ValuePatch(_message.Message):
-    """Makes a new value of an old one: the bytes from starts[i] to before ends[i], then inserts[i], for each i."""
+    """A delta. The new value is the concatenation of old[starts[i]:ends[i]] and inserts[i], for each i."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -683,7 +680,7 @@ Global___ValuePatch: _TypeAlias = ValuePatch  # noqa: Y015
 
 @_typing.final
 class Copies(_message.Message):
-    """Copies. Entries that have nothing beside a time to live stand in columns, the others by themselves."""
+    """A batch of replicated entries. Plain entries, with no option but a time to live, are in columns."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -696,7 +693,7 @@ class Copies(_message.Message):
     OTHER_POSITIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The keys of the former."""
+        """The keys of the plain entries."""
 
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -716,11 +713,11 @@ class Copies(_message.Message):
 
     @_builtins.property
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaEntry]:
-        """All others, removals among them."""
+        """All other entries, and tombstones."""
 
     @_builtins.property
     def other_positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Where in the whole, from 0, each of those has its place."""
+        """The position of each of `others` in the whole batch, from 0."""
 
     def __init__(
         self,
@@ -743,7 +740,7 @@ Global___Copies: _TypeAlias = Copies  # noqa: Y015
 
 @_typing.final
 class ReplicateRequest(_message.Message):
-    """Copies to keep."""
+    """Writes to apply on a replica."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -751,7 +748,7 @@ class ReplicateRequest(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def copies(self) -> Global___Copies:
@@ -773,16 +770,15 @@ Global___ReplicateRequest: _TypeAlias = ReplicateRequest  # noqa: Y015
 
 @_typing.final
 class ReplicateResponse(_message.Message):
-    """What became of the copies."""
+    """The result of replication."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     VERSIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each entry the version that the receiver holds now: the entry's; a higher one when it had later
-        news, from which the sender learns that it missed a write; 0 when it could not keep the entry, for
-        instance because the value is larger than its store.
+        """The receiver's version of each key afterwards. A higher version than the one sent shows that the sender missed
+        a write. 0 if the entry could not be stored, for instance because it is larger than the store.
         """
 
     def __init__(
@@ -809,7 +805,7 @@ class FetchRequest(_message.Message):
     KNOWN_VERSIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -817,9 +813,7 @@ class FetchRequest(_message.Message):
 
     @_builtins.property
     def known_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The version of each key that the sender has; what is no later is left out of the answer. Empty: 0 for
-        all.
-        """
+        """The sender's version of each key; only newer entries are returned. Empty means 0 for all."""
 
     def __init__(
         self,
@@ -838,14 +832,14 @@ Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
 
 @_typing.final
 class FetchResponse(_message.Message):
-    """What is held of them."""
+    """The fetched entries."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     COPIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def copies(self) -> Global___Copies:
-        """Entries and removals of those keys of which the receiver knows anything, as many as fit a message."""
+        """The receiver's entries and tombstones for the keys, as many as fit into a message."""
 
     def __init__(
         self,
@@ -870,12 +864,10 @@ class HeldRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     ARE_USED_FIELD_NUMBER: _builtins.int
     are_used: _builtins.bool
-    """Whether they are read at their owner, who asks: a copy of what is read is not to be evicted as if it were
-    not.
-    """
+    """True: the keys are being read on the sender, so the receiver counts its replicas as used for eviction."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -932,14 +924,14 @@ class HandOverRequest(_message.Message):
     MAY_BE_OLD_FIELD_NUMBER: _builtins.int
     SENDER_ENTRIES_FIELD_NUMBER: _builtins.int
     if_room: _builtins.bool
-    """True: entries that would drive others out of the receiver's store are not wanted."""
+    """True: skip entries that would cause evictions on the receiver."""
     may_be_old: _builtins.bool
     """True: the sender has not owned these keys all the time, so others may have later versions."""
     sender_entries: _builtins.int
-    """How many entries the sender holds; the receiver prepares for as many. 0 if it does not tell."""
+    """The sender's number of entries, for which the receiver prepares its store; 0 if unknown."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def copies(self) -> Global___Copies:
@@ -964,14 +956,14 @@ Global___HandOverRequest: _TypeAlias = HandOverRequest  # noqa: Y015
 
 @_typing.final
 class HandOverResponse(_message.Message):
-    """What became of them."""
+    """The result of a handoff batch."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     VERSIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """As in ReplicateResponse; 0 also for want of room."""
+        """As in ReplicateResponse; also 0 if there was no room."""
 
     def __init__(
         self,
@@ -988,17 +980,17 @@ Global___HandOverResponse: _TypeAlias = HandOverResponse  # noqa: Y015
 
 @_typing.final
 class HandedOverRequest(_message.Message):
-    """Word that for the ring of the header's ring_epoch the sender has nothing more to hand over."""
+    """Reports that the sender has finished its handoff for the header's ring_epoch."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
     ABSENCES_FIELD_NUMBER: _builtins.int
     absences: _builtins.int
-    """How often the receiver had been away, as the sender knew when it began."""
+    """The receiver's Member.absences, as known to the sender when the handoff began."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     def __init__(
         self,
@@ -1016,7 +1008,7 @@ Global___HandedOverRequest: _TypeAlias = HandedOverRequest  # noqa: Y015
 
 @_typing.final
 class HandedOverResponse(_message.Message):
-    """The word has been noted."""
+    """Acknowledges a HandedOverRequest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1040,7 +1032,7 @@ class ReadingRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     def __init__(
         self,
@@ -1079,7 +1071,7 @@ Global___ReadingResponse: _TypeAlias = ReadingResponse  # noqa: Y015
 
 @_typing.final
 class Fence(_message.Message):
-    """What one invalidation covers."""
+    """An invalidation: it covers the entries with a tag or prefix, up to a version."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1087,11 +1079,11 @@ class Fence(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     tag: _builtins.str
-    """Those that were written with the tag."""
+    """Entries with this tag."""
     prefix: _builtins.str
-    """Those whose key starts with the prefix; all, when it is empty."""
+    """Entries whose key has this prefix; all entries if it is empty."""
     version: _builtins.int
-    """Of those the ones with this version or a lower one."""
+    """The highest version that is invalidated."""
     def __init__(
         self,
         *,
@@ -1111,7 +1103,7 @@ Global___Fence: _TypeAlias = Fence  # noqa: Y015
 
 @_typing.final
 class InvalidateRequest(_message.Message):
-    """What is to be removed, and not taken in any longer."""
+    """Removes the entries that the fences cover, and rejects them if they arrive later."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1119,7 +1111,7 @@ class InvalidateRequest(_message.Message):
     FENCES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
@@ -1141,13 +1133,13 @@ Global___InvalidateRequest: _TypeAlias = InvalidateRequest  # noqa: Y015
 
 @_typing.final
 class InvalidateResponse(_message.Message):
-    """What was removed."""
+    """The result of an invalidation on one node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REMOVED_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
-    """Entries that the receiver is the first to own."""
+    """Number of removed entries of which the receiver is the primary."""
     def __init__(
         self,
         *,
@@ -1163,14 +1155,14 @@ Global___InvalidateResponse: _TypeAlias = InvalidateResponse  # noqa: Y015
 
 @_typing.final
 class FencesRequest(_message.Message):
-    """Asks what was invalidated."""
+    """Requests the receiver's recent invalidations."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     def __init__(
         self,
@@ -1187,14 +1179,14 @@ Global___FencesRequest: _TypeAlias = FencesRequest  # noqa: Y015
 
 @_typing.final
 class FencesResponse(_message.Message):
-    """What was invalidated in the last ten minutes."""
+    """The invalidations of the last ten minutes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     FENCES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
-        """The highest of each pattern."""
+        """The latest fence of each tag or prefix."""
 
     def __init__(
         self,
@@ -1220,12 +1212,12 @@ class ScanNodeRequest(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     ring_epoch: _builtins.int
-    """The epoch of the ring that says who owns what, the same for all pages of a scan. A receiver that no longer
-    has all that it owned then names itself as unreachable in its answer. 0: the ring of now.
+    """The ring that determines ownership for all pages of the scan; 0 for the current ring. A receiver that has since
+    dropped entries of that ring lists itself as unreachable.
     """
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def scan(self) -> _cache_pb2.ScanRequest:
@@ -1233,7 +1225,7 @@ class ScanNodeRequest(_message.Message):
 
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Nodes that could not be reached: what they own first is listed by the next owner."""
+        """Unreachable nodes. The next owner lists the entries of which they are the primary."""
 
     def __init__(
         self,
@@ -1253,7 +1245,7 @@ Global___ScanNodeRequest: _TypeAlias = ScanNodeRequest  # noqa: Y015
 
 @_typing.final
 class Rumour(_message.Message):
-    """What one member knows of another; the unit of gossip."""
+    """A member's state as another member knows it; the unit of gossip."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1265,7 +1257,7 @@ class Rumour(_message.Message):
 
     @_builtins.property
     def accusers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Of a suspect: the ids of some nodes that got no answer from it, at most 16."""
+        """Of a suspect: the ids of some nodes that got no response from it, at most 16."""
 
     def __init__(
         self,
@@ -1298,27 +1290,27 @@ class GossipMessage(_message.Message):
     """A hash of all that the sender knows of members not gone; equal for equal views."""
     @_builtins.property
     def ping(self) -> Global___Ping:
-        """Are you there?"""
+        """A direct probe."""
 
     @_builtins.property
     def ack(self) -> Global___Ack:
-        """Yes."""
+        """The acknowledgement of a probe."""
 
     @_builtins.property
     def ping_request(self) -> Global___PingRequest:
-        """Ask somebody else for me."""
+        """A request for an indirect probe."""
 
     @_builtins.property
     def sync(self) -> Global___Sync:
-        """All that I know: at joining, and when views differ."""
+        """The sender's full view, sent when it joins and when views differ."""
 
     @_builtins.property
     def nack(self) -> Global___Nack:
-        """I am here, but got no answer from whom you asked me to probe."""
+        """The indirect probe failed, but its intermediary is alive."""
 
     @_builtins.property
     def rumours(self) -> _containers.RepeatedCompositeFieldContainer[Global___Rumour]:
-        """What the sender has heard lately."""
+        """Recent membership updates, piggybacked on the message."""
 
     def __init__(
         self,
@@ -1365,13 +1357,13 @@ Global___Ping: _TypeAlias = Ping  # noqa: Y015
 
 @_typing.final
 class Ack(_message.Message):
-    """The answer to a probe."""
+    """The response to a probe."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQUENCE_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
-    """Of the Ping or PingRequest."""
+    """The sequence number of the Ping or PingRequest."""
     def __init__(
         self,
         *,
@@ -1387,13 +1379,13 @@ Global___Ack: _TypeAlias = Ack  # noqa: Y015
 
 @_typing.final
 class Nack(_message.Message):
-    """The answer to a PingRequest whose member has not answered in time."""
+    """The response to a PingRequest whose member has not responded in time."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQUENCE_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
-    """Of the PingRequest."""
+    """The sequence number of the PingRequest."""
     def __init__(
         self,
         *,
@@ -1419,9 +1411,9 @@ class PingRequest(_message.Message):
     sequence: _builtins.int
     """Pairs it with its Ack."""
     node_id: _builtins.str
-    """Whom to probe."""
+    """The member to probe."""
     address: _builtins.str
-    """Where."""
+    """That member's address."""
     def __init__(
         self,
         *,
@@ -1446,7 +1438,7 @@ class Sync(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     REPLY_WANTED_FIELD_NUMBER: _builtins.int
     reply_wanted: _builtins.bool
-    """True: answer with your own."""
+    """True: the receiver should reply with its own view."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.Member]:
         """Every member that the sender knows, itself among them."""
@@ -1479,7 +1471,7 @@ class GossipRequest(_message.Message):
     cluster_id: _builtins.str
     """The sender's cluster; another one's messages are refused."""
     to_node: _builtins.str
-    """Whom they are meant for; empty when only the address is known."""
+    """The intended receiver; empty if only its address is known."""
     oldest_protocol: _builtins.int
     """The lowest `protocol` of nodes that the sender works with. Others refuse it, and it refuses others, with
     FAILED_PRECONDITION, reason PROTOCOL_MISMATCH.
@@ -1511,7 +1503,7 @@ Global___GossipRequest: _TypeAlias = GossipRequest  # noqa: Y015
 
 @_typing.final
 class GossipResponse(_message.Message):
-    """What the receiver has to say to the sender."""
+    """The receiver's membership messages for the sender."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1549,7 +1541,7 @@ Global___GossipResponse: _TypeAlias = GossipResponse  # noqa: Y015
 
 @_typing.final
 class TopicsRequest(_message.Message):
-    """About topics, which topics.proto describes."""
+    """A publish/subscribe request between nodes; see topics.proto."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1560,7 +1552,7 @@ class TopicsRequest(_message.Message):
     HAND_BACK_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___PeerHeader:
-        """Whom it is for."""
+        """The sender and the intended receiver."""
 
     @_builtins.property
     def publish(self) -> Global___ForwardedMessages:
@@ -1568,18 +1560,18 @@ class TopicsRequest(_message.Message):
 
     @_builtins.property
     def subscribe(self) -> Global___TopicSession:
-        """What the sender's subscribers want to be told by the receiver, as an owner. Idempotent."""
+        """Updates the sender's subscriptions to topics that the receiver owns. Idempotent."""
 
     @_builtins.property
     def deliver(self) -> Global___TopicDeliveries:
-        """What the receiver has subscribed to at the sender. Not idempotent: the sender never repeats it, and begins
-        the session anew.
+        """Delivers messages to a subscribed node. Not idempotent: the sender never retries it, but restarts the
+        session.
         """
 
     @_builtins.property
     def hand_back(self) -> Global___TopicPositions:
         """Topics whose messages the sender has numbered, although the receiver is their primary: because the rings
-        differed, or the receiver did not answer. Its subscribers may have missed these. Idempotent.
+        differed, or the receiver did not respond. Its subscribers may have missed these. Idempotent.
         """
 
     def __init__(
@@ -1603,7 +1595,7 @@ Global___TopicsRequest: _TypeAlias = TopicsRequest  # noqa: Y015
 
 @_typing.final
 class TopicsResponse(_message.Message):
-    """The answer, of the kind of the request."""
+    """The response, of the kind of the request."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1614,7 +1606,7 @@ class TopicsResponse(_message.Message):
     """To a subscribe or deliver: the receiver does not know the session."""
     @_builtins.property
     def published(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForwardedMessage]:
-        """To a publish: what became of each message, in their order."""
+        """For publish: the result of each message, in order."""
 
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1661,7 +1653,7 @@ Global___ForwardedMessages: _TypeAlias = ForwardedMessages  # noqa: Y015
 
 @_typing.final
 class ForwardedMessage(_message.Message):
-    """What became of a message."""
+    """The result of publishing one forwarded message."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1704,7 +1696,7 @@ class TopicSession(_message.Message):
     """True: begins the session, and ends the sender's last one."""
     @_builtins.property
     def interests(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicInterest]:
-        """What has changed, at most 10,000."""
+        """The changed subscriptions, at most 10,000."""
 
     def __init__(
         self,
@@ -1723,7 +1715,7 @@ Global___TopicSession: _TypeAlias = TopicSession  # noqa: Y015
 
 @_typing.final
 class TopicInterest(_message.Message):
-    """What a node wants of a topic."""
+    """A node's subscription to one topic."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1736,10 +1728,10 @@ class TopicInterest(_message.Message):
     subscribers: _builtins.int
     """The node's own subscribers. 0: none any longer."""
     begins: _builtins.bool
-    """True: the first delivery is to say what was lost since the position."""
+    """True: the first delivery must report messages lost since `position`."""
     @_builtins.property
     def position(self) -> _topics_pb2.TopicPosition:
-        """The last that the node was told; absent if nothing."""
+        """The last position that the node received; absent if none."""
 
     def __init__(
         self,
@@ -1759,7 +1751,7 @@ Global___TopicInterest: _TypeAlias = TopicInterest  # noqa: Y015
 
 @_typing.final
 class TopicDeliveries(_message.Message):
-    """What has happened in topics."""
+    """A batch of topic events for a subscribed node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1769,7 +1761,7 @@ class TopicDeliveries(_message.Message):
     """The subscriber's session."""
     @_builtins.property
     def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicDelivery]:
-        """Those of one topic are in their order."""
+        """The events, in order within each topic."""
 
     def __init__(
         self,
@@ -1787,7 +1779,7 @@ Global___TopicDeliveries: _TypeAlias = TopicDeliveries  # noqa: Y015
 
 @_typing.final
 class TopicDelivery(_message.Message):
-    """A message, a gap, or that neither has been."""
+    """A message, a gap, or only the current position of a topic."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1830,7 +1822,7 @@ Global___TopicDelivery: _TypeAlias = TopicDelivery  # noqa: Y015
 
 @_typing.final
 class TopicPositions(_message.Message):
-    """Up to where the messages of topics were numbered."""
+    """The latest position of each of several topics."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1842,7 +1834,7 @@ class TopicPositions(_message.Message):
 
     @_builtins.property
     def positions(self) -> _containers.RepeatedCompositeFieldContainer[_topics_pb2.TopicPosition]:
-        """Of each of them."""
+        """One position per topic."""
 
     def __init__(
         self,

@@ -26,9 +26,8 @@ if _version_not_supported:
 
 
 class PeerServiceStub(object):
-    """What nodes ask of each other. Each request names the cluster and the node that it is meant for; a
-    node that is another one (an address used again) refuses with FAILED_PRECONDITION, reason
-    CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
     """
 
     def __init__(self, channel):
@@ -50,25 +49,24 @@ class PeerServiceStub(object):
 
 
 class PeerServiceServicer(object):
-    """What nodes ask of each other. Each request names the cluster and the node that it is meant for; a
-    node that is another one (an address used again) refuses with FAILED_PRECONDITION, reason
-    CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
     """
 
     def Exchange(self, request_iterator, context):
-        """Everything that is asked on a client's behalf, on long-lived streams between each two nodes.
-        Requests that wait together are sent as one. Forwards have a stream of their own, since they wait for
-        copies at other nodes, and copies wait for nothing. Answers come in the order in which they are ready;
-        request_id pairs them with their requests. Beyond 64 requests at work, or 1 MiB of answers that the
-        caller does not take, the node reads no further. Ends with OK when the node drains: requests not
-        answered by then were not done.
+        """Carries all requests except gossip, batched on long-lived streams between two nodes. Forwarded operations use
+        their own stream, because they wait for replication, which must not wait for them.
+
+        Responses may arrive out of order; request_id pairs them with requests. The node stops reading at 64 requests
+        in flight, or 1 MiB of unread responses. The stream ends with OK when the node drains: requests without a
+        response were not executed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Gossip(self, request, context):
-        """Carries membership messages; the answer carries what the receiver has to say to the sender.
+        """Exchanges membership messages in both directions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -96,9 +94,8 @@ def add_PeerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PeerService(object):
-    """What nodes ask of each other. Each request names the cluster and the node that it is meant for; a
-    node that is another one (an address used again) refuses with FAILED_PRECONDITION, reason
-    CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
     """
 
     @staticmethod

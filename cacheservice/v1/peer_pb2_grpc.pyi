@@ -27,9 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PeerServiceStub:
-    """What nodes ask of each other. Each request names the cluster and the node that it is meant for; a
-    node that is another one (an address used again) refuses with FAILED_PRECONDITION, reason
-    CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
     """
 
     @_typing.overload
@@ -37,39 +36,37 @@ class PeerServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> PeerServiceAsyncStub: ...
     Exchange: _grpc.StreamStreamMultiCallable[_peer_pb2.PeerServiceExchangeRequest, _peer_pb2.PeerServiceExchangeResponse]
-    """Everything that is asked on a client's behalf, on long-lived streams between each two nodes.
-    Requests that wait together are sent as one. Forwards have a stream of their own, since they wait for
-    copies at other nodes, and copies wait for nothing. Answers come in the order in which they are ready;
-    request_id pairs them with their requests. Beyond 64 requests at work, or 1 MiB of answers that the
-    caller does not take, the node reads no further. Ends with OK when the node drains: requests not
-    answered by then were not done.
+    """Carries all requests except gossip, batched on long-lived streams between two nodes. Forwarded operations use
+    their own stream, because they wait for replication, which must not wait for them.
+
+    Responses may arrive out of order; request_id pairs them with requests. The node stops reading at 64 requests
+    in flight, or 1 MiB of unread responses. The stream ends with OK when the node drains: requests without a
+    response were not executed.
     """
     Gossip: _grpc.UnaryUnaryMultiCallable[_peer_pb2.GossipRequest, _peer_pb2.GossipResponse]
-    """Carries membership messages; the answer carries what the receiver has to say to the sender."""
+    """Exchanges membership messages in both directions."""
 
 @_typing.type_check_only
 class PeerServiceAsyncStub(PeerServiceStub):
-    """What nodes ask of each other. Each request names the cluster and the node that it is meant for; a
-    node that is another one (an address used again) refuses with FAILED_PRECONDITION, reason
-    CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Exchange: _aio.StreamStreamMultiCallable[_peer_pb2.PeerServiceExchangeRequest, _peer_pb2.PeerServiceExchangeResponse]  # type: ignore[assignment]
-    """Everything that is asked on a client's behalf, on long-lived streams between each two nodes.
-    Requests that wait together are sent as one. Forwards have a stream of their own, since they wait for
-    copies at other nodes, and copies wait for nothing. Answers come in the order in which they are ready;
-    request_id pairs them with their requests. Beyond 64 requests at work, or 1 MiB of answers that the
-    caller does not take, the node reads no further. Ends with OK when the node drains: requests not
-    answered by then were not done.
+    """Carries all requests except gossip, batched on long-lived streams between two nodes. Forwarded operations use
+    their own stream, because they wait for replication, which must not wait for them.
+
+    Responses may arrive out of order; request_id pairs them with requests. The node stops reading at 64 requests
+    in flight, or 1 MiB of unread responses. The stream ends with OK when the node drains: requests without a
+    response were not executed.
     """
     Gossip: _aio.UnaryUnaryMultiCallable[_peer_pb2.GossipRequest, _peer_pb2.GossipResponse]  # type: ignore[assignment]
-    """Carries membership messages; the answer carries what the receiver has to say to the sender."""
+    """Exchanges membership messages in both directions."""
 
 class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
-    """What nodes ask of each other. Each request names the cluster and the node that it is meant for; a
-    node that is another one (an address used again) refuses with FAILED_PRECONDITION, reason
-    CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
     """
 
     @_abc_1.abstractmethod
@@ -78,12 +75,12 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_peer_pb2.PeerServiceExchangeRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_peer_pb2.PeerServiceExchangeResponse], _abc.AsyncIterator[_peer_pb2.PeerServiceExchangeResponse]]:
-        """Everything that is asked on a client's behalf, on long-lived streams between each two nodes.
-        Requests that wait together are sent as one. Forwards have a stream of their own, since they wait for
-        copies at other nodes, and copies wait for nothing. Answers come in the order in which they are ready;
-        request_id pairs them with their requests. Beyond 64 requests at work, or 1 MiB of answers that the
-        caller does not take, the node reads no further. Ends with OK when the node drains: requests not
-        answered by then were not done.
+        """Carries all requests except gossip, batched on long-lived streams between two nodes. Forwarded operations use
+        their own stream, because they wait for replication, which must not wait for them.
+
+        Responses may arrive out of order; request_id pairs them with requests. The node stops reading at 64 requests
+        in flight, or 1 MiB of unread responses. The stream ends with OK when the node drains: requests without a
+        response were not executed.
         """
 
     @_abc_1.abstractmethod
@@ -92,6 +89,6 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.GossipRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.GossipResponse, _abc.Awaitable[_peer_pb2.GossipResponse]]:
-        """Carries membership messages; the answer carries what the receiver has to say to the sender."""
+        """Exchanges membership messages in both directions."""
 
 def add_PeerServiceServicer_to_server(servicer: PeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

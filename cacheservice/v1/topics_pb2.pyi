@@ -4,10 +4,10 @@ isort:skip_file
 Topics: messages that reach everybody who has subscribed at the time, on whichever node. They are not kept.
 
 Conventions that hold for both rpcs:
-  - Names of topics are like keys: UTF-8 text of 1 to 1,024 bytes, and what stands before the first ":" is the
+  - Names of topics are like keys: UTF-8 text of 1 to 1,024 bytes, and the text before the first ":" is the
     namespace. Whoever may write a key of this name may publish, and whoever may read it may subscribe. Topics
-    and keys are otherwise apart: a topic and a key may have one name. A topic needs not be created.
-  - A message reaches a subscriber once or not at all. If it does not, the subscriber is told so with a gap.
+    and keys are otherwise apart: a topic and a key may have one name. A topic need not be created.
+  - A message reaches a subscriber once or not at all. If it does not, the subscriber receives a gap.
   - Errors are as in cache.proto.
 """
 
@@ -61,8 +61,8 @@ class PublishResponse(_message.Message):
     SUBSCRIBERS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     subscribers: _builtins.int
-    """How many subscribers it was sent to, on all nodes. Those that have just come or gone may not be counted
-    rightly, and some may lose the message on its way.
+    """Number of subscribers on all nodes to which the message was sent. Approximate while subscribers come and go,
+    and no guarantee of delivery.
     """
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
@@ -82,15 +82,15 @@ Global___PublishResponse: _TypeAlias = PublishResponse  # noqa: Y015
 
 @_typing.final
 class TopicPosition(_message.Message):
-    """A place in the messages of a topic."""
+    """A position in a topic's sequence of messages."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     EPOCH_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    """Tells whose numbers these are. It changes when another node begins to number the messages, as after a change
-    of the ring. Not 0.
+    """Identifies the sequence. It changes when another node takes over the numbering, as after a ring change. Never
+    0.
     """
     sequence: _builtins.int
     """Grows by 1 with every message, and when messages may have been lost."""
@@ -110,7 +110,7 @@ Global___TopicPosition: _TypeAlias = TopicPosition  # noqa: Y015
 
 @_typing.final
 class SubscribeRequest(_message.Message):
-    """What to subscribe to."""
+    """Subscribes to one topic."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -120,8 +120,8 @@ class SubscribeRequest(_message.Message):
     """The topic, 1 to 1,024 bytes."""
     @_builtins.property
     def seen(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPosition]:
-        """Of a caller that had subscribed before: the last position that it has had of each epoch, the latest one last,
-        at most 100. If messages were lost since, the first response is a gap, and none comes a second time.
+        """To resume a subscription: the last position received in each epoch, oldest first, at most 100. If messages were
+        lost since, the first response is a gap. No message is delivered twice.
         """
 
     def __init__(
@@ -146,7 +146,7 @@ class TopicGap(_message.Message):
 
     LOST_FIELD_NUMBER: _builtins.int
     lost: _builtins.int
-    """How many, when known; 0 when not. Then it is also possible that there were none."""
+    """Number of lost messages; 0 if unknown, in which case none may have been lost."""
     def __init__(
         self,
         *,
@@ -198,11 +198,11 @@ class SubscribeResponse(_message.Message):
 
     @_builtins.property
     def gap(self) -> Global___TopicGap:
-        """Messages that will not come."""
+        """Messages were lost."""
 
     @_builtins.property
     def heartbeat(self) -> Global___TopicHeartbeat:
-        """Nothing."""
+        """The stream is idle but alive."""
 
     def __init__(
         self,

@@ -53,19 +53,20 @@ class TopicServiceServicer(object):
 
     def Publish(self, request, context):
         """Sends a message to all subscribers of a topic. Not idempotent: after UNAVAILABLE with reason OUTCOME_UNKNOWN
-        or after DEADLINE_EXCEEDED the message may or may not have been sent, and a repeated call may send it a second
-        time. Messages of one caller that waits for each answer arrive in their order.
+        or after DEADLINE_EXCEEDED the message may or may not have been sent, and a retry may send it a second
+        time. Messages of one caller that waits for each response arrive in their order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request, context):
-        """Streams the messages of a topic from now on. The first response has no message: what is published after it
-        is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
-        when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-        or fewer with long requests; an application of the access file for three quarters of the room that others
-        leave. RESOURCE_EXHAUSTED tells the rest.
+        """Streams the messages of a topic from now on. The first response has no message; every later message is
+        delivered or reported as lost. A slow reader loses the oldest messages. Ends with UNAVAILABLE when the node
+        drains: subscribe at another node, with `seen`.
+
+        A node accepts 10,000 subscribers, fewer with long requests. One application in the access file may use three
+        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

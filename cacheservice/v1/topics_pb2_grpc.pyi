@@ -4,10 +4,10 @@ isort:skip_file
 Topics: messages that reach everybody who has subscribed at the time, on whichever node. They are not kept.
 
 Conventions that hold for both rpcs:
-  - Names of topics are like keys: UTF-8 text of 1 to 1,024 bytes, and what stands before the first ":" is the
+  - Names of topics are like keys: UTF-8 text of 1 to 1,024 bytes, and the text before the first ":" is the
     namespace. Whoever may write a key of this name may publish, and whoever may read it may subscribe. Topics
-    and keys are otherwise apart: a topic and a key may have one name. A topic needs not be created.
-  - A message reaches a subscriber once or not at all. If it does not, the subscriber is told so with a gap.
+    and keys are otherwise apart: a topic and a key may have one name. A topic need not be created.
+  - A message reaches a subscriber once or not at all. If it does not, the subscriber receives a gap.
   - Errors are as in cache.proto.
 """
 
@@ -43,15 +43,16 @@ class TopicServiceStub:
     def __new__(cls, channel: _aio.Channel) -> TopicServiceAsyncStub: ...
     Publish: _grpc.UnaryUnaryMultiCallable[_topics_pb2.PublishRequest, _topics_pb2.PublishResponse]
     """Sends a message to all subscribers of a topic. Not idempotent: after UNAVAILABLE with reason OUTCOME_UNKNOWN
-    or after DEADLINE_EXCEEDED the message may or may not have been sent, and a repeated call may send it a second
-    time. Messages of one caller that waits for each answer arrive in their order.
+    or after DEADLINE_EXCEEDED the message may or may not have been sent, and a retry may send it a second
+    time. Messages of one caller that waits for each response arrive in their order.
     """
     Subscribe: _grpc.UnaryStreamMultiCallable[_topics_pb2.SubscribeRequest, _topics_pb2.SubscribeResponse]
-    """Streams the messages of a topic from now on. The first response has no message: what is published after it
-    is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
-    when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-    or fewer with long requests; an application of the access file for three quarters of the room that others
-    leave. RESOURCE_EXHAUSTED tells the rest.
+    """Streams the messages of a topic from now on. The first response has no message; every later message is
+    delivered or reported as lost. A slow reader loses the oldest messages. Ends with UNAVAILABLE when the node
+    drains: subscribe at another node, with `seen`.
+
+    A node accepts 10,000 subscribers, fewer with long requests. One application in the access file may use three
+    quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
     """
 
 @_typing.type_check_only
@@ -61,15 +62,16 @@ class TopicServiceAsyncStub(TopicServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Publish: _aio.UnaryUnaryMultiCallable[_topics_pb2.PublishRequest, _topics_pb2.PublishResponse]  # type: ignore[assignment]
     """Sends a message to all subscribers of a topic. Not idempotent: after UNAVAILABLE with reason OUTCOME_UNKNOWN
-    or after DEADLINE_EXCEEDED the message may or may not have been sent, and a repeated call may send it a second
-    time. Messages of one caller that waits for each answer arrive in their order.
+    or after DEADLINE_EXCEEDED the message may or may not have been sent, and a retry may send it a second
+    time. Messages of one caller that waits for each response arrive in their order.
     """
     Subscribe: _aio.UnaryStreamMultiCallable[_topics_pb2.SubscribeRequest, _topics_pb2.SubscribeResponse]  # type: ignore[assignment]
-    """Streams the messages of a topic from now on. The first response has no message: what is published after it
-    is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
-    when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-    or fewer with long requests; an application of the access file for three quarters of the room that others
-    leave. RESOURCE_EXHAUSTED tells the rest.
+    """Streams the messages of a topic from now on. The first response has no message; every later message is
+    delivered or reported as lost. A slow reader loses the oldest messages. Ends with UNAVAILABLE when the node
+    drains: subscribe at another node, with `seen`.
+
+    A node accepts 10,000 subscribers, fewer with long requests. One application in the access file may use three
+    quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
     """
 
 class TopicServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -82,8 +84,8 @@ class TopicServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_topics_pb2.PublishResponse, _abc.Awaitable[_topics_pb2.PublishResponse]]:
         """Sends a message to all subscribers of a topic. Not idempotent: after UNAVAILABLE with reason OUTCOME_UNKNOWN
-        or after DEADLINE_EXCEEDED the message may or may not have been sent, and a repeated call may send it a second
-        time. Messages of one caller that waits for each answer arrive in their order.
+        or after DEADLINE_EXCEEDED the message may or may not have been sent, and a retry may send it a second
+        time. Messages of one caller that waits for each response arrive in their order.
         """
 
     @_abc_1.abstractmethod
@@ -92,11 +94,12 @@ class TopicServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _topics_pb2.SubscribeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_topics_pb2.SubscribeResponse], _abc.AsyncIterator[_topics_pb2.SubscribeResponse]]:
-        """Streams the messages of a topic from now on. The first response has no message: what is published after it
-        is sent, or counts as lost. If the caller reads too slowly the oldest messages are lost. Ends with UNAVAILABLE
-        when the node drains: subscribe again, with `seen`, at another one. A node has room for 10,000 subscribers,
-        or fewer with long requests; an application of the access file for three quarters of the room that others
-        leave. RESOURCE_EXHAUSTED tells the rest.
+        """Streams the messages of a topic from now on. The first response has no message; every later message is
+        delivered or reported as lost. A slow reader loses the oldest messages. Ends with UNAVAILABLE when the node
+        drains: subscribe at another node, with `seen`.
+
+        A node accepts 10,000 subscribers, fewer with long requests. One application in the access file may use three
+        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
         """
 
 def add_TopicServiceServicer_to_server(servicer: TopicServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,8 +3,8 @@
 # overwrite a number that something else has set (docs/kubernetes.md).
 replicas: null
 
-# What the entries of one pod may take, in MiB or GiB. The container's memory, and the time that a pod has to hand over
-# its entries and to receive them, follow from it.
+# Memory for the entries of one pod, in MiB or GiB. The container's memory limit and the handoff timeouts are
+# derived from it.
 maxMemory: 1GiB
 
 # CPU that is reserved for each pod. A node uses one core at most. There is no limit, which would cost latency.
@@ -29,7 +29,7 @@ persistence:
   # Four times maxMemory: two snapshots, the next one, and a share of the volume that stays free. Like the class, it
   # counts when the volumes are created; an upgrade that changes it is refused.
   size: 4Gi
-  # By default the cluster's own.
+  # Empty for the cluster's default storage class.
   storageClass: ""
 
 image:
@@ -57,7 +57,7 @@ networkPolicy:
   #     - namespaceSelector: {}
   clients:
     - podSelector: {}
-  # Where else pods may connect to than each other and DNS, as rules of a NetworkPolicy. For a collector:
+  # Allowed destinations besides other nodes and DNS, as rules of a NetworkPolicy. For a collector:
   #   extraEgress:
   #     - to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   #       ports: [{port: 4318, protocol: TCP}]

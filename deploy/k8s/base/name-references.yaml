@@ -1,5 +1,4 @@
-# Has kustomize write the headless service's name, with whatever prefix it is
-# given, where the pods read it.
+# Makes kustomize apply name prefixes to the headless Service's name where the pods read it.
 nameReference:
   - kind: Service
     version: v1

@@ -75,14 +75,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.annotations['headless-service']
-            # Pods of another installation are refused, should they come by an
-            # address of this one.
+            # Keeps out pods of another installation that reuse an address of this one.
             - name: CACHESERVICE_CLUSTER_ID
               value: $(POD_NAMESPACE).$(HEADLESS_SERVICE)
             - name: CACHESERVICE_SEEDS
               value: $(HEADLESS_SERVICE):7700
-            # From this and the seeds a pod knows whether there are other
-            # replicas, and then does not serve without them.
+            # The ordinal and the seeds show a pod whether other pods exist. If so, it does not serve alone.
             - name: CACHESERVICE_ORDINAL
               valueFrom:
                 fieldRef:
@@ -103,8 +101,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
-          # Services take a moment to send no more calls here; the node serves
-          # until they have.
+          # Keeps serving until Services have stopped routing calls to this pod.
           lifecycle:
             preStop:
               sleep:

@@ -1,5 +1,5 @@
-// Package cache is a client of cacheservice for programs that need many small reads and writes a second.
-// Concurrent calls travel together (the rpc Exchange) to the nodes that own their keys, or else to any other.
+// Package cache is a cacheservice client for high rates of small reads and writes. It batches concurrent calls on
+// Exchange streams to the keys' primaries, and fails over to other nodes.
 package cache
 
 import (
@@ -60,7 +60,7 @@ type queue struct {
 	waiting chan *batch
 }
 
-// batch has a row for each of its callers. It is done once it has a response, or a cause why it has none.
+// batch holds one row per call. It is done once it has a response or an error.
 type batch struct {
 	context.Context
 	finish   context.CancelCauseFunc
@@ -69,7 +69,7 @@ type batch struct {
 	response atomic.Pointer[pb.ExchangeResponse]
 }
 
-// ring tells which node owns a key (cacheservice/ring.py has the rules). It never changes once it is in use.
+// ring maps keys to nodes, as cacheservice/ring.py does. It is immutable once in use.
 type ring struct {
 	addresses []string       // Of all nodes in the ring.
 	nodes     []*node        // One for each address.
@@ -77,7 +77,7 @@ type ring struct {
 	positions []uint64       // The same positions in order; at least one.
 }
 
-// New returns a client that learns of all nodes from these (HOST:PORT). It needs transport credentials.
+// New returns a client that discovers the cluster from seeds (HOST:PORT). It needs transport credentials.
 func New(addresses []string, options ...grpc.DialOption) *Client {
 	pauses := backoff.Config{BaseDelay: time.Second, MaxDelay: time.Second, Multiplier: 1, Jitter: 0.2} // The default grows to two minutes.
 	c := &Client{nodes: map[string]*node{}, options: append([]grpc.DialOption{
@@ -106,8 +106,8 @@ func (c *Client) Set(ctx context.Context, key string, value []byte, ttl time.Dur
 	return err
 }
 
-// do lets a call join a batch for the owner of the key, and then for the other nodes, until one answers.
-// Reads and writes can both be repeated.
+// do adds a call to a batch for the key's primary, and retries on other nodes until one responds. Both reads and
+// writes are idempotent.
 func (c *Client) do(ctx context.Context, key string, join func(*node) (*batch, int)) (value []byte, found bool, err error) {
 	if !utf8.ValidString(key) {
 		return nil, false, status.Error(codes.InvalidArgument, "key must be UTF-8")
@@ -172,7 +172,7 @@ func (r *ring) owner(key string) int {
 	return r.owners[r.positions[next%len(r.positions)]]
 }
 
-// follow lets calls go by the ring. It gives up all other nodes but the seeds, after a time for their last batches.
+// follow switches to a new ring. After a grace period, it disconnects from removed nodes other than the seeds.
 func (c *Client) follow(next *ring, seeds []*node) {
 	for _, address := range next.addresses {
 		if c.nodes[address] == nil {
@@ -205,7 +205,7 @@ func (c *Client) connect(address string) *node {
 	return n
 }
 
-// watch keeps the ring up to date, by the view of any node that answers.
+// watch keeps the ring up to date from any reachable node.
 func (c *Client) watch(seeds []*node) {
 	for ; c.life.Err() == nil; time.Sleep(batchTimeout / 10) {
 		for _, n := range slices.Concat(seeds, c.ring.Load().nodes) {
@@ -246,7 +246,7 @@ func (q *queue) add(life context.Context, key string, value []byte, ttlMs uint64
 	return b, len(b.columns.Keys) - 1
 }
 
-// take waits for a batch, and lets no more calls join it; nil once the node is given up.
+// take waits for a batch and closes it to further calls. It returns nil once the node is removed.
 func (q *queue) take(life context.Context) (b *batch) {
 	select {
 	case b = <-q.waiting:
@@ -261,7 +261,7 @@ func (q *queue) take(life context.Context) (b *batch) {
 	return b
 }
 
-// serve sends the batches of the queue, on one stream after another, until the node is given up.
+// serve sends the queued batches, and reopens failed streams, until the node is removed.
 func (n *node) serve(q *queue) {
 	for b := q.take(n.life); b != nil; {
 		ctx, cancel := context.WithCancel(n.life)

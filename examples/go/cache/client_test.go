@@ -18,7 +18,7 @@ import (
 	pb "cacheexample/cacheservice/v1"
 )
 
-// fake stands for all nodes. A key is its own value, and an answer has room for one value.
+// fake simulates all nodes. A key is its own value, and a response has room for one value.
 type fake struct {
 	pb.UnimplementedCacheServiceServer
 	pb.UnimplementedClusterServiceServer

@@ -32,15 +32,15 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
-{{/* The size that it is given, such as 1GiB or 4Gi, in MiB. */}}
+{{/* Converts a size such as 1GiB or 4Gi to MiB. */}}
 {{- define "cacheservice.mib" -}}
 {{- $number := regexFind "^[0-9]+" . | int -}}
 {{- if contains "Ti" . }}{{ mul $number 1024 1024 }}{{ else if contains "Gi" . }}{{ mul $number 1024 }}{{ else }}{{ $number }}{{ end -}}
 {{- end -}}
 
 {{/*
-What a process may take by docs/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
-max_memory or 64 MiB by default), and a tenth for what the kernel counts besides. In MiB, as a multiple of 64.
+The process's memory bound from docs/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
+max_memory or 64 MiB by default), and a tenth for kernel memory. In MiB, as a multiple of 64.
 */}}
 {{- define "cacheservice.containerMib" -}}
 {{- $mib := include "cacheservice.mib" .Values.maxMemory | int -}}
@@ -69,7 +69,7 @@ minute, which a busy machine may need even for few, to an hour.
 {{- .Values.tls.secretName | default (printf "%s-nodes" (include "cacheservice.fullname" .)) -}}
 {{- end -}}
 
-{{/* Variables that all pods share. Of them alone a checksum is made, so that nothing else replaces pods. */}}
+{{/* Variables that all pods share. Only these are checksummed, so that nothing else replaces pods. */}}
 {{- define "cacheservice.environment" -}}
 {{- $drain := include "cacheservice.drainSeconds" . | int -}}
 {{- $derived := dict "max_memory" .Values.maxMemory "drain_seconds" $drain "warmup_timeout_seconds" (max 600 (mul 3 $drain)) -}}

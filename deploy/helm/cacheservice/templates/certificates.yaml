@@ -1,7 +1,6 @@
 {{- if and .Values.tls.enabled (not .Values.tls.secretName) }}
 {{- $name := include "cacheservice.fullname" . }}
-# An authority of this release's own. The access file says what those may do
-# whose certificates it has signed.
+# A private CA for this installation. The access file assigns rights to the certificates that it signs.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -38,8 +37,7 @@ spec:
   ca:
     secretName: {{ $name }}-ca
 ---
-# One for all nodes: they call each other at their pods' addresses, and expect
-# this name there.
+# One certificate for all nodes. They connect to each other by pod address, and verify its DNS name instead.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -59,7 +57,7 @@ spec:
   issuerRef:
     name: {{ $name }}-ca
 ---
-# For your services; make one for each if you want to tell them apart.
+# A client certificate for your services. Create one per service to give them different rights.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

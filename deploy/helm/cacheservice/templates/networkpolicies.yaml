@@ -1,5 +1,5 @@
 {{- if .Values.networkPolicy.enabled }}
-# What nodes need: each other, and DNS.
+# Allows traffic between nodes, and DNS.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -25,7 +25,7 @@ spec:
               {{- include "cacheservice.selector" . | nindent 14 }}
       ports:
         - {port: 7700, protocol: TCP}
-    # At any address: a DNS cache on the machine is no pod. OpenShift's pods listen on 5353.
+    # Any destination, because a node-local DNS cache is not a pod. OpenShift's DNS pods listen on 5353.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
@@ -35,7 +35,7 @@ spec:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 ---
-# Who else may call. Policies add up, so this one can be replaced without regard to the nodes.
+# Admits clients. Policies are additive, so replacing this one does not affect traffic between nodes.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -58,7 +58,7 @@ spec:
     {{- end }}
 {{- if and .Values.metrics.enabled .Values.metrics.scrapers }}
 ---
-# Who may read the metrics and the page.
+# Admits scrapers to the metrics and the status page.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

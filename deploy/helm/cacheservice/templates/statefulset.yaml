@@ -8,7 +8,7 @@ metadata:
     {{- include "cacheservice.labels" . | nindent 4 }}
   {{- if $replicas }}
   annotations:
-    # Tells the next upgrade that this revision has a number, and whether the value has changed.
+    # Lets the next upgrade detect that this revision set `replicas`, and whether the value has changed.
     cacheservice/replicas: {{ kindIs "invalid" .Values.replicas | ternary "unchanged" .Values.replicas | quote }}
   {{- end }}
 spec:
@@ -20,9 +20,8 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-  # A pod is ready once it has what it owns. The others then compare and drop
-  # what they held in its place, up to a third of their entries, which makes
-  # room for those of the next pod.
+  # A pod is ready once it has received its entries. The other pods then drop their temporary replicas, up to a
+  # third of their entries, which makes room for the next pod's handoff.
   minReadySeconds: {{ div (include "cacheservice.handoffSeconds" .) 3 }}
   selector:
     matchLabels:
@@ -103,14 +102,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.annotations['headless-service']
-            # Pods of another installation are refused, should they come by an
-            # address of this one.
+            # Keeps out pods of another installation that reuse an address of this one.
             - name: CACHESERVICE_CLUSTER_ID
               value: {{ .Values.clusterId | default "$(POD_NAMESPACE).$(HEADLESS_SERVICE)" | quote }}
             - name: CACHESERVICE_SEEDS
               value: $(HEADLESS_SERVICE):7700
-            # From this and the seeds a pod knows whether there are other
-            # replicas, and then does not serve without them.
+            # The ordinal and the seeds show a pod whether other pods exist. If so, it does not serve alone.
             - name: CACHESERVICE_ORDINAL
               valueFrom:
                 fieldRef:
@@ -144,7 +141,7 @@ spec:
             - name: CACHESERVICE_ACCESS_FILE
               value: /access/access.toml
             {{- end }}
-            # Probes have no certificate.
+            # A separate port, because kubelet probes have no client certificate.
             - name: CACHESERVICE_HEALTH_LISTEN
               value: "[::]:7701"
             {{- end }}
@@ -155,8 +152,7 @@ spec:
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          # Services take a moment to send no more calls here; the node serves
-          # until they have.
+          # Keeps serving until Services have stopped routing calls to this pod.
           lifecycle:
             preStop:
               sleep:
@@ -216,7 +212,7 @@ spec:
               mountPath: /data
             {{- end }}
             {{- if .Values.tls.enabled }}
-            # Not by subPath, which would keep the files of the start.
+            # No subPath: such mounts do not receive renewed certificates.
             - name: tls
               mountPath: /tls
               readOnly: true

@@ -1,4 +1,4 @@
-# Who may do what; see docs/security.md. Nodes notice changes without a restart.
+# Access rules; see docs/security.md. Nodes reload them without a restart.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -1,5 +1,4 @@
-# An authority of this cluster's own. The access file says what those may do
-# whose certificates it has signed.
+# A private CA for this installation. The access file assigns rights to the certificates that it signs.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -30,8 +29,7 @@ spec:
   ca:
     secretName: cacheservice-ca
 ---
-# One for all nodes: they call each other at their pods' addresses, and expect
-# the name "cacheservice" there.
+# One certificate for all nodes. They connect to each other by pod address, and verify its DNS name instead.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -49,7 +47,7 @@ spec:
   issuerRef:
     name: cacheservice-ca
 ---
-# For your services; make one for each if you want to tell them apart.
+# A client certificate for your services. Create one per service to give them different rights.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

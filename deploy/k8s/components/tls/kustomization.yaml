@@ -20,7 +20,7 @@ patches:
       - op: remove
         path: /spec/ports/0/appProtocol
 
-# As in the base, for what is added here. "version" belongs to the pods.
+# The base's labels, for the resources added here. Only pods have the label "version".
 labels:
   - pairs:
       app.kubernetes.io/name: cacheservice

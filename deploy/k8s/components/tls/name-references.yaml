@@ -1,5 +1,5 @@
-# Of cert-manager's objects kustomize knows no references by itself. Each secret
-# has the name of its certificate, so that it gets the same prefix, too.
+# Declares the name references in cert-manager's objects for kustomize. Each secret is named after its certificate,
+# so that it gets the same prefix.
 nameReference:
   - kind: Issuer
     group: cert-manager.io

@@ -21,7 +21,7 @@ spec:
               value: cacheservice
             - name: CACHESERVICE_ACCESS_FILE
               value: /access/access.toml
-            # Probes have no certificate.
+            # A separate port, because kubelet probes have no client certificate.
             - name: CACHESERVICE_HEALTH_LISTEN
               value: "[::]:7701"
           ports:
@@ -36,7 +36,7 @@ spec:
           readinessProbe:
             grpc:
               port: 7701
-          # Not by subPath, which would keep the files of the start.
+          # No subPath: such mounts do not receive renewed certificates.
           volumeMounts:
             - name: tls
               mountPath: /tls

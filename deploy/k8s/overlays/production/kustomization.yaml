@@ -8,7 +8,7 @@ resources:
 components:
   - ../../components/metrics
 
-# As in the base, for what is added here. "version" belongs to the pods.
+# The base's labels, for the resources added here. Only pods have the label "version".
 labels:
   - pairs:
       app.kubernetes.io/name: cacheservice

@@ -1,4 +1,4 @@
-# What nodes need: each other, and DNS.
+# Allows traffic between nodes, and DNS.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -21,16 +21,15 @@ spec:
             matchLabels: *selector
       ports:
         - {port: 7700, protocol: TCP}
-    # At any address: a DNS cache on the machine is no pod. OpenShift's pods
-    # listen on 5353.
+    # Any destination, because a node-local DNS cache is not a pod. OpenShift's DNS pods listen on 5353.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
         - {port: 5353, protocol: UDP}
         - {port: 5353, protocol: TCP}
 ---
-# Who else may call: all pods of this namespace. Policies add up, so an overlay
-# can replace this one without regard to the nodes.
+# Admits all pods of this namespace as clients. Policies are additive, so an overlay can replace this one without
+# affecting traffic between nodes.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -47,9 +46,8 @@ spec:
       ports:
         - {port: 7700, protocol: TCP}
 ---
-# Who may read the metrics and the page: Prometheus, in this namespace or in
-# "monitoring". Not by matchLabels, to which `includeSelectors` would add the
-# labels of the cache.
+# Admits Prometheus, in this namespace or in "monitoring", to the metrics and the status page. It avoids
+# matchLabels, to which `includeSelectors` would add the cache's labels.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
