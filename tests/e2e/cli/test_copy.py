@@ -340,7 +340,7 @@ def test_a_node_of_the_target_dies_meanwhile(old: SyncClient, flags: list[str], 
         target.kill()
 
 
-def test_it_goes_on_where_it_was_stopped(
+def test_it_resumes_where_it_was_stopped(
     old: SyncClient, new: SyncClient, flags: list[str], tmp_path: Path
 ) -> None:
     old.set_many({f"item:{number}": b"v" for number in range(3_000)})
@@ -350,7 +350,7 @@ def test_it_goes_on_where_it_was_stopped(
     wait_until(lambda: any(True for _ in new.scan()), "the copy has begun")
     first.send_signal(signal.SIGTERM)
     out, err = first.communicate()
-    assert (first.returncode, err) == (1, b"error: stopped before the end: run it again to go on\n")
+    assert (first.returncode, err) == (1, b"error: stopped before the end: run it again to continue\n")
     begun = json.loads(out)["copied"]
     assert 0 < begun < 3_000
     assert len(list(new.scan())) == begun

@@ -218,7 +218,7 @@ def test_own_entries_are_kept_unless_told_otherwise(node: NodeProcess, cache: Sy
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_it_goes_on_after_an_interruption(
+def test_it_resumes_after_an_interruption(
     node: NodeProcess, cache: SyncClient, tmp_path: Path, number: signal.Signals
 ) -> None:
     server = RedisProcess(tmp_path, "redis-server")
@@ -235,7 +235,7 @@ def test_it_goes_on_after_an_interruption(
         if number != signal.SIGKILL:
             assert (process.returncode, stderr) == (
                 1,
-                "error: stopped before the end: run it again to go on\n",
+                "error: stopped before the end: run it again to continue\n",
             )
         before = imported_by(file)
         assert 500 < before < 4_000

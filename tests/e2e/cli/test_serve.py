@@ -85,7 +85,7 @@ def test_variables_that_kubernetes_adds_for_services_are_not_meant() -> None:
     assert names.isdisjoint(Settings.model_fields)
 
 
-def test_a_misspelt_variable_stops_the_start_and_another_one_is_told_of() -> None:
+def test_a_misspelt_variable_stops_the_start_and_another_one_is_reported() -> None:
     refused = serve(CACHESERVICE_MAX_MEMROY="1GiB")
     assert (refused.returncode, refused.stderr) == (
         2,
@@ -155,7 +155,7 @@ def test_a_container_without_room_for_entries_is_refused() -> None:
     assert chosen.max_memory >= MiB
 
 
-def test_more_than_there_is_is_refused_and_hardly_enough_is_told_of() -> None:
+def test_more_than_there_is_is_refused_and_hardly_enough_is_reported() -> None:
     asked = Settings(max_memory=ByteSize(GiB))
     with pytest.raises(
         MemoryTooSmall, match=r"1,024 MiB\) must be less than the container's memory limit, which is 1,0"

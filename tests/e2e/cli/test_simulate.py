@@ -92,7 +92,7 @@ def test_entries_expire_by_the_times_of_the_log(tmp_path: Path) -> None:
     assert (figures["requests"], figures["hits"]) == (2, 1)
 
 
-def test_sizes_that_the_log_does_not_tell(log: Path) -> None:
+def test_sizes_that_the_log_does_not_report(log: Path) -> None:
     empty = simulate("--trace", str(log), "--max-memory", "256KiB")
     large = simulate("--trace", str(log), "--max-memory", "256KiB", "--size", "1000")
     assert large["miss_ratio"] > empty["miss_ratio"]

@@ -97,7 +97,7 @@ async def test_all_are_told_to_stop(start: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-async def test_one_that_ends_is_started_anew_and_the_other_goes_on(
+async def test_one_that_ends_is_restarted_and_the_other_continues(
     start: Start, tmp_path: Path, number: signal.Signals
 ) -> None:
     victim, other = Runs(tmp_path / "victim"), Runs(tmp_path / "other")
@@ -145,7 +145,7 @@ async def test_one_that_fails_at_its_first_start_ends_all(start: Start, runs: Ru
         os.kill(other.pids[0], 0)
 
 
-async def test_one_that_is_hopeless_ends_all_at_any_time(start: Start, runs: Runs) -> None:
+async def test_exit_no_restart_ends_all_at_any_time(start: Start, runs: Runs) -> None:
     again = (
         f"os.kill(os.getpid(), 9) if len(open({str(runs.path)!r}).readlines()) < 3 else "
         f"sys.exit({EXIT_NO_RESTART})"

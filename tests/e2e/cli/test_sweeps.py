@@ -164,7 +164,7 @@ def test_a_node_that_cannot_be_reached_is_named_on_stderr(own_cluster: ProcessCl
     assert "n1 could not be reached" in flushed.stderr
 
 
-def test_drain_tells_what_became_of_the_entries(own_cluster: ProcessCluster) -> None:
+def test_drain_reports_what_became_of_the_entries(own_cluster: ProcessCluster) -> None:
     first, leaving = own_cluster.nodes
     with SyncClient(own_cluster.addresses, timeout=10) as cache:
         cache.set_many({f"cli:{number}": b"v" for number in range(50)})
@@ -192,7 +192,7 @@ def test_a_drain_that_leaves_the_only_copies_behind_says_so(own_cluster: Process
 
 
 @pytest.mark.usefixtures("no_deaths")
-def test_an_answer_that_lacks_a_node_is_no_success(own_cluster: ProcessCluster) -> None:
+def test_a_result_that_lacks_a_node_is_no_success(own_cluster: ProcessCluster) -> None:
     """Neither of the commands, nor of a page that is to come within two seconds."""
     first, hung = own_cluster.nodes
     hung.pause()
@@ -204,7 +204,7 @@ def test_an_answer_that_lacks_a_node_is_no_success(own_cluster: ProcessCluster) 
         assert (done.exit_code, done.stderr[:2]) == (1, "n2"), command
 
 
-def test_stats_tell_of_what_moves(cache: SyncClient, target: tuple[str, str]) -> None:
+def test_stats_report_what_moves(cache: SyncClient, target: tuple[str, str]) -> None:
     cache.set("cli:a", b"v")
     for node in figures_of(*target).values():
         assert {"handed_off", "let_go", "left_to_hand_off", "too_far_ahead"} <= node.keys()
@@ -212,7 +212,7 @@ def test_stats_tell_of_what_moves(cache: SyncClient, target: tuple[str, str]) ->
     assert "left_to_hand_off" in cli("stats", *target).stdout
 
 
-def test_stats_tell_what_the_cache_has_saved(own_cluster: ProcessCluster) -> None:
+def test_stats_report_what_the_cache_has_saved(own_cluster: ProcessCluster) -> None:
     """For the whole cluster, whichever node has the key. Nodes that had a load count only a sample."""
     target = "--target", own_cluster.nodes[0].address
     with grpc.insecure_channel(target[1], [("grpc.primary_user_agent", "billing")]) as channel:

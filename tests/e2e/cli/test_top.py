@@ -107,7 +107,7 @@ def test_it_says_what_more_memory_would_bring_and_who_is_silent() -> None:
     shown = lines(report(1_000, told("n1", 10, 100, parts=[part]), failures={"n2": "it is dead"}))
     assert shown["n1"][6:8] == ["-20.0%", "+12.5%"]
     # Of the two lines that begin with its name, this is the later one.
-    assert shown["n2"] == ["did", "not", "answer:", "it", "is", "dead"]
+    assert shown["n2"] == ["did", "not", "respond:", "it", "is", "dead"]
 
 
 def test_a_narrow_terminal_has_all_figures_in_full() -> None:
@@ -144,7 +144,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster
     made.stop()
 
 
-async def test_each_answer_is_that_of_its_node(cluster: ProcessCluster) -> None:
+async def test_each_response_is_that_of_its_node(cluster: ProcessCluster) -> None:
     seen = 0
     async with (
         asyncio.timeout(20),
@@ -184,7 +184,7 @@ def test_it_ends_if_no_node_reports_at_first(
     assert done.stderr == "error: no node gave a result: only operators may call this\n"
 
 
-def test_it_goes_on_without_a_node_that_hangs(cluster: ProcessCluster) -> None:
+def test_it_continues_without_a_node_that_hangs(cluster: ProcessCluster) -> None:
     first, second = cluster.nodes
     target = ("--target", first.address)
     with SyncClient(first.address, timeout=10) as cache:

@@ -180,7 +180,7 @@ def test_ctrl_c_shows_what_was_done(address: str, module: str) -> None:
         stdout, stderr = process.communicate()
     figures = json.loads(stdout)
     assert (figures["loaded"], figures["cached"], figures["failed"]) == (1, 0, 0)
-    assert (process.returncode, stderr) == (130, "error: stopped before the end: run it again to go on\n")
+    assert (process.returncode, stderr) == (130, "error: stopped before the end: run it again to continue\n")
 
 
 def test_without_a_node_nothing_is_loaded(module: str) -> None:

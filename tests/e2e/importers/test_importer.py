@@ -204,7 +204,7 @@ def test_leases_of_what_is_gone_are_given_back(node: NodeProcess, cache: SyncCli
     assert node.stats().loads_failed == failed
 
 
-def test_times_to_live_go_on_during_the_import(node: NodeProcess, cache: SyncClient) -> None:
+def test_times_to_live_keep_running_during_the_import(node: NodeProcess, cache: SyncClient) -> None:
     clock = ManualClock()
     now = clock.now_ms()
     values = {
@@ -276,7 +276,7 @@ async def test_without_a_node_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.usefixtures("cache")
-async def test_it_can_be_stopped_and_goes_on_later(node: NodeProcess) -> None:
+async def test_it_can_be_stopped_and_resumes_later(node: NodeProcess) -> None:
     values = values_of(*(f"k{number}" for number in range(100)))
     async with importing(node.address, Pairs(values, 10)) as first:
         await first.run(lambda: first.stop() if first.tally.total >= 30 else None)

@@ -158,7 +158,7 @@ async def test_every_change_comes(node: NodeProcess, cache: SyncClient, server: 
             await asyncio.to_thread(writer.write, 1_000)
             await asyncio.to_thread(server.client.execute_command, "CLIENT KILL TYPE replica")
         await followed.catch_up()
-        await followed.say("the server has kept")
+        await followed.say("resumed without a gap")
         assert_same(cache, server)
         # It comes back with what it had when it was stopped.
         await asyncio.to_thread(writer.write, 300)
@@ -302,7 +302,7 @@ async def test_each_change_of_a_collection_comes(
         assert in_cluster(cache) == {}
 
 
-async def test_a_change_whose_keys_the_server_does_not_tell(
+async def test_a_change_whose_keys_the_server_does_not_report(
     node: NodeProcess, cache: SyncClient, server: RedisProcess
 ) -> None:
     """It also refuses that while it is busy with a script."""

@@ -103,7 +103,7 @@ def test_only_selected_keys_are_read() -> None:
 
 
 @each_sample
-def test_it_goes_on_from_each_position(name: str) -> None:
+def test_it_resumes_from_each_position(name: str) -> None:
     whole, _, batches = read(opened(SAMPLES[name], page=2))
     assert len(batches) > 5
     done: dict[bytes, SourceValue] = {}

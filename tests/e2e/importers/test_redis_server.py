@@ -83,7 +83,7 @@ def test_times_to_live_are_exact(server: RedisProcess) -> None:
     assert read(server.url)[0] == {}
 
 
-def test_it_goes_on_from_a_position_while_the_server_runs(server: RedisProcess) -> None:
+def test_it_resumes_from_a_position_while_the_server_runs(server: RedisProcess) -> None:
     keys = {f"k{number}".encode() for number in range(2_000)}
     server.client.mset(dict.fromkeys(keys, "v"))
     whole, _, batches = read(server.url, page=50)
@@ -283,7 +283,7 @@ def test_a_huge_collection_is_not_read_without_memory_usage(server: RedisProcess
         {"DUMP": "", "SRANDMEMBER": "DUMP"},
     ],
 )
-def test_a_server_that_lacks_commands_or_answers_otherwise(tmp_path: Path, renamed: dict[str, str]) -> None:
+def test_a_server_that_lacks_commands_or_responds_otherwise(tmp_path: Path, renamed: dict[str, str]) -> None:
     """As managed services do, and other servers with the protocol of Redis."""
     options = [word for names in renamed.items() for word in ("--rename-command", *names)]
     server = RedisProcess(tmp_path, "redis-server", *options)

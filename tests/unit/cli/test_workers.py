@@ -41,9 +41,7 @@ def test_they_may_share_a_failure_domain_with_others() -> None:
     assert {worker.advertise for worker in workers} == {None}
 
 
-def test_they_are_told_everything_and_read_nothing_themselves(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_workers_get_all_settings_from_their_parent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('seeds = "a:1,b:2"\n[namespaces.user]\nshare = 0.5\npolicy = "lfu"\n')
     monkeypatch.setenv("CACHESERVICE_MAX_VALUE_BYTES", "1MiB")

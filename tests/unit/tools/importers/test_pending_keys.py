@@ -5,7 +5,7 @@ from __future__ import annotations
 from cacheservice.tools.importers.mirror import PendingKeys
 
 
-def test_a_key_that_is_put_off_waits_once_and_holds_the_offset_back() -> None:
+def test_a_key_that_is_deferred_waits_once_and_holds_the_offset_back() -> None:
     pending = PendingKeys()
     pending.add({b"large": False, b"small": True}, 10)
     assert pending.take(10) == {b"large": False, b"small": True}
@@ -22,7 +22,7 @@ def test_a_key_that_is_put_off_waits_once_and_holds_the_offset_back() -> None:
     assert (pending.has_new, pending.copied_up_to(50)) == (True, 40)
 
 
-def test_what_was_taken_before_everything_was_removed_is_not_put_off() -> None:
+def test_what_was_taken_before_everything_was_removed_is_not_deferred() -> None:
     pending = PendingKeys()
     pending.add({b"large": True}, 10)
     pending.take(1)

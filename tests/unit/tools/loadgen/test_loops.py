@@ -117,7 +117,7 @@ def test_an_open_loop_begins_each_operation_when_it_is_due() -> None:
     run(story())
 
 
-def test_an_open_loop_that_cannot_keep_up_has_no_more_in_flight_and_tells_what_is_left() -> None:
+def test_an_open_loop_that_cannot_keep_up_has_no_more_in_flight_and_reports_what_is_left() -> None:
     async def story() -> None:
         clock = VirtualClock()
         server = Server(clock)
@@ -132,7 +132,7 @@ def test_an_open_loop_that_cannot_keep_up_has_no_more_in_flight_and_tells_what_i
     run(story())
 
 
-def test_a_loop_ends_when_what_it_has_begun_is_answered() -> None:
+def test_a_loop_ends_when_what_it_has_begun_completes() -> None:
     async def story() -> None:
         clock = VirtualClock()
         for make in (

@@ -43,7 +43,7 @@ def test_failures_are_counted_by_kind_and_reason_and_are_no_throughput() -> None
     assert report.series[0].failed == 4
 
 
-def test_the_busiest_process_is_told() -> None:
+def test_the_busiest_process_is_reported() -> None:
     report = Report(2)
     report.add(0, Interval(seconds=2.0, processor_seconds=0.5))
     report.add(1, Interval(seconds=2.0, processor_seconds=2.2))
