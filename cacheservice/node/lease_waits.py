@@ -7,9 +7,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from cacheservice.clock import Clock
 from cacheservice.latency import LOAD, WaitingFor
-from cacheservice.node.operations import Get, GetResult, Result
+from cacheservice.node.deferred import MaybeDeferred
+from cacheservice.node.operations import Get, GetResult, Operation, Result
 from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tasks import resolve
 
 WAITER_BYTES = 8 * 1024
 """Approximate size of a wait, with its task and the longest key."""
@@ -58,17 +60,21 @@ class LeaseWaits:
         self._polls_started = 0
 
     async def wait_for_loads(
-        self, reads: Sequence[Get], results: Sequence[Result], wait_ms: int, timeout_ms: int
+        self, reads: Sequence[Operation], pending: MaybeDeferred[list[Result]], wait_ms: int, timeout_ms: int
     ) -> list[Result]:
         """Returns the results of the reads, after calling `wait` for each miss that did not get its lease."""
 
-        async def final(read: Get, result: Result) -> Result:
-            if not (read.lease and isinstance(result, GetResult) and result.is_awaited):
+        async def final(read: Operation, result: Result) -> Result:
+            if not (
+                isinstance(read, Get) and read.lease and isinstance(result, GetResult) and result.is_awaited
+            ):
                 return result
-            return await self.wait(read, wait_ms, timeout_ms) or result
+            return await self.wait(read, wait_ms, deadline - self._clock.now_ms()) or result
 
+        deadline = self._clock.now_ms() + timeout_ms
+        results = await resolve(pending)
         if not wait_ms:
-            return list(results)
+            return results
         return fit_results(
             reads, await asyncio.gather(*map(final, reads, results)), self._shard.max_response_bytes
         )

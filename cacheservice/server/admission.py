@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from types import TracebackType
+from asyncio import Future
+from typing import Any
 
 from cacheservice.errors import NotReady, Overloaded
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS
@@ -26,11 +27,12 @@ class Admission:
         if not self.is_open:
             raise NotReady(f"this node is not ready: {self.closed_because}")
 
-    def acquire(self) -> None:
-        """Counts a request that has passed `check` as in flight, until `release` is called."""
+    def hold_until(self, done: Future[Any]) -> None:
+        """Counts a request that has passed `check` as in flight, until the future is done or cancelled."""
         self.count += 1
+        done.add_done_callback(self._release)
 
-    def release(self) -> None:
+    def _release(self, _: object) -> None:
         self.count -= 1
 
     def check(self) -> None:
@@ -42,12 +44,3 @@ class Admission:
                 f"{self._limit} requests are in flight at this node already",
                 retry_after_ms=str(OVERLOAD_RETRY_MS),
             )
-
-    def __enter__(self) -> None:
-        self.check()
-        self.count += 1
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.count -= 1

@@ -34,7 +34,7 @@ from cacheservice.rpc.server import (
 )
 from cacheservice.server import services
 from cacheservice.server.admission import Admission
-from cacheservice.server.auth.other_clusters import only_for
+from cacheservice.server.auth.access import require_cluster
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.control.admin import AdminServicer, Drained
@@ -48,6 +48,7 @@ from cacheservice.server.from_settings import (
     persistence_config,
     store_of,
 )
+from cacheservice.server.gateway import Gateway
 from cacheservice.server.listening import bind, own_host, rpc_servers
 from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
@@ -62,6 +63,7 @@ from cacheservice.server.process.background import (
     supervise,
 )
 from cacheservice.server.process.memory import NodeBuffers, configure_gc
+from cacheservice.server.pubsub import PubSub
 from cacheservice.server.readiness import Health, Readiness
 from cacheservice.server.scan import ClusterScan
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
@@ -101,7 +103,9 @@ class NodeServer:
             max_message_bytes,
             self._certificates,
             CLIENT_CERTIFICATES[settings.tls_client_auth],
-            only_for(settings.cluster_id, self._access.check_call if self._access.is_limited else None),
+            require_cluster(
+                settings.cluster_id, self._access.check_call if self._access.is_limited else None
+            ),
             services.PRIORITY,
         )
         self._server, self._health_server = rpc_servers(settings, options, self._buffers.of_clients)
@@ -206,7 +210,7 @@ class NodeServer:
             self._admission,
             self._buffers,
             self._snapshots.stats,
-            self._topics.topics,
+            self._pubsub.topics,
         )
         await self._http_server.start()
         loops: dict[str, Callable[[], Awaitable[None]]] = {
@@ -214,7 +218,7 @@ class NodeServer:
             "catching up": self._node.run_hinted_handoff,
             "handoff": self._node.handoff.run,
             "hot copies": self._node.hot_replicas.run,
-            "topics": self._topics.topics.run,
+            "topics": self._pubsub.topics.run,
             "snapshots": partial(self._snapshots.run, self._node),
             "last known peers": self._snapshots.save_peers,
             "journal": self._snapshots.run_journal,
@@ -310,7 +314,7 @@ class NodeServer:
         finally:
             self._missing_replicas.close()
             self._watches.close()
-            self._topics.close()
+            self._pubsub.close()
             self._cluster.close()
             await self._server.stop(_FINISH_SECONDS)
             await self._health_server.stop(0)
@@ -345,53 +349,38 @@ class NodeServer:
         settings, node, clock = self._settings, self._node, self._clock
         admission, slow_calls = self._admission, self._telemetry.slow_calls
         cluster_scan = ClusterScan(settings.node_id, node, self._transport, settings.max_message_bytes, clock)
-        batches = node.coordinator
-        exchange = Exchange(
-            batches,
-            admission,
-            settings,
-            self._bounds,
-            node.ring_epoch,
-            self._buffers.of_clients,
-        )
         self._watches = Watches(settings.node_id, node.events, self._channels, clock)
-        cache = CacheServicer(
-            node,
-            settings,
-            self._bounds,
-            admission,
-            cluster_scan,
-            self._watches,
-            self._access,
-            exchange,
-            self._telemetry.timed,
-            slow_calls.of_client,
+        self._pubsub = PubSub(node, self._transport.topics, clock, settings, admission)
+        timeout_ms = round(settings.default_timeout_seconds * 1_000)
+        gateway = Gateway(
+            node, self._access, admission, cluster_scan, self._watches, self._pubsub, timeout_ms
         )
-        collections = CollectionServicer(node, batches, settings, admission, self._access)
+        exchange = Exchange(
+            gateway, self._bounds, self._buffers.of_clients, self._telemetry.timed, slow_calls.of_client
+        )
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)
         ask = partial(relay, self._gossip, self._channels)
         admin = AdminServicer(
-            node, settings, admission, clock, self.drain, slow_calls.slowest, self._snapshots, ask
+            node, gateway, settings, admission, clock, self.drain, slow_calls.slowest, self._snapshots, ask
         )
-        self._topics = TopicServicer(node, self._transport.topics, clock, settings, admission, self._access)
         peer = PeerServicer(
             node,
             self._gossip,
             clock,
             settings,
             self._bounds,
-            admission,
+            gateway,
             cluster_scan,
-            self._topics.answer,
+            self._pubsub.handle_peer_request,
             self._access,
             self._buffers.of_peers,
             self._telemetry.traced,
             slow_calls.of_nodes(),
         )
         servicers = {
-            services.CACHE: cache,
-            services.COLLECTION: collections,
-            services.TOPIC: self._topics,
+            services.CACHE: CacheServicer(gateway, exchange, self._bounds, settings.max_message_bytes),
+            services.COLLECTION: CollectionServicer(gateway),
+            services.TOPIC: TopicServicer(gateway),
             services.CLUSTER: self._cluster,
             services.ADMIN: admin,
             services.PEER: peer,
@@ -473,7 +462,7 @@ class NodeServer:
         self._bounds.replication_factor = view.ring.replication_factor
         self._transport.route_by(view.ring.epoch)
         self._node.set_view(view)
-        self._topics.topics.ring_changed()
+        self._pubsub.topics.ring_changed()
         ring = {member.node_id for member in view.ring.members} - {self._settings.node_id}
         self._watches.follow({name: address for name, address in addresses.items() if name in ring})
         self._cluster.changed()

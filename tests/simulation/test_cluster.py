@@ -132,10 +132,10 @@ def test_a_node_that_hung_for_a_while_does_not_bring_back_what_it_missed(seed: i
     async def scenario(world: World) -> None:
         keys = [f"key:{number}" for number in range(60)]
         via = world.nodes["n1"].node
-        await via.execute([Set(key, b"old") for key in keys], timeout_ms=TIMEOUT_MS)
+        await via.forwarder.execute([Set(key, b"old") for key in keys], timeout_ms=TIMEOUT_MS)
         paused = world.nodes["n3"]
         world.network.hung.add(paused.address)
-        answers = await via.execute([Set(key, b"new") for key in keys], timeout_ms=TIMEOUT_MS)
+        answers = await via.forwarder.execute([Set(key, b"new") for key in keys], timeout_ms=TIMEOUT_MS)
         assert all(isinstance(answer, SetResult) and answer.stored for answer in answers)
         await asyncio.sleep(2)
         world.network.hung.clear()
@@ -154,7 +154,7 @@ def test_an_invalidation_does_not_wait_for_a_node_that_stands_still(seed: int) -
     async def scenario(world: World) -> None:
         keys = [f"key:{number}" for number in range(60)]
         via, stopped = world.nodes["n1"].node, world.nodes["n3"]
-        await via.execute([Set(key, b"v") for key in keys], timeout_ms=TIMEOUT_MS)
+        await via.forwarder.execute([Set(key, b"v") for key in keys], timeout_ms=TIMEOUT_MS)
         standing_still = asyncio.create_task(world.stand_still(stopped, 4))
         async with asyncio.timeout(TIMEOUT_MS / 1_000):
             done = await via.invalidations.invalidate(FenceKind.PREFIX, "key:", TIMEOUT_MS)

@@ -57,7 +57,7 @@ async def write(world: World, keys: Sequence[str], value: bytes, tags: tuple[str
     via = world.rng.choice(list(world.nodes.values())).node
     compresses = world.namespaces.any_compressed
     writes = [Set(key, value + padding(key) if compresses else value, tags=tags) for key in keys]
-    answers = await via.execute(writes, timeout_ms=TIMEOUT_MS)
+    answers = await via.forwarder.execute(writes, timeout_ms=TIMEOUT_MS)
     assert all(isinstance(answer, SetResult) and answer.stored for answer in answers), answers
     assert any(node.node.shard.compression.in_use() for node in world.nodes.values()) == compresses
 
@@ -153,7 +153,7 @@ def test_nodes_with_snapshots_of_different_times_agree_before_they_answer(seed: 
         await asyncio.sleep(60)
         via = world.nodes["n1"].node
         await write(world, KEYS[:50], b"new")
-        await via.execute([Delete(key) for key in KEYS[50:100]], timeout_ms=TIMEOUT_MS)
+        await via.forwarder.execute([Delete(key) for key in KEYS[50:100]], timeout_ms=TIMEOUT_MS)
         await via.invalidations.invalidate(FenceKind.TAG, "red", TIMEOUT_MS)
         # All but one of the nodes, so that at least one owner of each key has the latest.
         for name in ("n1", "n2", "n3"):
@@ -216,8 +216,10 @@ def test_a_node_that_returns_to_a_living_cluster_brings_nothing_back(seed: int, 
         world.crash("n2")
         await world.until_whole(30)
         via = world.nodes["n1"].node
-        await via.execute([Set(key, b"brief", ttl_ms=1_000) for key in KEYS[:50]], timeout_ms=TIMEOUT_MS)
-        await via.execute([Delete(key) for key in KEYS[50:100]], timeout_ms=TIMEOUT_MS)
+        await via.forwarder.execute(
+            [Set(key, b"brief", ttl_ms=1_000) for key in KEYS[:50]], timeout_ms=TIMEOUT_MS
+        )
+        await via.forwarder.execute([Delete(key) for key in KEYS[50:100]], timeout_ms=TIMEOUT_MS)
         await write(world, KEYS[100:150], b"new", tags=("red",))
         await via.invalidations.invalidate(FenceKind.TAG, "red", TIMEOUT_MS)
         await pass_time(away)
@@ -238,7 +240,7 @@ def test_an_old_snapshot_among_later_ones_brings_nothing_back(seed: int) -> None
         await world.drain(world.nodes["n4"])
         await world.until_whole(30)
         via = world.nodes["n1"].node
-        await via.execute([Delete(key) for key in KEYS[:100]], timeout_ms=TIMEOUT_MS)
+        await via.forwarder.execute([Delete(key) for key in KEYS[:100]], timeout_ms=TIMEOUT_MS)
         await pass_time(10 * HOUR)
         await snapshot_all(world)
         # It is the first by far.

@@ -1,269 +1,206 @@
-"""Processes the batches of Exchange streams."""
+"""CacheService.Exchange: batches of requests on a long-lived stream. The Python client uses this path."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import cache, partial
 from itertools import chain
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any
 
 from google.rpc.status_pb2 import Status
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.frontends.grpc.exchange_caller import Denied, ExchangeCaller, Rights, SentDictionaries
+from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.limits import MAX_COMBINED
-from cacheservice.node.coordinator import Coordinator
-from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.operations import Delete, GetResult, ReleaseResult, Result
-from cacheservice.node.shard.columns import Errors, Reads, Writes, rows_of
-from cacheservice.node.shard.response_size import pop_limit, without_reads
-from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     SMALL_BYTES,
     MaybePending,
     MemoryBudget,
-    PendingResponse,
+    OnSlow,
+    Pipeline,
+    PipelineContext,
     internal_error,
     no_room,
     too_late,
 )
-from cacheservice.server.admission import Admission
-from cacheservice.server.auth.rights import hide_compressed_sizes
 from cacheservice.server.codecs import columns as codec
-from cacheservice.server.codecs import decode
-from cacheservice.server.codecs.columns import with_reads
-from cacheservice.server.codecs.decode import Bounds, batch_size, is_nearest, lease_wait_ms
+from cacheservice.server.codecs.decode import Bounds, Decoded, batch_size, is_nearest, lease_wait_ms
+from cacheservice.server.codecs.exchange import (
+    SentDictionaries,
+    operation_results,
+    pending_response,
+    without_values,
+)
 from cacheservice.server.codecs.peer import operation_from_proto
-from cacheservice.server.config import Settings
+from cacheservice.server.gateway import (
+    Caller,
+    Deferred,
+    Delete,
+    Errors,
+    Gateway,
+    MaybeDeferred,
+    Reads,
+    Result,
+    Writes,
+)
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import to_status
+from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD, to_status
 
 
 def requests(message: pb.ExchangeRequest) -> Iterable[pb.ExchangeRequest]:
-    """Returns the requests in a message, in order. A message may contain further ones in `more`."""
+    """Returns the batches in a message, in order: its own, and the batches nested in `more`."""
     more = message.more
     return chain((message,), chain.from_iterable(map(requests, more))) if more else (message,)
 
 
-class Encoded:
-    """A response, with the outcomes and values of reads that are appended after it is serialised."""
+class Session:
+    """The state of one stream. `dictionaries` is None unless the caller decompresses values itself."""
 
-    def __init__(self, response: pb.ExchangeResponse, reads: Reads | None = None) -> None:
-        self.response = response
-        self.reads = reads
-
-
-Encode: TypeAlias = Callable[[Any], Encoded]
-
-
-_Caller = TypeVar("_Caller")
-
-_ANYBODY: Final = ExchangeCaller()
-
-
-def of_caller(
-    begin: Callable[[Any, _Caller], MaybePending], caller: _Caller
-) -> Callable[[Any], MaybePending]:
-    """Binds the last argument of a `begin`. A `partial` would copy its keywords for each batch."""
-    return lambda request: begin(request, caller)
-
-
-def completed(
-    later: Deferred[Any], answer: Callable[[Any], bytes], refused: Callable[[CacheServiceError], bytes]
-) -> bytes:
-    """Creates the answer to a finished request, from its result or its error."""
-    try:
-        return answer(later.result())
-    except CacheServiceError as error:
-        return refused(error)
-    except Exception:
-        return refused(internal_error())
+    def __init__(self, caller: Caller, dictionaries: SentDictionaries | None) -> None:
+        self.caller = caller
+        self.dictionaries = dictionaries
 
 
 class Exchange:
-    """Answers batches. Streams call `begin` for each one."""
+    """Decodes each batch of an Exchange stream, passes it to the gateway, and encodes the response."""
 
     def __init__(
         self,
-        batches: Coordinator,
-        admission: Admission,
-        settings: Settings,
+        gateway: Gateway,
         bounds: Bounds,
-        ring_epoch: Callable[[], int],
-        buffers: MemoryBudget,
+        memory: MemoryBudget,
+        observe: Callable[[Any], Callable[[Any, Any], MaybePending]],
+        slow_log: Callable[[str], OnSlow | None],
     ) -> None:
-        self._buffers = buffers
-        self._batches = batches
-        self._admission = admission
-        self._ring_epoch = ring_epoch
+        """`observe` wraps `begin` with telemetry. `slow_log` returns the slow log for a caller's name."""
+        self._gateway = gateway
         self._bounds = bounds
-        self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
+        self._memory = memory
+        self._slow_log = slow_log
+        self._observed_begin = observe(self.begin)
 
-    def begin(self, request: pb.ExchangeRequest, caller: ExchangeCaller = _ANYBODY) -> MaybePending:
-        """Executes the batch. If it involves other nodes, starts that part and returns a pending answer."""
-        batch_id = request.batch_id
-        CALLER.set(caller.name)
-        try:
-            self._admission.check()
-            result, refused, encode = self._execute(request, caller)
-            if isinstance(result, Deferred):
-                self._admission.acquire()
-                return PendingResponse(
-                    result.future, partial(self._completed, batch_id, result, refused, encode)
-                )
-            return self._answer(batch_id, refused, encode, result)
-        except CacheServiceError as error:
-            return self._refused(batch_id, error)
-        except Exception:
-            return self._refused(batch_id, internal_error())
+    def open(self, context: PipelineContext) -> Pipeline:
+        """Authenticates the caller of a new stream, and returns the handler of its batches."""
+        caller = caller_of(self._gateway, context)
+        dictionaries = None
+        if self._gateway.compresses and context.headers.get(DICTIONARIES_HEADER) == ZSTANDARD:
+            dictionaries = SentDictionaries(context.send, partial(self._gateway.may_read, caller))
+        session, begin = Session(caller, dictionaries), self._observed_begin
+        return Pipeline(
+            lambda request: begin(request, session),
+            split=requests,
+            shed=self.shed,
+            on_slow=self._slow_log(caller.name),
+        )
 
-    def refusal(self, request: pb.ExchangeRequest, waited: float, expected: float) -> bytes | None:
-        """Refuses a batch whose caller would get no answer in time, and tells all others what time is left.
+    def shed(self, request: pb.ExchangeRequest, waited: float, expected: float) -> bytes | None:
+        """Refuses a batch whose `expected` latency exceeds its timeout. Times are in seconds.
 
-        `waited` and `expected` are the results of QueueDelayEstimator.wait.
+        For any other batch it deducts the time `waited` from the timeout, and returns None.
         """
-        timeout_ms = request.timeout_ms or self._default_timeout_ms
+        timeout_ms = request.timeout_ms or self._gateway.default_timeout_ms
         if expected * 1_000 >= timeout_ms:
-            self._admission.refused += 1
-            response = pb.ExchangeResponse(refused=_too_late())
-            return self._addressed(request.batch_id, response)
+            self._gateway.count_shed()
+            return self._serialize(request.batch_id, pb.ExchangeResponse(refused=_too_late()))
         if waited_ms := int(waited * 1_000):
             request.timeout_ms = timeout_ms - waited_ms
         return None
 
+    def begin(self, request: pb.ExchangeRequest, session: Session) -> MaybePending:
+        """Executes a batch. Returns its serialised response, or a pending one if it has to wait."""
+        batch_id = request.batch_id
+        try:
+            result, encode = self._execute(batch_id, request, session)
+            if isinstance(result, Deferred):
+                return pending_response(result, encode, partial(self._encode_error, batch_id))
+            return encode(result)
+        except CacheServiceError as error:
+            return self._encode_error(batch_id, error)
+        except Exception:
+            return self._encode_error(batch_id, internal_error())
+
     def _execute(
-        self, request: pb.ExchangeRequest, caller: ExchangeCaller
-    ) -> tuple[MaybeDeferred[Any], Errors, Encode]:
-        """Returns the result, the errors of invalid rows, and the function that encodes the result."""
-        timeout_ms = request.timeout_ms or self._default_timeout_ms
+        self, batch_id: int, request: pb.ExchangeRequest, session: Session
+    ) -> tuple[MaybeDeferred[Any], Callable[[Any], bytes]]:
+        """Returns the gateway's result for the valid rows of a batch, and the function that encodes it."""
+        gateway, caller = self._gateway, session.caller
+        timeout_ms = request.timeout_ms or None
         kind: str = request.WhichOneof("batch") or ""
-        rights = caller.rights
-        if kind == "operations":
-            batch = self._decoded(request.operations.operations, rights)
-            answers = self._batches.execute(batch.operations, timeout_ms)
-            return answers, {}, partial(_encode_answers, batch, rights)
-        if kind == "set" and not (request.set.keys or request.set.values):
-            return Writes([], []), {}, _encode_writes
-        if kind == "delete" and not request.delete.keys:
-            return [], {}, partial(_encode_removals, {})
-        denied = None if rights is None else _denied(request, rights.denied)
         match kind:
             case "get":
-                columns = request.get
-                keys = codec.keys(columns.keys, denied)
-                is_leased = columns.HasField("lease")
-                sent = caller.dictionaries
-                reads = self._batches.get_many(
+                get = request.get
+                keys = codec.keys(get.keys)
+                lease = get.HasField("lease")
+                reads = gateway.get_many(
+                    caller,
                     keys.keys,
                     timeout_ms,
-                    values_only=columns.values_only,
-                    nearest=bool(columns.read_preference) and is_nearest(columns.read_preference),
-                    lease=is_leased,
-                    wait_ms=lease_wait_ms(columns) if is_leased else 0,
-                    keep_compressed=sent is not None,
+                    values_only=get.values_only,
+                    nearest=bool(get.read_preference) and is_nearest(get.read_preference),
+                    lease=lease,
+                    wait_ms=lease_wait_ms(get) if lease else 0,
+                    keep_compressed=session.dictionaries is not None,
                 )
-                return reads, keys.refused, _encode_reads if sent is None else partial(_encode_held, sent)
+                return reads, lambda done: self._encode_reads(batch_id, session, done, keys.refused)
             case "set":
-                entries = codec.entries(request.set, self._bounds, denied)
-                writes = self._batches.set_many(
-                    rows_of(entries.keys, entries.values, entries.ttl_ms, entries.stale_ms), timeout_ms
-                )
-                return writes, entries.refused, _encode_writes
+                if not (request.set.keys or request.set.values):
+                    return Writes([], []), partial(self._encode_writes, batch_id, {})
+                entries = codec.entries(request.set, self._bounds)
+                writes = gateway.set_many(caller, entries.rows(), timeout_ms)
+                return writes, partial(self._encode_writes, batch_id, entries.refused)
             case "delete":
-                keys = codec.keys(request.delete.keys, denied)
-                return (
-                    self._batches.execute([Delete(key) for key in keys.keys], timeout_ms),
-                    {},
-                    partial(_encode_removals, keys.refused),
-                )
+                keys = codec.keys(request.delete.keys) if request.delete.keys else codec.Keys([], {})
+                results = gateway.execute(caller, [Delete(key) for key in keys.keys], timeout_ms)
+                return results, partial(self._encode_deletions, batch_id, keys.refused)
+            case "operations":
+                items = request.operations.operations
+                batch_size("operations", items, MAX_COMBINED)
+                batch = Decoded(items, lambda item: operation_from_proto(item, self._bounds))
+                results = gateway.execute(caller, batch.operations, timeout_ms)
+                return results, partial(self._encode_operations, batch_id, batch)
             case _:
                 raise InvalidArgument.of("batch", "present", "none")
 
-    def _decoded(self, operations: Sequence[pb.KeyOperation], rights: Rights | None) -> decode.Decoded:
-        """Checks the operations. There are fewer than in other batches, since each takes longer."""
-        batch_size("operations", operations, MAX_COMBINED)
-        if rights is None:
-            return decode.Decoded(operations, lambda item: operation_from_proto(item, self._bounds))
-        permit = rights.permit(len(operations))
-        return decode.Decoded(operations, lambda item: permit(operation_from_proto(item, self._bounds)))
+    def _encode_reads(self, batch_id: int, session: Session, reads: Reads, invalid: Errors) -> bytes:
+        if invalid:
+            reads = reads.with_refused(invalid)
+        response = codec.reads(reads, is_whole=False)
+        if session.dictionaries is not None and (compressed := session.dictionaries.make_readable(reads)):
+            response.get.compressed.extend(compressed)
+        message = codec.with_reads(self._serialize(batch_id, response), reads.outcomes, reads.values)
+        return self._if_memory(batch_id, message)
 
-    def _completed(self, batch_id: int, later: Deferred[Any], refused: Errors, encode: Encode) -> bytes:
-        self._admission.release()
-        answer = partial(self._answer, batch_id, refused, encode)
-        return completed(later, answer, partial(self._refused, batch_id))
+    def _encode_writes(self, batch_id: int, invalid: Errors, writes: Writes) -> bytes:
+        message = self._serialize(batch_id, codec.writes(writes.with_refused(invalid) if invalid else writes))
+        return self._if_memory(batch_id, message)
 
-    def _answer(self, batch_id: int, refused: Errors, encode: Encode, result: Any) -> bytes:
-        """Encodes the result, with the errors of invalid rows in their places."""
-        encoded = encode(result.with_refused(refused) if refused else result)
-        answer = self._addressed(batch_id, encoded.response, encoded.reads)
-        if len(answer) <= SMALL_BYTES or not self._buffers.is_overdrawn_by(len(answer)):
-            return answer
-        if isinstance(result, list):
-            # Only the reads among these operations can be refused by now.
-            return self._addressed(batch_id, encode(_without_values(result)).response)
-        return self._refused(batch_id, no_room())
+    def _encode_deletions(self, batch_id: int, invalid: Errors, results: list[Result]) -> bytes:
+        return self._if_memory(batch_id, self._serialize(batch_id, codec.deletions(results, invalid)))
 
-    def _refused(self, batch_id: int, error: CacheServiceError) -> bytes:
-        return self._addressed(batch_id, pb.ExchangeResponse(refused=to_status(error)))
+    def _encode_operations(self, batch_id: int, batch: Decoded, results: list[Result]) -> bytes:
+        message = self._serialize(batch_id, operation_results(batch, results))
+        if self._has_memory_for(message):
+            return message
+        # The writes have been applied and may not be idempotent, so only the reads can still be refused.
+        return self._serialize(batch_id, operation_results(batch, without_values(results)))
 
-    def _addressed(self, batch_id: int, response: pb.ExchangeResponse, reads: Reads | None = None) -> bytes:
+    def _encode_error(self, batch_id: int, error: CacheServiceError) -> bytes:
+        return self._serialize(batch_id, pb.ExchangeResponse(refused=to_status(error)))
+
+    def _if_memory(self, batch_id: int, message: bytes) -> bytes:
+        """Returns the response to an idempotent batch, or Overloaded if there is no memory to send it."""
+        return message if self._has_memory_for(message) else self._encode_error(batch_id, no_room())
+
+    def _has_memory_for(self, message: bytes) -> bool:
+        return len(message) <= SMALL_BYTES or not self._memory.is_overdrawn_by(len(message))
+
+    def _serialize(self, batch_id: int, response: pb.ExchangeResponse) -> bytes:
         response.batch_id = batch_id
-        response.ring_epoch = self._ring_epoch()
-        message: bytes = response.SerializeToString()
-        return message if reads is None else with_reads(message, reads.outcomes, reads.values)
-
-
-def _denied(request: pb.ExchangeRequest, denied: Denied) -> Errors:
-    """Raises InvalidArgument for batches that are too large: an error for each key would take seconds."""
-    kind = request.WhichOneof("batch")
-    keys = [] if kind is None else getattr(request, kind).keys
-    batch_size("keys", keys)
-    is_leased = kind == "get" and request.get.HasField("lease")
-    return denied(keys, reads=kind == "get", writes=kind != "get" or is_leased)
+        response.ring_epoch = self._gateway.ring_epoch()
+        return response.SerializeToString()
 
 
 @cache
 def _too_late() -> Status:
     return to_status(too_late(OVERLOAD_RETRY_MS))
-
-
-def _encode_reads(reads: Reads) -> Encoded:
-    return Encoded(codec.reads(reads, is_whole=False), reads)
-
-
-def _encode_held(sent: SentDictionaries, reads: Reads) -> Encoded:
-    compressed = sent.make_readable(reads)
-    encoded = _encode_reads(reads)
-    if compressed:
-        encoded.response.get.compressed.extend(compressed)
-    return encoded
-
-
-def _encode_writes(writes: Writes) -> Encoded:
-    return Encoded(codec.writes(writes))
-
-
-def _encode_removals(refused: Errors, results: list[Result]) -> Encoded:
-    for row in sorted(refused):
-        results.insert(row, refused[row])
-    return Encoded(codec.deletions(results))
-
-
-def _encode_answers(batch: decode.Decoded, rights: Rights | None, answers: Sequence[Result]) -> Encoded:
-    if rights is not None and not rights.may_read(""):
-        hide_compressed_sizes(answers)
-    response = codec.results(batch.with_refusals(answers))
-    limit = pop_limit(batch.operations)
-    if limit and response.ByteSize() > limit and _has_popped(response):
-        response = codec.results(batch.with_refusals(without_reads(answers)))
-    return Encoded(response)
-
-
-def _has_popped(response: pb.ExchangeResponse) -> bool:
-    return any(result.collection.list_pop.elements for result in response.operations.results)
-
-
-def _without_values(answers: Sequence[Result]) -> list[Result]:
-    """Replaces the answers that may have a value by errors."""
-    return [no_room() if isinstance(answer, GetResult | ReleaseResult) else answer for answer in answers]

@@ -186,6 +186,19 @@ class Writes(Record):
         )
 
 
+def without_rows(column: list[Cell], errors: Errors) -> list[Cell]:
+    """Returns the column without the rows that have an error."""
+    return [cell for row, cell in enumerate(column) if row not in errors] if errors else column
+
+
+def with_errors(errors: Errors, results: Sequence[Result]) -> list[Result]:
+    """Inserts the errors of rows that were not executed between the results of the other rows."""
+    if not errors:
+        return list(results)
+    executed = iter(results)
+    return [errors[row] if row in errors else next(executed) for row in range(len(results) + len(errors))]
+
+
 def _put(column: list[Cell], rows: Sequence[int], cells: Sequence[Cell]) -> None:
     for row, cell in zip(rows, cells, strict=True):
         column[row] = cell

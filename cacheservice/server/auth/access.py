@@ -1,4 +1,4 @@
-"""Checks the rights of callers: once for each call, and again for each key."""
+"""Authenticates callers, and checks their rights and rate limits against the access file."""
 
 from __future__ import annotations
 
@@ -6,34 +6,35 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import NamedTuple, assert_never
+from urllib.parse import quote
 
 from cacheservice.errors import (
-    CacheServiceError,
     NotReady,
     Overloaded,
     PermissionDenied,
     Unauthenticated,
     format_key,
 )
+from cacheservice.node import operations as ops
 from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.operations import Operation
 from cacheservice.node.shard.columns import Errors
 from cacheservice.node.shard.quotas import Quota
-from cacheservice.rpc.server import CallCheck, Context, Identity, MaybePending
-from cacheservice.server.auth.rights import required_rights
-from cacheservice.server.auth.rules import AccessFile, Action, Caller, Permission
-from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
-from cacheservice.v1.peer_pb2 import PeerServiceExchangeRequest, PeerServiceExchangeResponse
-from cacheservice.wire import EXCHANGE, to_status
+from cacheservice.rpc.server import CallCheck, Identity
+from cacheservice.server.auth.rules import AccessFile, Action, Permission, Principal
+from cacheservice.v1.collections_pb2 import ListPushRequest
+from cacheservice.wire import CLUSTER_HEADER, EXCHANGE
 
 _log = logging.getLogger(__name__)
 
-MAX_KNOWN = 10_000
-"""Maximum number of identities whose callers are remembered."""
-LOOK_SECONDS = 1.0
+MAX_CACHED = 10_000
+"""Maximum number of credentials whose lookup is cached."""
+MAX_NAME_LENGTH = 256
+"""Number of characters of a user agent that are kept as the name of its application."""
+RELOAD_SECONDS = 1.0
 """Interval at which the file is checked for changes."""
 LOG_SECONDS = 60.0
 """Interval at which refused calls are logged."""
@@ -41,11 +42,49 @@ LOG_SECONDS = 60.0
 _BEARER = "bearer "
 _UNKNOWN = "unknown callers"
 
-BeginRequest = Callable[[PeerServiceExchangeRequest], MaybePending]
+_CLUSTER_SERVICE = "/cacheservice.v1.ClusterService/"
 
 
-class Rate:
-    """Limits the operations a second. What was not used may be used within the next second."""
+class Caller(NamedTuple):
+    """The sender of a request. It holds credentials, not rights, so that a revocation applies at once."""
+
+    name: str
+    """The name in statistics: from the access file or, without one, from the user agent."""
+    certificate_names: tuple[str, ...] = ()
+    authorization: str = ""
+
+    def __repr__(self) -> str:
+        return f"Caller({self.name!r})"  # Keeps the token out of logs.
+
+
+def required_rights(operation: Operation) -> Sequence[tuple[Action, str]]:
+    """Returns each right that the operation needs, with the key or the prefix of keys that it is for.
+
+    Rights follow from the information in the result. Without the right to read, a caller may learn only
+    whether an entry exists, and its kind, version and size. An operation that changes an entry, or can make
+    other callers wait, needs the right to write.
+    """
+    key = operation.key
+    match operation:
+        case ops.Get():
+            return (("read", key), ("write", key)) if operation.lease else (("read", key),)
+        case ops.ReadCollection():
+            joined = () if operation.join is None else (operation.join.prefix,)
+            return [("read", name) for name in (key, *operation.others, *joined)]
+        case ops.Set() | ops.Delete() | ops.Touch():
+            return (("write", key),)
+        case ops.WriteCollection() if isinstance(operation.request, ListPushRequest):
+            return (("write", key),)
+        case ops.Increment() | ops.Release() | ops.Renew() | ops.WriteCollection():
+            # Leaving the counts out of a response would not do for collections: the version, the removal of
+            # the last member, and the error of a full collection also tell whether a member was there.
+            return (("write", key), ("read", key))
+        case _:
+            assert_never(operation)
+
+
+class TokenBucket:
+    """Limits operations per second, with a burst of one second. A large batch may overdraw the bucket."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -69,10 +108,10 @@ class Rate:
 
 
 class Access:
-    """The rights of callers by the access file. Without one, everybody may do everything.
+    """Enforces the access file. Without a file, every caller may do everything.
 
-    Services in `open_to_all` are open in any case, those in `for_nodes` and `for_operators` to these alone.
-    Nodes may do everything.
+    The services in `open_to_all` need no credentials. The services in `for_nodes` and `for_operators` need
+    that role. Nodes have all rights.
     """
 
     def __init__(
@@ -87,9 +126,9 @@ class Access:
         self._open = tuple(f"/{service}/" for service in open_to_all)
         self._for_nodes = tuple(f"/{service}/" for service in for_nodes)
         self._for_operators = tuple(f"/{service}/" for service in for_operators)
-        self._known: dict[tuple[tuple[str, ...], str], Caller] = {}
-        self._rates: dict[str, Rate] = {}
-        self.budgets = Budgets(self._had_no_room)
+        self._principals: dict[tuple[tuple[str, ...], str], Principal] = {}
+        self._rates: dict[str, TokenBucket] = {}
+        self.budgets = Budgets(self._on_budget_exceeded)
         """The memory that callers share on this node."""
         if file is not None:
             self.budgets.accounts = file.rules.accounts
@@ -116,19 +155,19 @@ class Access:
         return () if self._file is None else (*self._file.rules.names, _UNKNOWN)
 
     @property
-    def _ties_ids(self) -> bool:
-        return self._file is not None and self._file.rules.ties_ids
+    def _binds_node_ids(self) -> bool:
+        return self._file is not None and self._file.rules.binds_node_ids
 
     async def run(self, end_calls: Callable[[CallCheck], None], end_refused: Callable[[], None]) -> None:
-        """Reads the file again whenever it has changed, and judges by the new rules what is open.
+        """Reloads the file whenever it changes, and applies the new rules to open calls and connections.
 
-        `end_calls` ends the calls that its argument refuses, and `end_refused` the connections
-        to other nodes for which `is_node` returns False.
+        `end_calls` ends the calls that a check refuses. `end_refused` closes the connections to peers whose
+        certificates no longer belong to a node.
         """
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(RELOAD_SECONDS)
             if self._file is not None and self._file.look():
-                self._known.clear()
+                self._principals.clear()
                 self._rates.clear()
                 self.budgets.accounts = self._file.rules.accounts
                 end_calls(self._check_open_call)
@@ -136,33 +175,17 @@ class Access:
             self._log()
 
     def is_node(self, names: tuple[str, ...], node_id: str | None = None) -> bool:
-        """Whether a certificate with these names is that of a node; with `node_id`, of that one."""
+        """Whether a certificate with these names belongs to a node, and to `node_id` if given."""
         return self._file is None or self._file.rules.is_node(names, node_id)
 
     def check_sender(self, call: Identity, node_id: str) -> None:
         """Raises PermissionDenied unless the calling node has a certificate for the id that it claims."""
-        if self._ties_ids and not (caller := self.caller(call)).may_be(node_id):
+        if self._binds_node_ids and not (caller := self._principal_of(call)).may_be(node_id):
             self.refuse(caller.name)
             ids = ", ".join(caller.node_ids)
             raise PermissionDenied(
                 f"the caller has a certificate for node {ids}, not for {format_key(node_id)}"
             )
-
-    def checking_senders(self, call: Identity, begin: BeginRequest) -> BeginRequest:
-        """Returns a function that does the same, but refuses requests in the name of another node."""
-
-        def checked(request: PeerServiceExchangeRequest) -> MaybePending:
-            if self._ties_ids and (kind := request.WhichOneof("request")):
-                try:
-                    self.check_sender(call, getattr(request, kind).header.from_node)
-                except CacheServiceError as error:
-                    refusal = PeerServiceExchangeResponse(
-                        request_id=request.request_id, error=to_status(error)
-                    )
-                    return refusal.SerializeToString()
-            return begin(request)
-
-        return begin if self._file is None else checked
 
     def quotas(self) -> Sequence[Quota]:
         """Returns how much memory applications may hold by the present rules."""
@@ -172,167 +195,139 @@ class Access:
         """Raises Unauthenticated or PermissionDenied if the caller may not call the method at `path`."""
         if self._file is None or path.startswith(self._open):
             return
-        caller = self.caller(call)
+        caller = self._principal_of(call)
         if caller.role != "node" and path.startswith(self._for_nodes):
-            raise self._denied(caller, "nodes")
+            raise self._wrong_role(caller, "nodes")
         if caller.role == "application" and path.startswith(self._for_operators):
-            raise self._denied(caller, "operators")
+            raise self._wrong_role(caller, "operators")
 
     def _check_open_call(self, call: Identity, path: str) -> None:
         """Checks an open call again, except Exchange: each batch is checked, and clients can retry it."""
         if path != EXCHANGE:
             self.check_call(call, path)
 
-    def caller(self, call: Identity) -> Caller:
-        """Returns who makes the call. Raises Unauthenticated if the access file does not say."""
-        authorization = call.headers.get("authorization", "")
-        identity = (call.peer_names, authorization)
-        caller = self._known.get(identity)
+    def authenticate(self, certificate_names: tuple[str, ...], authorization: str, user_agent: str) -> Caller:
+        """Returns the caller with these credentials. Raises Unauthenticated if the file does not know it."""
+        if self._file is None:
+            return _anonymous(user_agent.partition(" ")[0].partition("/")[0][:MAX_NAME_LENGTH])
+        return Caller(self._lookup(certificate_names, authorization).name, certificate_names, authorization)
+
+    def principal(self, caller: Caller) -> Principal:
+        """Returns the caller's current rights. Needs an access file. Raises Unauthenticated."""
+        return self._lookup(caller.certificate_names, caller.authorization)
+
+    def _principal_of(self, call: Identity) -> Principal:
+        return self._lookup(call.peer_names, call.headers.get("authorization", ""))
+
+    def _lookup(self, certificate_names: tuple[str, ...], authorization: str) -> Principal:
+        identity = (certificate_names, authorization)
+        caller = self._principals.get(identity)
         if caller is not None:
             return caller
         assert self._file is not None
         token = authorization[len(_BEARER) :] if authorization.lower().startswith(_BEARER) else ""
-        found = None if authorization and not token else self._file.rules.caller(call.peer_names, token)
+        found = None if authorization and not token else self._file.rules.caller(certificate_names, token)
         if found is None:
             self.refuse(_UNKNOWN, why="whose token or certificate the access file does not name")
             if authorization:
                 raise Unauthenticated("the node does not know this token")
-            names = ", ".join(call.peer_names)
+            names = ", ".join(certificate_names)
             why = (
                 f"a certificate for {names}, which it does not know"
                 if names
                 else "neither token nor certificate"
             )
             raise Unauthenticated(f"the caller has {why}")
-        if len(self._known) >= MAX_KNOWN:
-            self._known.clear()
-        self._known[identity] = found
+        if len(self._principals) >= MAX_CACHED:
+            self._principals.clear()
+        self._principals[identity] = found
         return found
 
-    def name_of(self, call: Identity) -> str:
-        """Returns the name of the calling application, for statistics; "" if it has none."""
-        if self._file is not None:
-            return self.caller(call).name
-        return _first_product(call.headers.get("user-agent", ""))
-
-    def rights(self, call: Identity, count: int) -> Caller:
-        """Returns the caller with its rights, for `count` operations. Raises Overloaded beyond its rate."""
-        caller = self.caller(call)
-        if caller.requests_per_second:
-            rate = self._rates.get(caller.name)
-            if rate is None:
-                rate = self._rates[caller.name] = Rate(caller.requests_per_second)
-            try:
-                rate.take(caller.name, count)
-            except Overloaded:
-                self.refuse(caller.name, count, "which has reached its requests_per_second")
-                raise
-        return caller
-
-    def denied(self, call: Identity, keys: Sequence[str], *, reads: bool, writes: bool) -> Errors:
-        """Returns the errors of the keys that the caller may not read, or not change, by position."""
-        caller = self.rights(call, len(keys))
-        denied = caller.write.denied(keys) if writes else {}
-        if reads:
-            denied |= caller.read.denied(keys)
-        if denied:
-            self.refuse(caller.name, len(denied))
+    def denied_operations(self, caller: Caller, operations: Sequence[Operation]) -> Errors:
+        """Returns the errors of the forbidden operations, by position. Raises Overloaded beyond the rate."""
+        principal = self._throttled(caller, len(operations))
+        denied: Errors = {}
+        for row, operation in enumerate(operations):
+            for action, key in required_rights(operation):
+                permission: Permission = getattr(principal, action)
+                if not permission.allows(key):
+                    denied[row] = permission.batch_error(key, len(denied))
+                    break
+        self.refuse(principal.name, len(denied))
         return denied
 
-    def may_read(self, call: Identity, prefix: str) -> bool:
-        """Whether the caller may read all keys that start with `prefix`. If not, nothing is refused."""
-        return self._file is None or bool(self.caller(call).read.allows(prefix))
+    def denied_keys(self, caller: Caller, keys: Sequence[str], *, reads: bool, writes: bool) -> Errors:
+        """Like `denied_operations`, for a batch that reads or writes each of the keys."""
+        principal = self._throttled(caller, len(keys))
+        denied: Errors = {}
+        for permission, is_needed in ((principal.read, reads), (principal.write, writes)):
+            if is_needed and not all(map(permission.allows, keys)):
+                for row, key in enumerate(keys):
+                    if row not in denied and not permission.allows(key):
+                        denied[row] = permission.batch_error(key, len(denied))
+        self.refuse(principal.name, len(denied))
+        return denied
 
-    def permit(self, call: Identity, count: int = 1) -> Callable[[Operation], Operation]:
-        """Returns a function that returns the operations that the call's caller may execute, and raises
-        PermissionDenied for others."""
-        if self._file is None:
-            return _any
-        caller = self.rights(call, count)
+    def require(self, caller: Caller, action: Action, prefix: str, cost: int = 1) -> None:
+        """Raises PermissionDenied unless the caller has the right for all keys that start with `prefix`.
 
-        def permitted(operation: Operation) -> Operation:
-            for action, key in required_rights(operation):
-                self._check(caller, getattr(caller, action), key)
-            return operation
-
-        return permitted
-
-    def check(self, action: Action, pattern: str, context: Context) -> None:
-        """Raises PermissionDenied unless the caller may do this with all keys that start with `pattern`."""
+        Counts `cost` operations towards the caller's rate limit, and raises Overloaded beyond it.
+        """
         if self._file is not None:
-            caller = self.rights(context, 1)
-            self._check(caller, getattr(caller, action), pattern)
+            principal = self._throttled(caller, cost)
+            permission: Permission = getattr(principal, action)
+            if not permission.allows(prefix):
+                self.refuse(principal.name)
+                raise permission.error(prefix)
 
-    def has_listed(self, count: int, context: Context) -> None:
-        """Counts the entries that a scan has listed towards its caller's rate, as if it had read each one."""
-        if self._file is not None and (rate := self._rates.get(self.caller(context).name)):
-            rate.spend(count)
+    def watched_prefixes(self, caller: Caller, requested: Sequence[str]) -> Sequence[str]:
+        """Checks the prefixes of a watch. No prefixes mean all keys, and become the readable prefixes."""
+        read = self._throttled(caller, 1).read
+        if read.allows(""):
+            return requested
+        prefixes = requested or read.prefixes or ("",)
+        for prefix in prefixes:
+            self.require(caller, "read", prefix, cost=0)
+        return prefixes
 
-    def reader_of(self, key: str, context: Context) -> Callable[[], None]:
-        """Returns a function that raises PermissionDenied if the caller may not read the key any longer."""
-        if self._file is None:
-            return _nothing
+    def charge(self, caller: Caller, count: int) -> None:
+        """Counts finished operations, such as the entries of a scan, towards the caller's rate limit."""
+        if self._file is not None and (bucket := self._rates.get(self.principal(caller).name)):
+            bucket.spend(count)
 
-        def check() -> None:
-            caller = self.caller(context)
-            self._check(caller, caller.read, key)
-
-        return check
-
-    def account(self, context: Context, on_behalf_of: str = "") -> str:
-        """Returns the account that is charged for a stream. Only a node can name another caller."""
+    def account(self, caller: Caller, on_behalf_of: str = "") -> str:
+        """Returns the account that is charged for a stream's memory. Only a node can name another caller."""
         if self._file is None:
             return UNRESTRICTED
-        caller = self.caller(context)
-        if caller.role == "application":
-            return caller.name
-        return on_behalf_of if caller.role == "node" else UNRESTRICTED
+        principal = self.principal(caller)
+        if principal.role == "application":
+            return principal.name
+        return on_behalf_of if principal.role == "node" else UNRESTRICTED
 
-    def _had_no_room(self, application: str, resource: str) -> None:
+    def _throttled(self, caller: Caller, count: int) -> Principal:
+        """Takes `count` operations from the caller's rate limit, and returns its rights."""
+        principal = self.principal(caller)
+        if count and principal.requests_per_second:
+            bucket = self._rates.get(principal.name)
+            if bucket is None:
+                bucket = self._rates[principal.name] = TokenBucket(principal.requests_per_second)
+            try:
+                bucket.take(principal.name, count)
+            except Overloaded:
+                self.refuse(principal.name, count, "which has reached its requests_per_second")
+                raise
+        return principal
+
+    def _on_budget_exceeded(self, application: str, resource: str) -> None:
         self.refuse(application, why=f"which holds its share of the memory for {resource}")
-
-    def narrowed(self, request: WatchRequest, context: Context) -> WatchRequest:
-        """Returns the request, limited to what the caller may read if it asks for all keys."""
-        if self._file is not None:
-            caller = self.rights(context, 1)
-            for prefix in request.prefixes:
-                self._check(caller, caller.read, prefix)
-            if not request.prefixes and not caller.read.allows(""):
-                if not caller.read.prefixes:
-                    self._check(caller, caller.read, "")
-                request.prefixes.extend(caller.read.prefixes)
-        return request
-
-    def tell(self, context: Context) -> Callable[[WatchResponse], Awaitable[None]]:
-        """Returns a function that tells the caller of Watch an event, without names of tags that it may not
-        read. It raises NotReady if the caller may read other keys than at first, so that it watches those."""
-        if self._file is None:
-            return context.write
-        read = self.caller(context).read
-
-        async def write(event: WatchResponse) -> None:
-            caller = self.caller(context)
-            if caller.read.prefixes != read.prefixes:
-                raise NotReady(f"the rights of {caller.name} have changed; watch again")
-            if event.invalidation.HasField("tag") and not read.allows(event.invalidation.tag):
-                event.invalidation.tag = ""
-            await context.write(event)
-
-        return write
-
-    def _check(self, caller: Caller, permission: Permission, key: str) -> None:
-        try:
-            permission.check(key)
-        except PermissionDenied:
-            self.refuse(caller.name)
-            raise
 
     def refuse(self, caller: str, count: int = 1, why: str = "which has no right to them") -> None:
         """Counts refused operations. `why` follows the caller's name in the log."""
-        self.refused[caller] += count
-        self._unlogged[caller, why] += count
+        if count:
+            self.refused[caller] += count
+            self._unlogged[caller, why] += count
 
-    def _denied(self, caller: Caller, others: str) -> PermissionDenied:
+    def _wrong_role(self, caller: Principal, others: str) -> PermissionDenied:
         self.refuse(caller.name)
         return PermissionDenied(f"only {others} may call this, and {caller.name} is none", caller=caller.name)
 
@@ -345,15 +340,21 @@ class Access:
             self._unlogged.clear()
 
 
-@lru_cache(MAX_KNOWN)
-def _first_product(user_agent: str) -> str:
-    """Returns "shop" for "shop/1.2 grpc-python/1.80.0"."""
-    return user_agent.partition(" ")[0].partition("/")[0]
+_anonymous = lru_cache(MAX_CACHED)(Caller)
 
 
-def _any(operation: Any) -> Any:
-    return operation
+def require_cluster(cluster_id: str, next_check: CallCheck | None) -> CallCheck:
+    """Returns a check that refuses calls meant for another cluster, whose node had this address before.
 
+    ClusterService stays open, so that a client can find out that its cluster has been replaced.
+    """
+    own = quote(cluster_id)
 
-def _nothing() -> None:
-    """Raises nothing."""
+    def check(call: Identity, path: str) -> None:
+        intended = call.headers.get(CLUSTER_HEADER)
+        if intended and intended != own and not path.startswith(_CLUSTER_SERVICE):
+            raise NotReady("the node at this address belongs to another cluster")
+        if next_check is not None:
+            next_check(call, path)
+
+    return check

@@ -22,7 +22,7 @@ from pydantic import (
     model_validator,
 )
 
-from cacheservice.errors import CacheServiceError, PermissionDenied, format_key
+from cacheservice.errors import PermissionDenied, format_key
 from cacheservice.files import WatchedFile
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.budgets import Accounts
@@ -33,55 +33,49 @@ from cacheservice.server.codecs.watch import MAX_PREFIXES
 _log = logging.getLogger(__name__)
 
 EVERYBODY = "*"
-"""Name of the application whose rights all callers have that the file does not name."""
+"""The application whose rights apply to callers that the file does not name."""
 NODE_ID = "{node_id}"
 """Stands for a node's id in a name under [nodes]."""
 _ID = "([A-Za-z0-9._-]+)"
 _WORKER = re.compile(r"-w[0-9]+\Z")
-"""What workers append to the node_id of their parent, whose certificate they have."""
+"""The suffix that a worker adds to its parent's node_id. Workers use their parent's certificate."""
 
 Action = Literal["read", "write", "invalidate"]
 ACTIONS: tuple[Action, ...] = ("read", "write", "invalidate")
 Prefix = Annotated[str, StringConstraints(max_length=MAX_KEY_BYTES)]
 Prefixes = Annotated[tuple[Prefix, ...], Field(max_length=MAX_PREFIXES)]
-"""No more than Watch takes, because a caller that watches all keys watches its prefixes."""
+"""Bounded like the prefixes of Watch, because watching all keys means watching all readable prefixes."""
 TokenHash = Annotated[str, StringConstraints(pattern="^sha256:[0-9a-f]{64}$")]
 
 
 class Permission:
-    """The keys, or tags, for which a caller may do something."""
+    """One right of one caller, with the prefixes of the keys, tags and topics that it covers."""
 
-    __slots__ = ("_action", "_caller", "allows", "prefixes")
+    __slots__ = ("_action", "_caller", "_shared_error", "allows", "prefixes")
 
     def __init__(self, caller: str, action: Action, prefixes: Iterable[str]) -> None:
         self.prefixes = tuple(prefixes)
         self.allows = methodcaller("startswith", self.prefixes)
-        """Whether the caller may do it with the key, or with all keys that start with it."""
+        """Whether the right covers a key, and thereby every key that starts with it."""
         self._caller = caller
         self._action = action
+        self._shared_error = self._error("this key, like others of the batch")
 
-    def denied(self, keys: Sequence[str]) -> dict[int, CacheServiceError]:
-        """Returns the errors of the keys with which the caller may not do it, by position."""
-        denied: dict[int, CacheServiceError] = {}
-        if not all(map(self.allows, keys)):
-            same = self._error("this key, like others of the batch")
-            for row, key in enumerate(keys):
-                if not self.allows(key):
-                    denied[row] = self._error(format_key(key)) if len(denied) < MAX_DISTINCT_ERRORS else same
-        return denied
+    def error(self, key: str) -> PermissionDenied:
+        """Returns the error for an attempt to use the right on a key outside its prefixes."""
+        return self._error(format_key(key))
 
-    def check(self, key: str) -> None:
-        """Raises PermissionDenied unless the caller may do it."""
-        if not self.allows(key):
-            raise self._error(format_key(key))
+    def batch_error(self, key: str, earlier_errors: int) -> PermissionDenied:
+        """Like `error`, but late rows of a batch share one error: encoding 10,000 would stall the node."""
+        return self.error(key) if earlier_errors < MAX_DISTINCT_ERRORS else self._shared_error
 
-    def _error(self, what: str) -> PermissionDenied:
-        why = f"{self._caller} may not {self._action} {what}"
-        return PermissionDenied(why, caller=self._caller, right=self._action)
+    def _error(self, subject: str) -> PermissionDenied:
+        message = f"{self._caller} may not {self._action} {subject}"
+        return PermissionDenied(message, caller=self._caller, right=self._action)
 
 
-class Caller(NamedTuple):
-    """A caller that the file names."""
+class Principal(NamedTuple):
+    """A node, operator or application in the access file, with its rights."""
 
     name: str
     role: Literal["node", "operator", "application"]
@@ -91,15 +85,15 @@ class Caller(NamedTuple):
     requests_per_second: int = 0
     """Maximum number of operations that each node executes for the caller; 0 for no limit."""
     node_ids: tuple[str, ...] = ()
-    """The nodes that its certificate is for; none if that is one which all nodes share."""
+    """The node ids in the certificate; empty for a certificate that all nodes share."""
 
     def may_be(self, node_id: str) -> bool:
-        """Whether the caller may act as that member."""
+        """Whether the principal may send requests in the name of `node_id`."""
         ids = self.node_ids
         return self.role == "node" and (not ids or node_id in ids or _WORKER.sub("", node_id) in ids)
 
     @classmethod
-    def with_all_rights(cls, name: str, role: Literal["node", "operator"]) -> Caller:
+    def with_all_rights(cls, name: str, role: Literal["node", "operator"]) -> Principal:
         read, write, invalidate = (Permission(name, action, ("",)) for action in ACTIONS)
         return cls(name, role, read, write, invalidate)
 
@@ -119,16 +113,16 @@ class _Nodes(_Section):
 
     @cached_property
     def patterns(self) -> list[re.Pattern[str]]:
-        """One for each name that has NODE_ID."""
+        """A regular expression for each certificate name that contains `{node_id}`."""
         parts = (name.split(NODE_ID) for name in self.certificates if NODE_ID in name)
         return [re.compile(_ID.join(map(re.escape, each))) for each in parts]
 
     def ids_in(self, names: Sequence[str]) -> list[str]:
-        """Returns the node ids that these names of a certificate have in the place of NODE_ID."""
+        """Returns the node ids that a certificate's names have in the place of `{node_id}`."""
         return [found[1] for pattern in self.patterns for name in names if (found := pattern.fullmatch(name))]
 
     @model_validator(mode="after")
-    def _has_usable_names(self) -> Self:
+    def _check_names(self) -> Self:
         for name in self.certificates:
             rest = name.replace(NODE_ID, "", 1)
             if rest in ("", "CN=") or "{" in rest:
@@ -144,7 +138,7 @@ class _Application(_Identity):
     max_memory: ByteSize = ByteSize(0)
 
     @model_validator(mode="after")
-    def _holds_something(self) -> Self:
+    def _check_quota(self) -> Self:
         if self.max_memory and not self.write:
             raise ValueError("max_memory limits the entries under the prefixes in write, and there are none")
         return self
@@ -160,19 +154,19 @@ class _Contents(_Section):
         yield from self.applications.items()
 
     @model_validator(mode="after")
-    def _names_each_caller_once(self) -> Self:
+    def _check_credentials_are_unique(self) -> Self:
         seen = dict.fromkeys(self.nodes.certificates, "nodes")
         for name, identity in self.identities():
-            signs = (*identity.certificates, *identity.tokens)
-            if bool(signs) == (name == EVERYBODY):
-                needs = "must have no" if signs else "needs"
+            credentials = (*identity.certificates, *identity.tokens)
+            if bool(credentials) == (name == EVERYBODY):
+                needs = "must have no" if credentials else "needs"
                 raise ValueError(f"{name!r} {needs} certificates or tokens")
-            for sign in signs:
-                if sign in seen:
-                    raise ValueError(f"{sign} stands for both {seen[sign]!r} and {name!r}")
-                if self.nodes.ids_in([sign]):
-                    raise ValueError(f"{sign} stands for both 'nodes' and {name!r}")
-                seen[sign] = name
+            for credential in credentials:
+                if credential in seen:
+                    raise ValueError(f"{credential} stands for both {seen[credential]!r} and {name!r}")
+                if self.nodes.ids_in([credential]):
+                    raise ValueError(f"{credential} stands for both 'nodes' and {name!r}")
+                seen[credential] = name
         if EVERYBODY in self.operators:
             raise ValueError(f"{EVERYBODY!r} can only be an application")
         return self
@@ -187,10 +181,10 @@ class Rules:
         except ValidationError as error:
             raise ValueError("; ".join(_problem(detail) for detail in error.errors())) from None
         self._nodes = contents.nodes
-        self._node = Caller.with_all_rights("a node", "node")
+        self._node = Principal.with_all_rights("a node", "node")
         self._by_name = {name: self._node for name in contents.nodes.certificates if NODE_ID not in name}
-        self.ties_ids = bool(contents.nodes.patterns)
-        """Whether there are certificates for single nodes."""
+        self.binds_node_ids = bool(contents.nodes.patterns)
+        """Whether a node's certificate can restrict it to one node id."""
         self.quotas = [
             Quota(name, each.write, int(each.max_memory))
             for name, each in contents.applications.items()
@@ -198,20 +192,20 @@ class Rules:
         ]
         self.accounts = _accounts(contents.applications)
         self.names = [name for name, _ in contents.identities()]
-        """Those of operators and applications."""
-        self._by_token: dict[str, Caller] = {}
-        self._others: Caller | None = None
+        """The names of all operators and applications."""
+        self._by_token: dict[str, Principal] = {}
+        self._everybody: Principal | None = None
         for name, identity in contents.identities():
-            caller = _caller(name, identity)
+            caller = _principal(name, identity)
             self._by_name.update(dict.fromkeys(identity.certificates, caller))
             self._by_token.update(dict.fromkeys(identity.tokens, caller))
             if name == EVERYBODY:
-                self._others = caller
+                self._everybody = caller
 
-    def caller(self, names: Sequence[str], token: str) -> Caller | None:
-        """Returns the caller with that token or, without one, with these names in its certificate.
+    def caller(self, names: Sequence[str], token: str) -> Principal | None:
+        """Returns the principal for a token or, without a token, for a certificate's names; None if unknown.
 
-        The token has a character for each byte, as headers do.
+        The token has one character per byte, like an HTTP header.
         """
         if token:
             return self._by_token.get(f"sha256:{hashlib.sha256(token.encode('latin-1')).hexdigest()}")
@@ -220,10 +214,10 @@ class Rules:
         if ids := self._nodes.ids_in(names):
             return self._node._replace(node_ids=tuple(ids))
         known = (self._by_name[name] for name in names if name in self._by_name)
-        return next(known, self._others)
+        return next(known, self._everybody)
 
     def is_node(self, names: Sequence[str], node_id: str | None = None) -> bool:
-        """Whether a certificate with these names is that of a node; with `node_id`, of that one."""
+        """Whether a certificate with these names belongs to a node, and to `node_id` if given."""
         caller = self.caller(names, "")
         return caller is not None and (caller.role == "node" if node_id is None else caller.may_be(node_id))
 
@@ -237,18 +231,18 @@ def _accounts(applications: dict[str, _Application]) -> Accounts:
     return Accounts({prefix: "+".join(sorted(each)) for prefix, each in names.items()})
 
 
-def _caller(name: str, identity: _Identity) -> Caller:
+def _principal(name: str, identity: _Identity) -> Principal:
     if not isinstance(identity, _Application):
-        return Caller.with_all_rights(name, "operator")
+        return Principal.with_all_rights(name, "operator")
     read, write, invalidate = (Permission(name, action, getattr(identity, action)) for action in ACTIONS)
-    return Caller(name, "application", read, write, invalidate, identity.requests_per_second)
+    return Principal(name, "application", read, write, invalidate, identity.requests_per_second)
 
 
 class AccessFile(WatchedFile[Rules]):
-    """The rules in a file. If it becomes unusable, they stay in force.
+    """The access file, reloaded when it changes. If the new version is invalid, the old rules stay in force.
 
-    So they do on a node that the new ones no longer call one, by the names in its own certificate. It would
-    refuse all others if `[nodes]` has a mistake, and the cluster would fall apart.
+    They also stay if the new rules do not list this node's own certificate under `[nodes]`. Otherwise a typo
+    there would make all nodes refuse each other.
     """
 
     def __init__(
@@ -261,7 +255,7 @@ class AccessFile(WatchedFile[Rules]):
         self._own_names = own_names
         self._node_id = node_id
         self._refused: Rules | None = None
-        """The rules in the file, if they do not call this node one. A new certificate may change that."""
+        """New rules that were refused for not listing this node. A renewed certificate may match them."""
         self.reload_failed = False
         """Whether the file is unusable or was refused, so that earlier rules are in force."""
         super().__init__(path, "access_file", _rules_in)

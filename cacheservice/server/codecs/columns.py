@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import compress
 from typing import Final, TypeVar, cast
 
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -12,7 +11,7 @@ from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
 from cacheservice.node.operations import DeleteResult, Result
-from cacheservice.node.shard.columns import Errors, Reads, Writes
+from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, rows_of, with_errors, without_rows
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2 as pb
@@ -63,22 +62,25 @@ class Entries:
         self.stale_ms = stale_ms
         self.refused = refused
 
+    def rows(self) -> list[Row]:
+        return rows_of(self.keys, self.values, self.ttl_ms, self.stale_ms)
 
-def keys(column: Sequence[str], denied: Errors | None = None) -> Keys:
-    """Checks the keys, except for those that are `denied`.
+
+def keys(column: Sequence[str]) -> Keys:
+    """Checks the keys.
 
     Raises InvalidArgument if the batch as a whole is out of bounds.
     """
     found = listed(column)
-    if 0 < len(found) <= MAX_BATCH and are_plain(found) and not denied:
+    if 0 < len(found) <= MAX_BATCH and are_plain(found):
         return Keys(found, {})
     decode.batch_size("keys", column)
-    refused = {**_refused(found, (), (), (), None), **(denied or {})}
-    return Keys(_without(found, refused), refused)
+    refused = _refused(found, (), (), (), None)
+    return Keys(without_rows(found, refused), refused)
 
 
-def entries(columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None) -> Entries:
-    """Checks the entries, except for those that are `denied`.
+def entries(columns: pb.SetColumns, bounds: Bounds) -> Entries:
+    """Checks the entries.
 
     Raises InvalidArgument if the batch as a whole is out of bounds, or the columns' lengths do not match.
     """
@@ -99,15 +101,14 @@ def entries(columns: pb.SetColumns, bounds: Bounds, denied: Errors | None = None
         and max(map(len, values)) <= bounds.max_value_bytes
         and max(ttl_ms, default=0) <= _MAX_TTL_MS
         and max(stale_ms, default=0) <= _MAX_TTL_MS
-        and not denied
     ):
         return Entries(found, values, ttl_ms, stale_ms, {})
-    refused = {**_refused(found, values, ttl_ms, stale_ms, bounds), **(denied or {})}
+    refused = _refused(found, values, ttl_ms, stale_ms, bounds)
     return Entries(
-        _without(found, refused),
-        _without(values, refused),
-        _without(ttl_ms, refused) if len(ttl_ms) == size else ttl_ms,
-        _without(stale_ms, refused) if len(stale_ms) == size else stale_ms,
+        without_rows(found, refused),
+        without_rows(values, refused),
+        without_rows(ttl_ms, refused) if len(ttl_ms) == size else ttl_ms,
+        without_rows(stale_ms, refused) if len(stale_ms) == size else stale_ms,
         refused,
     )
 
@@ -164,8 +165,9 @@ def writes(result: Writes) -> pb.ExchangeResponse:
     return pb.ExchangeResponse(set=columns, errors=_errors(result.errors))
 
 
-def deletions(results: Sequence[Result]) -> pb.ExchangeResponse:
-    """Encodes the results of `Delete` operations as columns."""
+def deletions(executed: Sequence[Result], refused: Errors) -> pb.ExchangeResponse:
+    """Encodes the results of `Delete` operations as columns, with the errors of invalid keys."""
+    results = with_errors(refused, executed)
     columns = pb.DeleteResultColumns(
         outcomes=[each.outcome if isinstance(each, DeleteResult) else 0 for each in results],  # type: ignore[misc]
         versions=[each.version if isinstance(each, DeleteResult) else 0 for each in results],
@@ -270,10 +272,6 @@ def _refused(
         except CacheServiceError as error:
             refused[row] = error.without_traceback() if len(refused) < MAX_DISTINCT_ERRORS else _SHARED_ERROR
     return refused
-
-
-def _without(column: list[Cell], refused: Errors) -> list[Cell]:
-    return list(compress(column, (row not in refused for row in range(len(column)))))
 
 
 def _errors(errors: Errors) -> list[pb.ExchangeError]:

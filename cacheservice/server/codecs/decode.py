@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_BYTES, MAX_KEY_BYTES, MAX_TAG_BYTES, MAX_TTL_SECONDS
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.encoding import check_size
@@ -26,6 +26,7 @@ from cacheservice.node.operations import (
     Touch,
     Value,
 )
+from cacheservice.node.shard.columns import with_errors
 from cacheservice.node.shard.stats.hourly_reads import HOURS
 from cacheservice.server.codecs.page_token import from_token
 from cacheservice.v1 import admin_pb2, peer_pb2
@@ -192,7 +193,7 @@ class Decoded:
         self, items: Sequence[Item], to_operation: Callable[[Item], Operation], field: str = ""
     ) -> None:
         self.operations: list[Operation] = []
-        self._size = len(items)
+        self._field = field
         self._refused: dict[int, CacheServiceError] = {}
         for position, item in enumerate(items):
             try:
@@ -204,13 +205,12 @@ class Decoded:
 
     def with_refusals(self, results: Sequence[Result]) -> list[Result]:
         """Merges the results of the valid operations with the errors of invalid ones, in batch order."""
-        if not self._refused:
-            return list(results)
-        done = iter(results)
-        return [
-            self._refused[position] if position in self._refused else next(done)
-            for position in range(self._size)
-        ]
+        merged = with_errors(self._refused, results)
+        if self._field:
+            for position, result in enumerate(merged):
+                if isinstance(result, PermissionDenied):
+                    merged[position] = _in_batch(result, self._field, position)
+        return merged
 
 
 def replica(entry: peer_pb2.ReplicaEntry, bounds: Bounds) -> None:

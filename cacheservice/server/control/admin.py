@@ -16,13 +16,14 @@ from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import decode
 from cacheservice.server.config import Settings
+from cacheservice.server.gateway import Gateway, resolve
 from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)
 class Drained:
-    """What became of the entries of a node that has left the cluster."""
+    """The result of draining a node."""
 
     handed_off: int
     """Number of entries given to other nodes since this one started."""
@@ -30,13 +31,14 @@ class Drained:
     """Number of entries that no other node has, for lack of time or of room."""
 
 
-NAMESPACES_TOLD = 100
+MAX_REPORTED_NAMESPACES = 100
 
 
 class AdminServicer:
     def __init__(
         self,
         node: Node,
+        gateway: Gateway,
         settings: Settings,
         admission: Admission,
         clock: Clock,
@@ -51,6 +53,7 @@ class AdminServicer:
         self._settings = settings
         self._drain = drain
         self._node = node
+        self._gateway = gateway
         self._admission = admission
         self._clock = clock
         self._started = clock.now_ms()
@@ -58,7 +61,7 @@ class AdminServicer:
     async def Stats(self, request: pb.StatsRequest, context: Context) -> pb.StatsResponse:
         parts = self._node.shard.store.parts
         stores = list(parts.values())
-        usage = await self._node.sweeps.usage(NAMESPACES_TOLD)
+        usage = await self._node.sweeps.usage(MAX_REPORTED_NAMESPACES)
         leases = self._node.shard.leases.stats
         return pb.StatsResponse(
             node_id=self._settings.node_id,
@@ -94,12 +97,12 @@ class AdminServicer:
             callers=[
                 pb.CallerUsage(
                     caller=name,
-                    hits=some.hits,
-                    misses=some.misses,
-                    saved_seconds=some.saved_ms / 1_000,
+                    hits=counters.hits,
+                    misses=counters.misses,
+                    saved_seconds=counters.saved_ms / 1_000,
                 )
-                for name, some in self._node.shard.traffic_by_caller().items()
-                if any(some.reads)
+                for name, counters in self._node.shard.traffic_by_caller().items()
+                if any(counters.reads)
             ],
             slow_calls=self._slow_calls(),
             ring_epoch=self._node.ring_epoch(),
@@ -116,9 +119,9 @@ class AdminServicer:
     async def Flush(self, request: pb.FlushRequest, context: Context) -> pb.FlushResponse:
         if request.cluster_id != self._settings.cluster_id:
             raise ClusterIdMismatch.of(self._settings.cluster_id, request.cluster_id)
-        with self._admission:
-            timeout_ms = time_left_ms(context, round(self._settings.default_timeout_seconds * 1_000))
-            done = await self._node.invalidations.invalidate(FenceKind.PREFIX, "", timeout_ms)
+        caller = self._gateway.authenticate(context.peer_names, context.headers.get("authorization", ""), "")
+        timeout_ms = time_left_ms(context, self._gateway.default_timeout_ms)
+        done = await resolve(self._gateway.invalidate(caller, FenceKind.PREFIX, "", timeout_ms))
         return pb.FlushResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._node.ring_epoch()
         )
@@ -126,9 +129,9 @@ class AdminServicer:
     async def HotKeys(self, request: pb.HotKeysRequest, context: Context) -> pb.HotKeysResponse:
         limit = decode.keys_limit(request)
         if hour := decode.hour(request):
-            most = self._node.shard.hourly_reads().most_read(hour)
+            most_read = self._node.shard.hourly_reads().most_read(hour)
             return pb.HotKeysResponse(
-                keys=[pb.HotKey(key=key, reads=reads) for key, reads in most[: request.limit or None]],
+                keys=[pb.HotKey(key=key, reads=reads) for key, reads in most_read[: request.limit or None]],
                 ring_epoch=self._node.ring_epoch(),
             )
         return pb.HotKeysResponse(
@@ -156,7 +159,7 @@ class AdminServicer:
         )
 
     async def Relay(self, request: pb.RelayRequest, context: Context) -> pb.RelayResponse:
-        timeout_ms = time_left_ms(context, round(self._settings.default_timeout_seconds * 1_000))
+        timeout_ms = time_left_ms(context, self._gateway.default_timeout_ms)
         response = await self._relay(request, timeout_ms / 1_000)
         response.ring_epoch = self._node.ring_epoch()
         return response
@@ -165,23 +168,23 @@ class AdminServicer:
 def _namespaces(
     usage: Mapping[str, NamespaceSize], traffic: Mapping[str, TrafficCounters]
 ) -> list[pb.NamespaceUsage]:
-    """Combines what namespaces occupy with their reads. Some have only one of the two."""
-    told = []
-    for name in dict.fromkeys((*usage, *(name for name, some in traffic.items() if any(some.reads)))):
+    """Joins the sizes of namespaces with their read counters. A namespace may have only one of the two."""
+    rows = []
+    for name in dict.fromkeys((*usage, *(name for name, counters in traffic.items() if any(counters.reads)))):
         entries, size, saved = usage.get(name, (0, 0, 0))
-        some = traffic.get(name) or TrafficCounters()
-        told.append(
+        counters = traffic.get(name) or TrafficCounters()
+        rows.append(
             pb.NamespaceUsage(
                 namespace=name,
                 entries=entries,
                 bytes=size,
                 saved_bytes=saved,
-                hits=some.hits,
-                misses=some.misses,
-                saved_seconds=some.saved_ms / 1_000,
+                hits=counters.hits,
+                misses=counters.misses,
+                saved_seconds=counters.saved_ms / 1_000,
             )
         )
-    return told
+    return rows
 
 
 def _part(namespace: str, store: Store) -> pb.StorePart:

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.frontends.grpc.exchange import of_caller
+from cacheservice.errors import CacheServiceError
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import Context, MaybePending, MemoryBudget, OnSlow, Pipeline, PipelineContext
-from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
-from cacheservice.server.control.peer_exchange import OwnedExchange, PeerExchange
+from cacheservice.server.control.peer_exchange import PeerExchange
+from cacheservice.server.gateway import Gateway
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.scan import ClusterScan
 from cacheservice.v1 import peer_pb2
@@ -30,7 +30,7 @@ class PeerServicer:
         clock: Clock,
         settings: Settings,
         bounds: decode.Bounds,
-        admission: Admission,
+        gateway: Gateway,
         cluster_scan: ClusterScan,
         topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
         access: Access,
@@ -45,17 +45,23 @@ class PeerServicer:
         self._cluster_scan = cluster_scan
         self._node = node
         self._gossip = gossip
-        self._admission = admission
-        self._bounds = bounds
-        self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
-        slow = {"invalidate": self._invalidate, "scan": self._scan}
-        owned = OwnedExchange(node.primary, settings, bounds)
-        self.requests = PeerExchange(node, gossip, clock, settings, bounds, admission, owned, slow, topics)
+        handlers = {"invalidate": self._invalidate, "scan": self._scan}
+        self.requests = PeerExchange(node, gossip, clock, settings, bounds, gateway, handlers, topics)
         self._begin = observe(self.requests.begin)
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
-        begin = self._access.checking_senders(context, of_caller(self._begin, self.requests.decompressor()))
-        return Pipeline(begin, shed=self.requests.refusal, on_slow=self._on_slow, budget=self._budget)
+        decompressor = self.requests.decompressor()
+        access, has_rules = self._access, self._access.is_limited
+
+        def begin(request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
+            if has_rules and (kind := request.WhichOneof("request")):
+                try:
+                    access.check_sender(context, getattr(request, kind).header.from_node)
+                except CacheServiceError as error:
+                    return self.requests.error_response(request, error)
+            return self._begin(request, decompressor)
+
+        return Pipeline(begin, shed=self.requests.shed, on_slow=self._on_slow, budget=self._budget)
 
     async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
         self._access.check_sender(context, request.sender.node_id)

@@ -1,4 +1,4 @@
-"""Processes the requests that other nodes send on streams. Most are answered immediately."""
+"""PeerService.Exchange: forwarded operations, replication and handoff, on one stream per peer."""
 
 from __future__ import annotations
 
@@ -20,73 +20,29 @@ from cacheservice.errors import (
     NodeIdMismatch,
     WrongOwner,
 )
-from cacheservice.frontends.grpc.exchange import completed
+from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Result
 from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS
-from cacheservice.node.shard.columns import Errors, Writes, rows_of
+from cacheservice.node.shard.columns import Errors, Reads, Writes
 from cacheservice.node.shard.response_size import overflowing_positions
-from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.rpc.server import MaybePending, PendingResponse, internal_error
-from cacheservice.server.admission import Admission
+from cacheservice.rpc.server import MaybePending, internal_error
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.codecs.decode import Bounds
+from cacheservice.server.codecs.exchange import pending_response
 from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.config import PEER_SLACK, Settings
+from cacheservice.server.gateway import Gateway
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
-
-
-class OwnedExchange:
-    """Executes batches only if this node owns all their keys."""
-
-    def __init__(self, batches: Primary, settings: Settings, bounds: Bounds) -> None:
-        self._batches = batches
-        self._bounds = bounds
-
-    def begin(self, batch: pb.ExchangeRequest, timeout_ms: int) -> pb.ExchangeResponse | Deferred[Writes]:
-        """Executes the batch, or refuses it if this node may not own all the keys.
-
-        Writes are deferred if replicas have to answer.
-        """
-        match batch.WhichOneof("batch"):
-            case "get":
-                keys = codec.keys(batch.get.keys)
-                _check(keys.refused)
-                reads = self._batches.get_many(keys.keys, values_only=batch.get.values_only)
-                if reads is None:
-                    return _wrong_owner()
-                return codec.reads(reads)
-            case "set":
-                entries = codec.entries(batch.set, self._bounds)
-                _check(entries.refused)
-                rows = rows_of(entries.keys, entries.values, entries.ttl_ms, entries.stale_ms)
-                writes = self._batches.set_many(rows, timeout_ms)
-                if writes is None:
-                    return _wrong_owner()
-                return writes if isinstance(writes, Deferred) else codec.writes(writes)
-            case _:
-                raise InvalidArgument.of("batch", "a get or a set", "neither")
-
-
-def _check(refused: Errors) -> None:
-    """Raises the first error, if there is any."""
-    error: CacheServiceError
-    for error in refused.values():
-        raise error
-
-
-def _wrong_owner() -> pb.ExchangeResponse:
-    return pb.ExchangeResponse(refused=to_status(WrongOwner("this node may not own all of these keys")))
-
 
 MAX_COPY_OVERHEAD = 4 * 1024
 """Maximum size that the key, tags and framing add to a value in a message between nodes."""
@@ -95,14 +51,11 @@ _EXPIRING = frozenset(("forward", "owned", "scan", "topics"))
 """Kinds of requests that are of no use to anybody after their timeout."""
 
 _Response = peer_pb2.PeerServiceExchangeResponse
-Slow = Callable[[peer_pb2.PeerServiceExchangeRequest], Coroutine[Any, Any, _Response]]
+AsyncHandler = Callable[[peer_pb2.PeerServiceExchangeRequest], Coroutine[Any, Any, _Response]]
 
 
 class PeerExchange:
-    """Answers other nodes' requests. Streams call `begin` for each one.
-
-    `slow` has the handlers of requests that wait for other nodes, by kind.
-    """
+    """Handles the requests of other nodes. `async_handlers` serve the request kinds that need a task."""
 
     def __init__(
         self,
@@ -111,30 +64,30 @@ class PeerExchange:
         clock: Clock,
         settings: Settings,
         bounds: Bounds,
-        admission: Admission,
-        owned: OwnedExchange,
-        slow: Mapping[str, Slow],
+        gateway: Gateway,
+        async_handlers: Mapping[str, AsyncHandler],
         topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
     ) -> None:
         self._node = node
         self._ring_epoch = node.ring_epoch
         self._gossip = gossip
         self._clock = clock
-        self._admission = admission
-        self._owned = owned
-        self._slow = slow
+        self._gateway = gateway
+        self._primary: Primary = node.primary
+        self._coordinator: Coordinator = node.coordinator
+        self._async_handlers = async_handlers
         self._topics = topics
         self._cluster_id = settings.cluster_id
         self._node_id = settings.node_id
         self._bounds = bounds
         self._max_response_bytes = int(settings.max_message_bytes)
-        self._default_timeout_ms = round(settings.default_timeout_seconds * 1_000)
+        self._default_timeout_ms = gateway.default_timeout_ms
         self._takes_compressed = node.shard.compression.is_on
         self._dictionaries = LRUCache[tuple[int, str, int], Dictionary](MAX_DICTIONARIES)
-        """Those that streams have brought lately. Most other streams bring the same."""
+        """Recently received compression dictionaries, shared between streams."""
 
     def decompressor(self) -> ReplicaDecompressor:
-        """Returns what `begin` needs for the requests of a new stream."""
+        """Returns the decompression state for a new stream, to be passed to `begin`."""
         max_bytes = self._max_response_bytes + PEER_SLACK
         return ReplicaDecompressor(self._dictionaries, self._bounds.max_value_bytes, max_bytes)
 
@@ -165,33 +118,34 @@ class PeerExchange:
                     self.check(request.topics.header)
                     response = _Response(topics=self._topics(request.topics))
                 case "invalidate" | "scan" as kind:
-                    slow = Deferred[_Response](create_task(self._slow[kind](request)))
-                    return self._pending(request, slow, lambda response: response)
+                    deferred = Deferred[_Response](create_task(self._async_handlers[kind](request)))
+                    return self._respond(request, deferred, lambda response: response)
                 case _:
                     raise InvalidArgument.of("request", "present", "none")
         except CacheServiceError as error:
-            return self._refused(request, error.without_traceback())
+            return self.error_response(request, error.without_traceback())
         except Exception:
-            return self._refused(request, internal_error())
-        return self._addressed(request, response)
+            return self.error_response(request, internal_error())
+        return self._serialize(request, response)
 
-    def refusal(
+    def shed(
         self, request: peer_pb2.PeerServiceExchangeRequest, waited: float, _expected: float
     ) -> bytes | None:
-        """Refuses operations that nobody waits for any longer, and tells all others what time is left.
+        """Refuses a request whose timeout has passed in the queue, after `waited` seconds.
 
-        Copies are stored however late they are. `waited` is in seconds.
+        Otherwise deducts the wait from the timeout. Replicated writes are stored however late they are.
         """
         waited_ms = int(waited * 1_000)
         if not waited_ms or request.WhichOneof("request") not in _EXPIRING:
             return None
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         if waited_ms >= timeout_ms:
-            return self._refused(request, DeadlineExceeded("its caller waits no longer"))
+            return self.error_response(request, DeadlineExceeded("its caller waits no longer"))
         request.timeout_ms = timeout_ms - waited_ms
         return None
 
     def check(self, header: peer_pb2.PeerHeader) -> None:
+        """Refuses a request meant for another cluster or node, and gossips with a peer whose ring differs."""
         if header.cluster_id != self._cluster_id:
             raise ClusterIdMismatch.of(self._cluster_id, header.cluster_id)
         if header.to_node != self._node_id:
@@ -200,44 +154,51 @@ class PeerExchange:
             self._gossip.peer_differs(header.from_node)
 
     def _begin_owned(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
-        self.check(request.owned.header)
-        self._admission.check_open()
-        CALLER.set(request.owned.header.caller)
-        done = self._owned.begin(request.owned.batch, request.timeout_ms or self._default_timeout_ms)
-        if isinstance(done, Deferred):
-            return self._pending(request, done, lambda writes: _Response(owned=codec.writes(writes)))
-        return self._addressed(request, _Response(owned=done))
+        """Executes forwarded columns, or responds with WrongOwner unless this node is their primary."""
+        header, batch = request.owned.header, request.owned.batch
+        self.check(header)
+        timeout_ms = self._gateway.admit_forwarded(header.caller, request.timeout_ms or None)
+        result: MaybeDeferred[Reads | Writes | None]
+        match batch.WhichOneof("batch"):
+            case "get":
+                keys = codec.keys(batch.get.keys)
+                _raise_first(keys.refused)
+                result = self._primary.get_many(keys.keys, values_only=batch.get.values_only)
+            case "set":
+                entries = codec.entries(batch.set, self._bounds)
+                _raise_first(entries.refused)
+                result = self._primary.set_many(entries.rows(), timeout_ms)
+            case _:
+                raise InvalidArgument.of("batch", "a get or a set", "neither")
+        return self._respond(request, result, _columns_response)
 
     def _begin_forward(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
-        """Executes the operations at once if this node owns them all, and else passes some on."""
+        """Executes forwarded operations. They are forwarded once more if this node's ring differs."""
         forward = request.forward
         header, operations = forward.header, forward.operations
         self.check(header)
-        self._admission.check_open()
-        CALLER.set(header.caller)
+        timeout_ms = self._gateway.admit_forwarded(header.caller, request.timeout_ms or None)
         decode.batch_size("operations", operations)
         batch = decode.Decoded(
             codec.listed(operations), lambda item: operation_from_proto(item, self._bounds)
         )
-        timeout_ms = request.timeout_ms or self._default_timeout_ms
         hops_left = min(forward.hops_left, MAX_HOPS - 1)
         tried = frozenset(codec.listed(forward.unreachable))
-        done = self._node.coordinator.route(batch.operations, timeout_ms, hops_left, tried)
-        if isinstance(done, Deferred):
-            return self._pending(request, done, partial(_forwarded, batch))
-        return self._addressed(request, _forwarded(batch, done))
+        done = self._coordinator.route(batch.operations, timeout_ms, hops_left, tried)
+        return self._respond(request, done, partial(_forward_response, batch))
 
-    def _pending(
+    def _respond(
         self,
         request: peer_pb2.PeerServiceExchangeRequest,
-        later: Deferred[Any],
+        result: MaybeDeferred[Any],
         to_response: Callable[[Any], _Response],
-    ) -> PendingResponse:
-        def answer(result: Any) -> bytes:
-            return self._addressed(request, to_response(result))
-
-        return PendingResponse(
-            later.future, partial(completed, later, answer, partial(self._refused, request))
+    ) -> MaybePending:
+        if not isinstance(result, Deferred):
+            return self._serialize(request, to_response(result))
+        return pending_response(
+            result,
+            lambda done: self._serialize(request, to_response(done)),
+            partial(self.error_response, request),
         )
 
     def _replicate(
@@ -246,13 +207,13 @@ class PeerExchange:
         header = request.replicate.header
         self.check(header)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
-        held = _take(
+        held = _store_valid(
             self._changes(request, request.replicate.copies, decompressor),
             lambda changes: self._node.replica.apply_replicated(
                 changes, header.from_node, header.ring_epoch, timeout_ms
             ),
         )
-        return self._versions(request, held, _replicated)
+        return self._respond(request, held, _replicate_response)
 
     def _held(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
         asked = request.held
@@ -261,7 +222,7 @@ class PeerExchange:
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         keys = codec.listed(asked.keys)
         held = self._node.replica.versions(keys, are_used=asked.are_used, timeout_ms=timeout_ms)
-        return self._versions(request, held, _known)
+        return self._respond(request, held, _held_response)
 
     def _hand_over(
         self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
@@ -276,18 +237,7 @@ class PeerExchange:
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
         changes = self._changes(request, sent.copies, decompressor)
-        return self._versions(request, _take(changes, accept_handoff), _taken_in)
-
-    def _versions(
-        self,
-        request: peer_pb2.PeerServiceExchangeRequest,
-        held: MaybeDeferred[list[int]],
-        to_response: Callable[[list[int]], _Response],
-    ) -> MaybePending:
-        """Answers with versions, now or when they are on the disk."""
-        if isinstance(held, Deferred):
-            return self._pending(request, held, to_response)
-        return self._addressed(request, to_response(held))
+        return self._respond(request, _store_valid(changes, accept_handoff), _handoff_response)
 
     def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
         self.check(request.header)
@@ -327,14 +277,14 @@ class PeerExchange:
         sent: peer_pb2.Copies,
         decompressor: ReplicaDecompressor,
     ) -> list[Change | None]:
-        """Decodes the request's copies, with None for those that violate a limit."""
+        """Decodes the replicated entries of a request, with None for an entry that violates a limit."""
         decode.batch_size("copies", range(replication.size_of(sent)))
         changes = replication.from_proto(sent, self._clock.now_ms(), self._bounds)
         if request.HasField("compressed"):
             decompressor.decompress(changes, request.compressed)
         return changes
 
-    def _addressed(
+    def _serialize(
         self, request: peer_pb2.PeerServiceExchangeRequest, response: peer_pb2.PeerServiceExchangeResponse
     ) -> bytes:
         response.request_id = request.request_id
@@ -343,30 +293,30 @@ class PeerExchange:
             response.takes_compressed = True
         return response.SerializeToString()
 
-    def _refused(self, request: peer_pb2.PeerServiceExchangeRequest, error: CacheServiceError) -> bytes:
-        return self._addressed(request, _Response(error=to_status(error)))
+    def error_response(self, request: peer_pb2.PeerServiceExchangeRequest, error: CacheServiceError) -> bytes:
+        return self._serialize(request, _Response(error=to_status(error)))
 
 
-def _take(
-    changes: list[Change | None], take: Callable[[list[Change]], MaybeDeferred[list[int]]]
+def _store_valid(
+    changes: list[Change | None], store: Callable[[list[Change]], MaybeDeferred[list[int]]]
 ) -> MaybeDeferred[list[int]]:
-    """Stores the changes. Returns the version then held of each, or 0 where there is none."""
+    """Stores the valid changes. Returns each key's version afterwards, or 0 for an invalid change (None)."""
     kept = [change for change in changes if change is not None]
-    held = take(kept)
+    held = store(kept)
     if len(kept) == len(changes):
         return held
     return then(held, partial(_with_refused, changes))
 
 
-def _known(versions: list[int]) -> _Response:
+def _held_response(versions: list[int]) -> _Response:
     return _Response(held=peer_pb2.HeldResponse(versions=versions))
 
 
-def _replicated(versions: list[int]) -> _Response:
+def _replicate_response(versions: list[int]) -> _Response:
     return _Response(replicate=peer_pb2.ReplicateResponse(versions=versions))
 
 
-def _taken_in(versions: list[int]) -> _Response:
+def _handoff_response(versions: list[int]) -> _Response:
     return _Response(hand_over=peer_pb2.HandOverResponse(versions=versions))
 
 
@@ -376,16 +326,28 @@ def _with_refused(changes: Sequence[Change | None], held: Sequence[int]) -> list
     return [0 if change is None else next(versions) for change in changes]
 
 
-def _forwarded(batch: decode.Decoded, answers: Sequence[Result]) -> _Response:
-    """Returns the answers to forwarded operations, with the errors of invalid ones in their places."""
+def _forward_response(batch: decode.Decoded, results: Sequence[Result]) -> _Response:
+    """Returns the results to forwarded operations, with the errors of invalid ones in their places."""
     response = _Response()
     forward = response.forward
     add = forward.results.add
-    for answer in batch.with_refusals(answers):
-        result = add()
-        if isinstance(answer, CacheServiceError):
-            result.error.CopyFrom(to_status(answer))
+    for result in batch.with_refusals(results):
+        row = add()
+        if isinstance(result, CacheServiceError):
+            row.error.CopyFrom(to_status(result))
         else:
-            encode.fill_operation_result(result, answer)
+            encode.fill_operation_result(row, result)
     forward.SetInParent()
     return response
+
+
+def _columns_response(result: Reads | Writes | None) -> _Response:
+    if result is None:
+        error = WrongOwner("this node may not own all of these keys")
+        return _Response(owned=pb.ExchangeResponse(refused=to_status(error)))
+    return _Response(owned=codec.reads(result) if isinstance(result, Reads) else codec.writes(result))
+
+
+def _raise_first(errors: Errors) -> None:
+    if errors:
+        raise errors[min(errors)]

@@ -48,12 +48,12 @@ async def test_a_subscription_survives_its_node_and_reports_only_real_gaps(
     async with cache.subscribe(topic) as messages:
         await publisher.publish(topic, b"1")
         assert await following(messages, 1) == [b"1"]
-        at = next(server for server in servers if server._topics.topics.subscriptions.count)
+        at = next(server for server in servers if server._pubsub.topics.subscriptions.count)
         waiting = asyncio.create_task(following(messages, 1))
         await at.stop()
         other = next(server for server in servers[:2] if server is not at)
         async with asyncio.timeout(DEADLINE_SECONDS):
-            while not other._topics.topics.subscriptions.count:
+            while not other._pubsub.topics.subscriptions.count:
                 await asyncio.sleep(0.01)
             while not await publisher.publish(topic, b"2"):
                 await asyncio.sleep(0.01)

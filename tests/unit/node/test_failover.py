@@ -182,6 +182,7 @@ async def test_a_slow_owner_is_waited_for_where_no_other_may_be_asked(cluster: C
     [first] = await node.forwarder.execute([Increment(key)], timeout_ms=1_000)
     [second] = await resolve(node.coordinator.execute([Increment(key)], 1_000))
     assert isinstance(first, IncrementResult)
+    assert isinstance(second, IncrementResult)
     assert (first.value, second.value) == (1, 2)
     [read] = await node.forwarder.execute([Get(key)], timeout_ms=1_000)
     assert isinstance(read, GetResult)

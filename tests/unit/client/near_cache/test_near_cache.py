@@ -317,7 +317,7 @@ async def test_a_gap_drops_everything(cluster: Cluster) -> None:
     [[backlog]] = events._watchers.values()
     backlog._size = 1
     for _ in range(2):
-        events._changed("near:other", 1)
+        events.key_changed("near:other", 1)
     await until(lambda: not len(copies_of(cache)))
     await hears(cache)
     assert await kept(cache, "near:1") == b"1"

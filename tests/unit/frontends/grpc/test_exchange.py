@@ -11,9 +11,7 @@ import grpc
 import pytest
 
 from cacheservice.errors import AnswerTooLarge, EntryTooLarge, InvalidArgument, NotReady, Overloaded
-from cacheservice.frontends.grpc.exchange import Exchange, requests
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.columns import Reads
 from cacheservice.rpc.builtin.calls import Methods
@@ -22,14 +20,12 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.server.admission import Admission
 from cacheservice.server.app import NodeServer
-from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import Settings
-from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.wire import EXCHANGE, from_status
 from tests.grpcio import from_rpc_error
-from tests.unit.rpc.handlers import pipelined
+from tests.unit.frontends.grpc.scripted import cache_methods
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import serving as serving_methods
 
@@ -229,9 +225,9 @@ async def test_a_node_that_has_not_joined_or_is_full_refuses_the_batch() -> None
         await call.write(reads(1, "a"))
         assert isinstance(from_status((await call.read()).refused), NotReady)
         admission.is_open = True
-        with admission:
-            await call.write(reads(2, "a"))
-            assert isinstance(from_status((await call.read()).refused), Overloaded)
+        admission.hold_until(asyncio.Future())
+        await call.write(reads(2, "a"))
+        assert isinstance(from_status((await call.read()).refused), Overloaded)
         await call.done_writing()
         assert await call.read() is grpc.aio.EOF
 
@@ -326,22 +322,12 @@ class SlowBatches:
         self.timeouts_ms: dict[str, int] = {}
         """What each batch was allowed, by its first key."""
 
-    def get_many(
-        self,
-        keys: list[str],
-        timeout_ms: int,
-        *,
-        values_only: bool,
-        nearest: bool,
-        lease: bool,
-        wait_ms: int,
-        keep_compressed: bool,
-    ) -> MaybeDeferred[Reads]:
+    async def get_many(self, keys: list[str], timeout_ms: int, *, values_only: bool) -> Reads:
         self.timeouts_ms[keys[0]] = timeout_ms
         if keys == ["large"]:
             return Reads([HIT], [bytes(2 * MiB)])
         answer = Reads([int(GetOutcome.MISS)] * len(keys), [b""] * len(keys))
-        return Deferred(asyncio.create_task(self._later(answer))) if keys == ["slow"] else answer
+        return await self._later(answer) if keys == ["slow"] else answer
 
     async def waiting(self, count: int) -> None:
         async with asyncio.timeout(10):
@@ -366,12 +352,9 @@ async def serving(
     if admission is None:
         admission = Admission(1_000)
         admission.is_open = True
-    settings, bounds = Settings(**TEST_SETTINGS), Bounds(1 << 20, 2)
-    shared: Any = buffers or MemoryBudget()
-    exchange = Exchange(batches, admission, settings, bounds, lambda: 1, shared)  # type: ignore[arg-type]
     methods = Methods()
     methods.handlers[EXCHANGE] = Pipelines(arrivals).handler(
-        pipelined(pb.ExchangeRequest.FromString, exchange.begin, split=requests, shed=exchange.refusal)
+        cache_methods(batches, admission, buffers)[EXCHANGE]
     )
     async with serving_methods(methods) as channel:
         yield CacheServiceStub(channel)

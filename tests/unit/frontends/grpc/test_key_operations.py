@@ -12,7 +12,6 @@ import pytest
 
 from cacheservice.errors import InvalidArgument, NotACounter, Overloaded
 from cacheservice.limits import MAX_COMBINED
-from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import (
     Get,
     GetOutcome,
@@ -178,11 +177,11 @@ class Played:
         self.let_go = asyncio.Event()
         self._is_slow = slow
 
-    def execute(self, items: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]:
+    async def execute(self, items: Sequence[Operation], timeout_ms: int, **_: object) -> list[Result]:
         self.timeouts_ms.append(timeout_ms)
         found = GetResult(GetOutcome.HIT, bytes(2 * MiB))
         answers: list[Result] = [found if isinstance(item, Get) else IncrementResult(1, 1) for item in items]
-        return Deferred(asyncio.create_task(self._later(answers))) if self._is_slow else answers
+        return await self._later(answers) if self._is_slow else answers
 
     async def _later(self, answers: list[Result]) -> list[Result]:
         await self.let_go.wait()

@@ -5,46 +5,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from random import Random
 from typing import Any
-from unittest.mock import Mock
 
 import grpc
 import pytest
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from cacheservice.clock import ManualClock
 from cacheservice.errors import NotReady, Overloaded
-from cacheservice.frontends.grpc.cache import CacheServicer
-from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import GetOutcome, GetResult, Operation, Result
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.shard import Shard
-from cacheservice.ring import Ring
 from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS
 from cacheservice.server.admission import Admission
-from cacheservice.server.auth.access import Access
-from cacheservice.server.config import Settings
-from cacheservice.server.services import CACHE, service_methods
 from cacheservice.server.telemetry.tracing import Tracing
-from cacheservice.store import Store
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.grpcio import from_rpc_error
-from tests.unit.node.no_transport import NoTransport
+from tests.unit.frontends.grpc.scripted import cache_methods
 from tests.unit.server.serving import serving as serving_methods
 
 
-class SlowNode(Node):
-    """Has no key that is at once to be had, and answers once it is let go."""
+class SlowNode:
+    """Plays a remote owner that responds once `let_go` is set."""
 
     def __init__(self) -> None:
-        clock = ManualClock()
-        shard = Shard("n1", Store(1 << 16), clock, Namespaces(), Random(1))
-        super().__init__(NodeConfig("n1"), shard, clock, NoTransport(), ClusterView(Ring(())))
         self.started = asyncio.Semaphore(0)
         self.let_go = asyncio.Event()
 
@@ -64,8 +48,7 @@ def admission(limit: int) -> Admission:
 async def serving(node: SlowNode, in_flight: Admission) -> AsyncIterator[Any]:
     tracing = Tracing(InMemorySpanExporter(), Resource({}))
     methods = Methods()
-    parts: Any = node, Settings(), None, in_flight, None, None, Access(None), Mock(), Mock(), None
-    for path, method in service_methods({CACHE: CacheServicer(*parts)}).items():
+    for path, method in cache_methods(node, in_flight).items():
         methods.add(path, method._replace(handler=tracing.unary(path[1:], method.handler)))
     async with serving_methods(methods) as channel:
         yield CacheServiceStub(channel)

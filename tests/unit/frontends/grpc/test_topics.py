@@ -10,9 +10,9 @@ import grpc
 import pytest
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Overloaded, TooFewMembers
-from cacheservice.frontends.grpc import pubsub as service
 from cacheservice.node.pubsub import subscriptions
 from cacheservice.node.pubsub import topics as node_topics
+from cacheservice.server import pubsub as service
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.v1.topics_pb2_grpc import TopicServiceStub
@@ -132,7 +132,7 @@ async def test_subscriptions_last(nodes: Callers, monkeypatch: pytest.MonkeyPatc
 
 async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncExitStack) -> None:
     [caller] = await callers(stack, servers := await cluster(stack, 1))
-    memory = servers[0]._topics.topics.subscriptions._memory
+    memory = servers[0]._pubsub.topics.subscriptions._memory
     memory.budget.limit = 4_000_000
     subscription = await caller.subscribe("a")
     count = 30

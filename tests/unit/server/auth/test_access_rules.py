@@ -12,8 +12,9 @@ import pytest
 from grpc import StatusCode
 
 from cacheservice.certificates import names_in
-from cacheservice.errors import PermissionDenied
+from cacheservice.node.operations import Delete
 from cacheservice.node.shard.columns import Reads
+from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile, Rules
 from cacheservice.server.codecs import columns
 from tests.certificates import Authority
@@ -105,22 +106,25 @@ def test_all_others_may_be_an_application() -> None:
     assert rules.caller((), "") == caller
     assert rules.caller((), "wrong") is None
     for key in ("a:", "a:1", "b:\U0001f600"):
-        caller.read.check(key)
+        assert caller.read.allows(key)
     for key in ("", "a", "c:1", "A:1"):
-        with pytest.raises(PermissionDenied):
-            caller.read.check(key)
-    with pytest.raises(PermissionDenied, match=r"\* may not write 'a:1'"):
-        caller.write.check("a:1")
-    assert caller.read.denied(["a:1", "b:1"]) == {}
-    assert list(caller.read.denied(["a:1", "c:1", "b:1", ""])) == [1, 3]
+        assert not caller.read.allows(key)
+    assert not caller.write.allows("a:1")
+    assert caller.write.error("a:1").message == "* may not write 'a:1'"
 
 
-def test_many_forbidden_or_invalid_keys_share_an_error() -> None:
+def test_many_forbidden_or_invalid_keys_share_an_error(tmp_path: Path) -> None:
     """One error each stopped the node for seconds."""
-    caller = Rules(NODES + '[applications."*"]\n').caller((), "")
-    assert caller is not None
+    (tmp_path / "access.toml").write_text(NODES + '[applications."*"]\nread = ["a:"]\n')
+    access = Access(AccessFile(tmp_path / "access.toml"))
+    caller = access.authenticate((), "", "")
+    assert list(access.denied_keys(caller, ["a:1", "c:1", "a:2", ""], reads=True, writes=False)) == [1, 3]
     keys = [""] * 5_000
-    for errors in (caller.read.denied(keys), columns.keys(keys).refused):
+    for errors in (
+        access.denied_keys(caller, keys, reads=True, writes=False),
+        access.denied_operations(caller, [Delete(key) for key in keys]),
+        columns.keys(keys).refused,
+    ):
         assert len(errors) == len(keys)
         assert len(set(map(id, errors.values()))) == columns.MAX_DISTINCT_ERRORS + 1
     answer = columns.reads(Reads([], []).with_refused(errors))

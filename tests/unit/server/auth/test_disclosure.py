@@ -266,7 +266,7 @@ async def test_a_reader_changes_nothing_and_makes_nobody_wait(callers: Callers) 
             await callers.ask("reader", probe)
             assert shard.change(KEY) == before, probe
             assert shard.leases.held == len(shard.fences) == 0, probe
-    assert not callers.server._topics.topics.primary.published
+    assert not callers.server._pubsub.topics.primary.published
 
 
 async def test_only_a_reader_of_all_keys_learns_how_well_a_value_compresses(callers: Callers) -> None:

@@ -147,7 +147,7 @@ async def test_certificates_and_rights_change_without_failed_calls(
         files_of("n2")
         renewed = identity("shop.test")
         write(rules, TIED.replace('write = ["cart:"]', 'write = ["cart:", "order:"]'))
-        await until(lambda: one._access._ties_ids and two._access._ties_ids)
+        await until(lambda: one._access._binds_node_ids and two._access._binds_node_ids)
         before = calls
         async with Client(address_of(two), tls=renewed, timeout=60) as later:
             await later.set("order:1", b"")

@@ -1,0 +1,283 @@
+"""The one way into a node for client requests, whatever their protocol.
+
+A front end decodes a request, calls the `Gateway`, and encodes the result. The gateway admits the request,
+checks the caller's rights and rate limit, sets the deadline, and passes the request to the node. This module
+also exports the types in the gateway's signatures, so that a front end imports nothing from the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from cacheservice.errors import NotReady
+from cacheservice.node.coordinator import Coordinator
+from cacheservice.node.deferred import Deferred, MaybeDeferred, then
+from cacheservice.node.node import Node
+from cacheservice.node.operations import Delete, Get, GetResult, Operation, RenewResult, Result
+from cacheservice.node.rebalancing.ownership import Ownership
+from cacheservice.node.replication.invalidations import InvalidationResult
+from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
+from cacheservice.node.shard.stats.traffic import CALLER
+from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.tasks import resolve
+from cacheservice.server.admission import Admission
+from cacheservice.server.auth.access import Access, Caller
+from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import topics as topic_codec
+from cacheservice.server.pubsub import PubSub
+from cacheservice.server.scan import ClusterScan
+from cacheservice.server.watch import Watches
+from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse, WatchRequest, WatchResponse
+from cacheservice.v1.topics_pb2 import SubscribeRequest, SubscribeResponse
+
+__all__ = [
+    "Caller",
+    "Deferred",
+    "Delete",
+    "Errors",
+    "FenceKind",
+    "Gateway",
+    "Get",
+    "GetResult",
+    "MaybeDeferred",
+    "Operation",
+    "Reads",
+    "RenewResult",
+    "Result",
+    "Writes",
+    "resolve",
+]
+
+T = TypeVar("T")
+
+
+class Gateway:
+    """Admits, authorizes and executes client requests. Arguments must be within the bounds of `codecs`.
+
+    `timeout_ms` is the time until the caller's deadline in milliseconds, or None for the node's default.
+
+    A request is refused as a whole with NotReady before the node has joined its cluster, with Overloaded
+    beyond `max_in_flight` or the caller's rate limit, and with Unauthenticated if the caller's credentials
+    are unknown or revoked. In a batch, any other error is the result of one key and does not affect the rest.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        access: Access,
+        admission: Admission,
+        scans: ClusterScan,
+        watches: Watches,
+        pubsub: PubSub,
+        default_timeout_ms: int,
+    ) -> None:
+        self._node = node
+        self._coordinator: Coordinator = node.coordinator
+        self._ownership: Ownership = node.ownership
+        self._access = access
+        self._has_rules: bool = access.is_limited
+        self._admission = admission
+        self._scans = scans
+        self._watches = watches
+        self._pubsub = pubsub
+        self.default_timeout_ms = default_timeout_ms
+        self.max_collection_bytes: int = node.shard.max_collection_bytes
+        self.compresses: bool = node.shard.compression.is_on
+        """Whether any namespace stores its values compressed."""
+
+    def ring_epoch(self) -> int:
+        """Returns the epoch of the ring by which this node routes. Clients use it to detect a stale ring."""
+        return self._ownership.ring_epoch()
+
+    def authenticate(self, certificate_names: tuple[str, ...], authorization: str, user_agent: str) -> Caller:
+        """Identifies a caller by its "Bearer TOKEN" or its verified certificate. Raises Unauthenticated.
+
+        The result may be kept for a whole connection: each request is checked against the current rules.
+        """
+        return self._access.authenticate(certificate_names, authorization, user_agent)
+
+    def may_read(self, caller: Caller, prefix: str) -> bool:
+        """Whether the caller may read all keys that start with `prefix`."""
+        return not self._has_rules or bool(self._access.principal(caller).read.allows(prefix))
+
+    def execute(
+        self, caller: Caller, operations: Sequence[Operation], timeout_ms: int | None, wait_ms: int = 0
+    ) -> MaybeDeferred[list[Result]]:
+        """Executes operations of any kind, and returns a result or an error for each, in order.
+
+        A read that asks for a lease waits up to `wait_ms` while another caller loads the key. That wait does
+        not count towards `max_in_flight`.
+        """
+        timeout = self._admit(caller, timeout_ms)
+        denied: Errors = self._access.denied_operations(caller, operations) if self._has_rules else {}
+        allowed = without_rows(list(operations), denied) if denied else operations
+        results = self._in_flight(self._coordinator.execute(allowed, timeout))
+        if wait_ms:
+            results = _spawn(self._node.lease_waits.wait_for_loads(allowed, results, wait_ms, timeout))
+        if not self.may_read(caller, ""):
+            results = then(results, _hide_compressed_sizes)
+        return then(results, partial(with_errors, denied)) if denied else results
+
+    def get_many(
+        self,
+        caller: Caller,
+        keys: list[str],
+        timeout_ms: int | None,
+        *,
+        values_only: bool = False,
+        nearest: bool = False,
+        lease: bool = False,
+        wait_ms: int = 0,
+        keep_compressed: bool = False,
+    ) -> MaybeDeferred[Reads]:
+        """Reads the keys as columns, faster than `execute`. `Coordinator.get_many` describes the options."""
+        timeout = self._admit(caller, timeout_ms)
+        denied: Errors = {}
+        if self._has_rules:
+            denied = self._access.denied_keys(caller, keys, reads=True, writes=lease)
+        reads = self._in_flight(
+            self._coordinator.get_many(
+                without_rows(keys, denied),
+                timeout,
+                values_only=values_only,
+                nearest=nearest,
+                lease=lease,
+                wait_ms=wait_ms,
+                keep_compressed=keep_compressed,
+            )
+        )
+        return then(reads, partial(_with_denied, denied)) if denied else reads
+
+    def set_many(self, caller: Caller, rows: list[Row], timeout_ms: int | None) -> MaybeDeferred[Writes]:
+        """Writes rows of (key, value, ttl_ms, stale_ms) unconditionally, faster than `execute`."""
+        timeout = self._admit(caller, timeout_ms)
+        denied: Errors = {}
+        if self._has_rules:
+            denied = self._access.denied_keys(caller, [row[0] for row in rows], reads=False, writes=True)
+        writes = self._in_flight(self._coordinator.set_many(without_rows(rows, denied), timeout))
+        return then(writes, partial(_with_denied, denied)) if denied else writes
+
+    def scan(
+        self, caller: Caller, request: ScanRequest, timeout_ms: int | None
+    ) -> MaybeDeferred[ScanResponse]:
+        """Returns one page of the cluster's entries with a prefix. Raises PermissionDenied."""
+        prefix, _ = decode.page_of_scan(request)
+        timeout = self._admit(caller, timeout_ms)
+        self._access.require(caller, "read", prefix)
+        page: MaybeDeferred[ScanResponse] = self._in_flight(_spawn(self._scans.page(request, timeout)))
+        return then(page, partial(self._finish_scan, caller))
+
+    def invalidate(
+        self, caller: Caller, kind: FenceKind, pattern: str, timeout_ms: int | None
+    ) -> MaybeDeferred[InvalidationResult]:
+        """Removes the entries with a tag or a key prefix from all nodes. Raises PermissionDenied."""
+        timeout = self._admit(caller, timeout_ms)
+        self._access.require(caller, "invalidate", pattern)
+        return self._in_flight(_spawn(self._node.invalidations.invalidate(kind, pattern, timeout)))
+
+    def publish(self, caller: Caller, topic: str, value: bytes, timeout_ms: int | None) -> MaybeDeferred[int]:
+        """Publishes a message, and returns the number of subscribers. Raises PermissionDenied."""
+        timeout = self._admit(caller, timeout_ms)
+        self._access.require(caller, "write", topic)
+        return self._in_flight(_spawn(self._pubsub.topics.publish(topic, value, timeout)))
+
+    def subscribe(
+        self, caller: Caller, request: SubscribeRequest, send: Callable[[SubscribeResponse], Awaitable[None]]
+    ) -> Awaitable[None]:
+        """Sends a topic's messages until cancelled, or until the node stops (NotReady).
+
+        Raises PermissionDenied, also later if the caller loses the right to read the topic.
+        """
+        topic, seen = topic_codec.subscription(request)
+        self._admission.check_open()
+        self._access.require(caller, "read", topic)
+
+        def send_if_allowed(message: SubscribeResponse) -> Awaitable[None]:
+            self._access.require(caller, "read", topic, cost=0)
+            return send(message)
+
+        return self._pubsub.serve(topic, seen, send_if_allowed, self._access.account(caller))
+
+    def watch(
+        self, caller: Caller, request: WatchRequest, send: Callable[[WatchResponse], Awaitable[None]]
+    ) -> Awaitable[None]:
+        """Sends change events until cancelled. Without prefixes, watches all keys that the caller may read.
+
+        Raises PermissionDenied; and NotReady when the node stops or the caller's rights change.
+        """
+        self._admission.check_open()
+        if self._has_rules:
+            request.prefixes[:] = self._access.watched_prefixes(caller, list(request.prefixes))
+            send = partial(self._send_event, caller, self._access.principal(caller).read.prefixes, send)
+        return self._watches.serve(request, send, self._access.account(caller, request.caller))
+
+    def admit_forwarded(self, caller_name: str, timeout_ms: int | None) -> int:
+        """Admits a request that the gateway of another node has authorized, and returns its timeout.
+
+        `max_in_flight` does not apply: the request already counts on the other node.
+        """
+        self._admission.check_open()
+        return self._begin(caller_name, timeout_ms)
+
+    def count_shed(self) -> None:
+        """Counts a request that a front end has refused because it would miss its deadline."""
+        self._admission.refused += 1
+
+    def _admit(self, caller: Caller, timeout_ms: int | None) -> int:
+        self._admission.check()
+        return self._begin(caller.name, timeout_ms)
+
+    def _begin(self, caller_name: str, timeout_ms: int | None) -> int:
+        if CALLER.get() != caller_name:
+            CALLER.set(caller_name)
+        return self.default_timeout_ms if timeout_ms is None else timeout_ms
+
+    def _in_flight(self, result: MaybeDeferred[T]) -> MaybeDeferred[T]:
+        """Counts a deferred request towards `max_in_flight` until it completes or is cancelled."""
+        if isinstance(result, Deferred):
+            self._admission.hold_until(result.future)
+        return result
+
+    def _finish_scan(self, caller: Caller, page: ScanResponse) -> ScanResponse:
+        self._access.charge(caller, len(page.entries))
+        if not self.may_read(caller, ""):  # See _hide_compressed_sizes.
+            for entry in page.entries:
+                entry.held_bytes = entry.value_bytes
+        return page
+
+    def _send_event(
+        self,
+        caller: Caller,
+        readable: tuple[str, ...],
+        send: Callable[[WatchResponse], Awaitable[None]],
+        event: WatchResponse,
+    ) -> Awaitable[None]:
+        """Sends a watch event, without the name of a tag outside the `readable` prefixes."""
+        if self._access.principal(caller).read.prefixes != readable:
+            raise NotReady(f"the rights of {caller.name} have changed; watch again")
+        if event.invalidation.HasField("tag") and not event.invalidation.tag.startswith(readable):
+            event.invalidation.tag = ""
+        return send(event)
+
+
+def _spawn(work: Coroutine[Any, Any, T]) -> Deferred[T]:
+    return Deferred(asyncio.create_task(work))
+
+
+def _with_denied(denied: Errors, columns: Reads | Writes) -> Any:
+    return columns.with_refused(denied)
+
+
+def _hide_compressed_sizes(results: list[Result]) -> list[Result]:
+    """Clears `held_bytes`, for a caller that may not read all keys.
+
+    Dictionaries have excerpts of other callers' values. A caller could write guesses under its own keys, and
+    find those values by how well the guesses compress (as in CRIME, Rizzo and Duong, 2012).
+    """
+    for result in results:
+        if isinstance(result, GetResult):
+            result.held_bytes = 0
+    return results

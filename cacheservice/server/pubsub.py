@@ -1,0 +1,134 @@
+"""Connects a node's topics to the streams of subscribers and to the requests of other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady
+from cacheservice.node.node import Node
+from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
+from cacheservice.node.pubsub.topics import Topics
+from cacheservice.node.pubsub.transport import TopicTransport
+from cacheservice.server.admission import Admission
+from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import topics as codec
+from cacheservice.server.config import Settings
+from cacheservice.v1 import peer_pb2
+from cacheservice.v1 import topics_pb2 as pb
+from cacheservice.wire import to_status
+
+HEARTBEAT_SECONDS = 10.0
+BYTES_PER_STEP = 64 * 1024
+"""Size of the messages that are taken from a subscriber's queue before they are sent."""
+
+
+class PubSub:
+    """Serves publish/subscribe on one node.
+
+    Call `topics.ring_changed` after every membership change, and `close` before the node stops.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        transport: TopicTransport,
+        clock: Clock,
+        settings: Settings,
+        admission: Admission,
+    ) -> None:
+        self.topics = Topics(
+            node.peers,
+            transport,
+            clock,
+            random.Random(),
+            settings.min_members,
+            round(settings.forward_timeout_seconds * 1_000),
+            node.shard.budgets,
+        )
+        self._ring_epoch = node.ring_epoch
+        self._admission = admission
+        self._wakeups: set[asyncio.Event] = set()
+        self._closed = False
+
+    def close(self) -> None:
+        """Ends the streams of all subscribers."""
+        self._closed = True
+        for wakeup in self._wakeups:
+            wakeup.set()
+
+    async def serve(
+        self,
+        topic: str,
+        seen: list[MessagePosition],
+        send: Callable[[pb.SubscribeResponse], Awaitable[None]],
+        account: str,
+    ) -> None:
+        """Sends a topic's messages after the positions `seen`, and heartbeats while there are none.
+
+        Raises Overloaded if `account` has no memory for a subscriber, and NotReady when the node stops.
+        """
+        wakeup = asyncio.Event()
+        last: Delivery | None = None
+        with self.topics.subscribed(topic, seen, wakeup.set, account) as subscriber:
+            self._wakeups.add(wakeup)
+            try:
+                while not self._closed:
+                    wakeup.clear()
+                    deliveries = subscriber.queue.take(BYTES_PER_STEP)
+                    if not deliveries and (await _is_quiet(wakeup) and last is not None):
+                        deliveries = [last._replace(value=None, lost=None)]
+                    for last in deliveries:
+                        await send(codec.to_response(last, self._ring_epoch()))
+            finally:
+                self._wakeups.discard(wakeup)
+        raise NotReady("this node is about to stop")
+
+    def handle_peer_request(self, request: peer_pb2.TopicsRequest) -> peer_pb2.TopicsResponse:
+        """Handles another node's request to publish, subscribe, deliver or hand back topics. Never waits."""
+        response = peer_pb2.TopicsResponse()
+        primary = self.topics.primary
+        match request.WhichOneof("request"):
+            case "publish":
+                self._admission.check_open()
+                decode.batch_size("messages", request.publish.messages)
+                response.published.extend(map(self._publish, request.publish.messages))
+            case "subscribe":
+                self._admission.check_open()
+                session = request.subscribe
+                if session.interests:  # Without any, the session is only renewed.
+                    decode.batch_size("interests", session.interests)
+                refused = primary.subscribe(
+                    request.header.from_node, session.number, codec.interests(session), is_new=session.is_new
+                )
+                response.is_unknown = refused is None
+                response.refused.extend(refused or ())
+            case "deliver":
+                batch = request.deliver
+                response.is_unknown = not self.topics.subscriptions.deliver(
+                    batch.session, codec.deliveries(batch)
+                )
+            case "hand_back":
+                decode.batch_size("topics", request.hand_back.topics)
+                primary.hand_back(codec.positions(request.hand_back))
+            case _:
+                raise InvalidArgument.of("topics.request", "present", "none")
+        return response
+
+    def _publish(self, message: pb.PublishRequest) -> peer_pb2.ForwardedMessage:
+        try:
+            return peer_pb2.ForwardedMessage(subscribers=self.topics.primary.publish(*codec.message(message)))
+        except CacheServiceError as error:
+            return peer_pb2.ForwardedMessage(error=to_status(error))
+
+
+async def _is_quiet(wakeup: asyncio.Event) -> bool:
+    """Waits for a message. Returns True if none arrives within HEARTBEAT_SECONDS."""
+    try:
+        async with asyncio.timeout(HEARTBEAT_SECONDS):
+            await wakeup.wait()
+    except TimeoutError:
+        return True
+    return False
