@@ -10,9 +10,9 @@ import asyncio
 import errno
 import socket
 import ssl
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import suppress
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from time import monotonic
 from typing import Any, NoReturn, TypeAlias
@@ -34,6 +34,7 @@ from cacheservice.rpc.http2.headers import (
     Metadata,
     percent_encode,
 )
+from cacheservice.rpc.http2.memory_budget import CALL_BYTES, FREE_CALLS_BYTES, HEADER_COPIES
 from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, MAX_AGE_SECONDS, PING_TIMEOUT_SECONDS
 from cacheservice.rpc.server import (
     Aborted,
@@ -56,6 +57,8 @@ MAX_IN_FLIGHT = 64
 CLOSE_SECONDS = 1.0
 """Time for the final statuses to reach their callers when the server stops."""
 
+_HIDDEN_HEADER_BYTES = 320
+"""Typical size of the HTTP/2 headers that grpcio omits from a call's metadata (RFC 9113, section 6.5.2)."""
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 _GrpcContext: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
@@ -75,6 +78,8 @@ class GrpcioServer:
         self._server = grpc.aio.server(options=_channel_arguments(options.max_message_bytes))
         self._arrivals = QueueDelayEstimator()
         self._calls: set[_Call] = set()
+        self._call_bytes: Counter[str] = Counter()
+        """Estimated memory of the open calls, by the address of their connection."""
         self._released = asyncio.Event()
         self._released.set()
         self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -139,19 +144,38 @@ class GrpcioServer:
     async def _serve(self, path: str, method: Method, _: object, context: _GrpcContext) -> bytes:
         """Runs one call. Returns its response, or sets the status of its error."""
         call = _Call(path, method, context)
-        self._calls.add(call)
+        with ExitStack() as cleanup:
+            try:
+                self._calls.add(call)
+                if self._options.check is not None:
+                    self._options.check(call, path)
+                cleanup.enter_context(self._charged(call, context.peer()))
+                return await self._run(call, method, context)
+            except (asyncio.CancelledError, grpc.aio.BaseError, grpc.aio.InternalError):
+                # The caller may still be there, and grpcio sends no status for a cancelled handler.
+                status = call.cancelled_with
+            except Exception as error:
+                status = call_status(error)
+            finally:
+                self._calls.discard(call)
+            return await call.send_error(status)
+
+    @contextmanager
+    def _charged(self, call: _Call, connection: str) -> Iterator[None]:
+        """Charges a call to its caller, unless it is among the first few of its connection."""
+        size = CALL_BYTES + HEADER_COPIES * call.header_bytes
+        accounts, release = self._options.accounts, None
+        if accounts is not None and self._call_bytes[connection] + size > FREE_CALLS_BYTES:
+            release = accounts.open_call(call, size)
+        self._call_bytes[connection] += size
         try:
-            if self._options.check is not None:
-                self._options.check(call, path)
-            return await self._run(call, method, context)
-        except (asyncio.CancelledError, grpc.aio.BaseError, grpc.aio.InternalError):
-            # The caller may still be there, and grpcio sends no status for a cancelled handler.
-            status = call.cancelled_with
-        except Exception as error:
-            status = call_status(error)
+            yield
         finally:
-            self._calls.discard(call)
-        return await call.send_error(status)
+            self._call_bytes[connection] -= size
+            if not self._call_bytes[connection]:
+                del self._call_bytes[connection]
+            if release is not None:
+                release()
 
     async def _run(self, call: _Call, method: Method, context: _GrpcContext) -> bytes:
         """Runs the servicer's method. Returns the serialised response; b"" for a stream of responses."""
@@ -194,6 +218,9 @@ class _Call:
         self.path = path
         metadata: Any = context.invocation_metadata() or ()
         self.headers: dict[str, str] = {name: value for name, value in metadata if isinstance(value, str)}
+        self.header_bytes = _HIDDEN_HEADER_BYTES + sum(
+            32 + len(name) + len(value) for name, value in metadata
+        )
         self.cancelled_with = CallStatus(CANCELLED, "the call was cancelled")
         """The status that the caller gets if the call's task is cancelled."""
         self._method = method

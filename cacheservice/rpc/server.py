@@ -16,6 +16,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeAlias
 
 import grpc
@@ -26,6 +27,7 @@ from google.protobuf.message_factory import GetMessageClass
 from cacheservice.certificates import Certificates
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, InternalError, Overloaded
 from cacheservice.latency import CallWaits
+from cacheservice.rpc.http2.dispatch import UNKNOWN_CALLERS as UNKNOWN_CALLERS
 from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
 from cacheservice.rpc.http2.memory_budget import SMALL_BYTES as SMALL_BYTES
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
@@ -174,6 +176,36 @@ CallCheck: TypeAlias = Callable[[Identity, str], None]
 """Gets the caller and the path of a call. Raises CacheServiceError to refuse the call."""
 
 
+class AccountBudget(Protocol):
+    """A memory limit that accounts share."""
+
+    def take(self, account: str, size: int) -> None:
+        """Charges `size` bytes to the account. Raises Overloaded if that exceeds the account's share."""
+
+    def charge(self, account: str, size: int) -> None:
+        """Charges `size` bytes unconditionally. A negative size releases them."""
+
+
+class CallerAccounts:
+    """Charges open calls and connections to their callers, so that one caller cannot lock out the others.
+
+    `account_of` returns a caller's account: "" if it is trusted, UNKNOWN_CALLERS without valid credentials.
+    """
+
+    def __init__(self, account_of: Callable[[Identity], str], open_calls: AccountBudget) -> None:
+        self.account_of = account_of
+        self._open_calls = open_calls
+
+    def open_call(self, caller: Identity, size: int) -> Callable[[], None]:
+        """Charges a call of `size` bytes, and returns the function that releases it. Raises Overloaded."""
+        account = self.account_of(caller)
+        try:
+            self._open_calls.take(account, size)
+        except Overloaded as error:
+            raise Overloaded(error.message, **error.metadata, retry_after_ms=str(OVERLOAD_RETRY_MS)) from None
+        return partial(self._open_calls.charge, account, -size)
+
+
 class ServerOptions(NamedTuple):
     """The configuration of a gRPC server, for either transport."""
 
@@ -185,6 +217,8 @@ class ServerOptions(NamedTuple):
     """Runs at the start of each call, before a request is read."""
     priority_services: tuple[str, ...] = ()
     """Full names of the services whose calls never wait behind other calls."""
+    accounts: CallerAccounts | None = None
+    """Is charged for the open calls beyond the first few of each connection."""
 
 
 class Server(Protocol):

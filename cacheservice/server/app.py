@@ -108,7 +108,9 @@ class NodeServer:
             ),
             services.PRIORITY,
         )
-        self._server, self._health_server = rpc_servers(settings, options, self._buffers.of_clients)
+        self._server, self._health_server = rpc_servers(
+            settings, options, self._buffers.of_clients, self._access
+        )
         self._admission = Admission(settings.max_in_flight)
         self._loops: list[asyncio.Task[None]] = []
         self._draining: asyncio.Task[Drained] | None = None

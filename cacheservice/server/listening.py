@@ -8,13 +8,20 @@ from collections.abc import Callable
 from cacheservice.address import split_address
 from cacheservice.rpc.builtin.server import BuiltinServer
 from cacheservice.rpc.grpcio import GrpcioServer
-from cacheservice.rpc.server import MemoryBudget, Server, ServerOptions
+from cacheservice.rpc.server import CallerAccounts, MemoryBudget, Server, ServerOptions
+from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
 
 
-def rpc_servers(settings: Settings, options: ServerOptions, budget: MemoryBudget) -> tuple[Server, Server]:
+def rpc_servers(
+    settings: Settings, options: ServerOptions, budget: MemoryBudget, access: Access
+) -> tuple[Server, Server]:
     """Returns a node's gRPC servers: the main one, and the plaintext one for `health_listen`."""
-    plaintext = ServerOptions(options.max_message_bytes)
+    # Without an access file there is one account, and the builtin server's `budget` already limits its calls.
+    if access.is_limited or settings.transport == "grpcio":
+        open_calls = access.budgets.add("open calls", budget.limit // 2)
+        options = options._replace(accounts=CallerAccounts(access.account_of_call, open_calls))
+    plaintext = ServerOptions(options.max_message_bytes, accounts=options.accounts)
     if settings.transport == "grpcio":
         return GrpcioServer(options), GrpcioServer(plaintext)
     return BuiltinServer(options, budget, settings.connection_limit), BuiltinServer(plaintext, budget)

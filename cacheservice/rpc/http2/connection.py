@@ -107,6 +107,8 @@ class Stream:
         self.kept = 0
         """The part of `_held` that is charged for complete requests in flight."""
         self.call_bytes = 0  # See ConnectionBudget.open_call.
+        self.on_end: Callable[[], None] | None = None
+        """Called once when the stream ends for any reason."""
         self._is_waiting = False
         """Whether the rest of a message has to wait for memory."""
         self._has_notified_end = False
@@ -531,6 +533,8 @@ class Stream:
         budget.free(self._held)
         budget.close_call(self.call_bytes)
         budget.forget(self)
+        if self.on_end is not None:
+            self.on_end()
         self._unsent_bytes = self._held = self.kept = self.call_bytes = 0
         self._unsent = _NOTHING
         self._reset_message()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import (
@@ -17,6 +17,9 @@ from cacheservice.rpc.http2.headers import (
     trailers,
 )
 from cacheservice.rpc.http2.receiver import Receiver
+
+UNKNOWN_CALLERS: Final = "unknown callers"
+"""The account of callers without valid credentials, and of connections that have made no call yet."""
 
 Handler = Callable[[Stream], Receiver]
 """Handles a new call: returns the receiver of its messages. Must not end the call itself."""
@@ -54,7 +57,7 @@ class CallDispatcher:
         """Sets the receiver of a stream that a client has opened, or ends the stream."""
         if not is_call(headers):
             stream.response = b""
-            stream.finish(NO_GRPC)
+            stream.refuse(NO_GRPC)
             return
         path = headers.get(":path", "")
         handler = self._handler_of(path)
@@ -68,7 +71,7 @@ class CallDispatcher:
             and self._limit is not None
             and not path.startswith(self._limit.priority_paths)
         ):
-            stream.finish(self._limit.refusal)
+            stream.refuse(self._limit.refusal)
         elif handler is None:
             _refuse(stream, UNIMPLEMENTED, f"there is no method {path[:200]}")
         elif encoding not in ("identity", "gzip"):
@@ -77,11 +80,11 @@ class CallDispatcher:
             stream.headers = headers
             stream.is_gzip = encoding == "gzip"
             if self._refusal is not None and (refusal := self._refusal(stream, path)):
-                stream.finish(refusal)
+                stream.refuse(refusal)
             else:
                 stream.receiver = handler(stream)
 
 
 def _refuse(stream: Stream, code: int, reason: str) -> None:
     """Refuses a call with a Trailers-Only response."""
-    stream.finish(trailers(CallStatus(code, reason)))
+    stream.refuse(trailers(CallStatus(code, reason)))

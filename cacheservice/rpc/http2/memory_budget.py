@@ -150,6 +150,11 @@ class ConnectionBudget:
     def is_waiting(self) -> bool:
         return len(self._wanted) + len(self._blocked_responders) > 0
 
+    @property
+    def has_many_calls(self) -> bool:
+        """Whether the connection's open calls exceed FREE_CALLS_BYTES."""
+        return self._call_bytes > 0
+
     def move(self, shared_budget: MemoryBudget) -> None:
         """Moves the connection to another shared budget. Must be called before any stream waits."""
         self.shared_budget.unsent -= self.unsent

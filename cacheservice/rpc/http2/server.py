@@ -8,12 +8,21 @@ import logging
 import socket
 import ssl
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
-from cacheservice.rpc.http2.dispatch import CallCheck, CallDispatcher, ConnectionLimit, Handler, reserve_of
+from cacheservice.rpc.http2.connection import Stream
+from cacheservice.rpc.http2.dispatch import (
+    UNKNOWN_CALLERS,
+    CallCheck,
+    CallDispatcher,
+    ConnectionLimit,
+    Handler,
+    reserve_of,
+)
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import CLOSE_SECONDS, Http2Protocol
 
@@ -44,6 +53,9 @@ class Server:
 
     `tls` returns the TLS context for each new connection, or is None for plaintext. All connections use the
     `shared_budget`. `limit` bounds their number. `refusal` can refuse each new call.
+
+    `account_of` returns the account of a call's caller. With it, a full server divides its connections evenly
+    between the accounts that want more. Connections of the trusted account "" are never displaced.
     """
 
     def __init__(
@@ -54,7 +66,13 @@ class Server:
         shared_budget: MemoryBudget | None = None,
         limit: ConnectionLimit | None = None,
         refusal: CallCheck | None = None,
+        account_of: Callable[[Stream], str] | None = None,
     ) -> None:
+        self._account_of = account_of
+        self._accounts: dict[Http2Protocol, str] = {}
+        """The account of each open connection: that of its first call with valid credentials."""
+        self._by_account: defaultdict[str, dict[Http2Protocol, None]] = defaultdict(dict)
+        """The connections within the limit by account, the oldest first."""
         self._accept = CallDispatcher(handlers, limit, refusal).accept
         self._max_message_bytes = max_message_bytes
         self._tls = tls
@@ -145,30 +163,71 @@ class Server:
         await asyncio.gather(*ending, return_exceptions=True)
 
     def _protocol(self) -> Http2Protocol:
-        return Http2Protocol(
-            self._max_message_bytes,
-            self._accept,
-            self._shared_budget,
-            on_open=self._opened,
-            on_close=self._closed,
+        def identify_and_accept(stream: Stream, headers: dict[str, str]) -> None:
+            stream.headers = headers
+            self._identify(protocol, stream)
+            self._accept(stream, headers)
+
+        accept = self._accept if self._account_of is None else identify_and_accept
+        protocol = Http2Protocol(
+            self._max_message_bytes, accept, self._shared_budget, on_open=self._opened, on_close=self._closed
         )
+        return protocol
+
+    def _identify(self, protocol: Http2Protocol, stream: Stream) -> None:
+        """Assigns a connection to its caller's account. One beyond the limit may then displace another."""
+        assert self._account_of is not None
+        if self._accounts[protocol] == UNKNOWN_CALLERS:
+            account = self._account_of(stream)
+            if account == UNKNOWN_CALLERS:
+                return
+            was_admitted = self._vacate(protocol)
+            self._accounts[protocol] = account
+            if was_admitted:
+                self._admit(protocol)
+        if protocol in self._over_limit:
+            own = self._by_account[self._accounts[protocol]]
+            largest = max((held for account, held in self._by_account.items() if account), key=len)
+            if len(largest) > len(own) + 1:
+                self._reject(next(iter(largest)))
+                self._admit(protocol)
+
+    def _admit(self, protocol: Http2Protocol) -> None:
+        """Gives a connection one of the slots within the limit."""
+        self._over_limit.pop(protocol, None)
+        protocol.connection.is_over_limit = False
+        self._admitted.add(protocol)
+        self._by_account[self._accounts[protocol]][protocol] = None
+
+    def _vacate(self, protocol: Http2Protocol) -> bool:
+        """Frees a connection's slot within the limit. Returns False if it had none."""
+        if protocol not in self._admitted:
+            return False
+        self._admitted.remove(protocol)
+        del self._by_account[self._accounts[protocol]][protocol]
+        return True
+
+    def _is_expendable(self, protocol: Http2Protocol) -> bool:
+        """Whether a connection beyond the limit must yield to a newer one: it is idle, or not trusted."""
+        is_untrusted = self._account_of is not None and self._accounts[protocol] != ""
+        return is_untrusted or not protocol.connection.streams
 
     def _opened(self, protocol: Http2Protocol) -> None:
         limit = self._limit
         self._open.add(protocol)
+        self._accounts[protocol] = UNKNOWN_CALLERS
         if limit is None or len(self._admitted) < limit.max_connections:
-            self._admitted.add(protocol)
+            self._admit(protocol)
             return
         self._warn("%d clients are connected, which is the limit: others are refused", limit.max_connections)
         protocol.connection.is_over_limit = True
         self._over_limit[protocol] = None
         if len(self._over_limit) > reserve_of(limit):
-            # Peers keep streams open, so an idle connection is unlikely to be a peer's.
-            idle = (other for other in self._over_limit if not other.connection.streams)
-            self._reject(next(idle, protocol))
+            self._reject(next(filter(self._is_expendable, self._over_limit), protocol))
 
     def _reject(self, protocol: Http2Protocol) -> None:
-        del self._over_limit[protocol]
+        self._over_limit.pop(protocol, None)
+        self._vacate(protocol)
         self._rejected[protocol] = None
         protocol.reject("the node has too many connections")
         if len(self._rejected) > MAX_REJECTED:
@@ -178,12 +237,9 @@ class Server:
         self._open.discard(protocol)
         self._over_limit.pop(protocol, None)
         self._rejected.pop(protocol, None)
-        if protocol in self._admitted:
-            self._admitted.remove(protocol)
-            if self._over_limit:
-                other = _pop_oldest(self._over_limit)
-                other.connection.is_over_limit = False
-                self._admitted.add(other)
+        if self._vacate(protocol) and self._over_limit:
+            self._admit(next(iter(self._over_limit)))
+        self._accounts.pop(protocol, None)
 
     def _warn(self, message: str, detail: object) -> None:
         """Logs a warning, at most once per LOG_SECONDS."""

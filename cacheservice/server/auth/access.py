@@ -23,7 +23,7 @@ from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.operations import Operation
 from cacheservice.node.shard.columns import Errors
 from cacheservice.node.shard.quotas import Quota
-from cacheservice.rpc.server import CallCheck, Identity
+from cacheservice.rpc.server import UNKNOWN_CALLERS, CallCheck, Identity
 from cacheservice.server.auth.rules import AccessFile, Action, Permission, Principal
 from cacheservice.v1.collections_pb2 import ListPushRequest
 from cacheservice.wire import CLUSTER_HEADER, EXCHANGE
@@ -40,7 +40,6 @@ LOG_SECONDS = 60.0
 """Interval at which refused calls are logged."""
 
 _BEARER = "bearer "
-_UNKNOWN = "unknown callers"
 
 _CLUSTER_SERVICE = "/cacheservice.v1.ClusterService/"
 
@@ -152,7 +151,7 @@ class Access:
     @property
     def names(self) -> Sequence[str]:
         """The names under which operators, applications and unknown callers are counted."""
-        return () if self._file is None else (*self._file.rules.names, _UNKNOWN)
+        return () if self._file is None else (*self._file.rules.names, UNKNOWN_CALLERS)
 
     @property
     def _binds_node_ids(self) -> bool:
@@ -219,16 +218,24 @@ class Access:
     def _principal_of(self, call: Identity) -> Principal:
         return self._lookup(call.peer_names, call.headers.get("authorization", ""))
 
-    def _lookup(self, certificate_names: tuple[str, ...], authorization: str) -> Principal:
+    def _find(self, certificate_names: tuple[str, ...], authorization: str) -> Principal | None:
         identity = (certificate_names, authorization)
-        caller = self._principals.get(identity)
-        if caller is not None:
-            return caller
+        found = self._principals.get(identity)
+        if found is not None:
+            return found
         assert self._file is not None
         token = authorization[len(_BEARER) :] if authorization.lower().startswith(_BEARER) else ""
         found = None if authorization and not token else self._file.rules.caller(certificate_names, token)
+        if found is not None:
+            if len(self._principals) >= MAX_CACHED:
+                self._principals.clear()
+            self._principals[identity] = found
+        return found
+
+    def _lookup(self, certificate_names: tuple[str, ...], authorization: str) -> Principal:
+        found = self._find(certificate_names, authorization)
         if found is None:
-            self.refuse(_UNKNOWN, why="whose token or certificate the access file does not name")
+            self.refuse(UNKNOWN_CALLERS, why="whose token or certificate the access file does not name")
             if authorization:
                 raise Unauthenticated("the node does not know this token")
             names = ", ".join(certificate_names)
@@ -238,9 +245,6 @@ class Access:
                 else "neither token nor certificate"
             )
             raise Unauthenticated(f"the caller has {why}")
-        if len(self._principals) >= MAX_CACHED:
-            self._principals.clear()
-        self._principals[identity] = found
         return found
 
     def denied_operations(self, caller: Caller, operations: Sequence[Operation]) -> Errors:
@@ -294,6 +298,15 @@ class Access:
         """Counts finished operations, such as the entries of a scan, towards the caller's rate limit."""
         if self._file is not None and (bucket := self._rates.get(self.principal(caller).name)):
             bucket.spend(count)
+
+    def account_of_call(self, call: Identity) -> str:
+        """Returns the account for an open call or its connection. Callers that are unknown share one."""
+        if self._file is None:
+            return UNRESTRICTED
+        principal = self._find(call.peer_names, call.headers.get("authorization", ""))
+        if principal is None:
+            return UNKNOWN_CALLERS
+        return principal.name if principal.role == "application" else UNRESTRICTED
 
     def account(self, caller: Caller, on_behalf_of: str = "") -> str:
         """Returns the account that is charged for a stream's memory. Only a node can name another caller."""

@@ -12,9 +12,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from cacheservice.rpc.http2.connection import Stream
+from cacheservice.rpc.http2.connection import Connection, Stream
+from cacheservice.rpc.http2.dispatch import CallDispatcher
 from cacheservice.rpc.http2.frames import Flag, FrameKind, frame
-from cacheservice.rpc.http2.headers import RESOURCE_EXHAUSTED, CallStatus, status_of, trailers
+from cacheservice.rpc.http2.headers import RESOURCE_EXHAUSTED, CallStatus, request_head, status_of, trailers
 from cacheservice.rpc.http2.memory_budget import (
     COPIES,
     FREE_CALLS_BYTES,
@@ -23,6 +24,7 @@ from cacheservice.rpc.http2.memory_budget import (
     MemoryBudget,
 )
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
+from cacheservice.rpc.http2.receiver import NULL_RECEIVER
 from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
 
@@ -389,3 +391,16 @@ def test_open_calls_move_with_their_connection_and_end_with_it(share: Callable[.
     assert other.call_bytes == counted > shared.buffers.call_bytes == 0
     ends.server.lost("gone")
     assert other.call_bytes == 0
+
+
+def test_refused_calls_take_no_room_while_their_client_does_not_read() -> None:
+    """They belong to no account, so anybody could otherwise use them to lock out other callers."""
+    budget = MemoryBudget()
+    server = Connection(len, len, 1_000, CallDispatcher({}, None, None).accept, budget)
+    client = Connection(server.receive, len, 1_000)
+    client.begin()
+    server.paused(True)
+    for _ in range(30):
+        client.open(request_head("/no.Such/Method", "node", is_tls=False), NULL_RECEIVER)
+    assert len(server.streams) == 30
+    assert budget.call_bytes == 0

@@ -1,0 +1,108 @@
+"""No caller can take all open calls or all connections of a node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+
+import pytest
+from grpc_health.v1 import health_pb2
+
+from cacheservice.certificates import Certificates, Tls
+from cacheservice.rpc.channel import CallFailed, Channel, node_connector, stub
+from cacheservice.server.app import NodeServer
+from cacheservice.server.config import MiB
+from cacheservice.v1 import cache_pb2
+from cacheservice.wire import from_call
+from tests.unit.rpc.handlers import only_builtin
+from tests.unit.server.auth.test_access import Start, authority, identity, rules, start
+from tests.unit.server.serving import address_of, started
+from tests.waiting import until
+
+__all__ = ["authority", "identity", "rules", "start"]
+
+Connect = Callable[[NodeServer, str], Channel]
+TOO_MANY = 150
+"""More calls than fit into buffers of 1 MiB."""
+
+
+@pytest.fixture(autouse=True)
+def _small_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.server.config.Settings.buffer_bytes", MiB)
+
+
+@pytest.fixture
+def connect(stack: AsyncExitStack, identity: Callable[[str], Tls]) -> Connect:
+    """Opens a new channel as the named caller; without a name, in plaintext to the health port."""
+
+    def open_channel(node: NodeServer, name: str) -> Channel:
+        address = address_of(node) if name else f"127.0.0.1:{node.health_port}"
+        channel = Channel(address, node_connector(MiB, Certificates(identity(name)) if name else None))
+        stack.push_async_callback(channel.close)
+        return channel
+
+    return open_channel
+
+
+async def hold_calls(channel: Channel, count: int) -> list[CallFailed]:
+    """Opens streams that need no rights, and leaves them open. Returns the errors of the refused ones."""
+    watch = stub(channel, health_pb2.DESCRIPTOR, "Health").Watch
+    calls = [anext(watch(health_pb2.HealthCheckRequest())) for _ in range(count)]
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    return [result for result in results if isinstance(result, CallFailed)]
+
+
+async def get(channel: Channel) -> None:
+    await stub(channel, cache_pb2.DESCRIPTOR, "CacheService").Get(
+        cache_pb2.GetRequest(key="product:1"), timeout=60
+    )
+
+
+@pytest.mark.parametrize(
+    ("greedy", "account"),
+    [("shop.test", "shop"), ("nobody.test", "unknown callers"), ("", "unknown callers")],
+)
+async def test_open_calls_are_charged_to_their_caller(
+    start: Start, connect: Connect, greedy: str, account: str
+) -> None:
+    node = await start(health_listen="127.0.0.1:0")
+    channels = connect(node, greedy), connect(node, "token of web")
+    refused = await hold_calls(channels[0], TOO_MANY)
+    assert not await hold_calls(channels[1], 20)
+    error = from_call(*refused[0].status)
+    assert f"{account} holds its share of this node's memory for open calls" in error.message
+    assert error.metadata["retry_after_ms"]
+    assert not await hold_calls(connect(node, greedy), 1)  # Such as a health probe.
+    for channel in channels:
+        await channel.close()
+    await until(lambda: not node._access.budgets.by_resource["open calls"].total)
+
+
+async def test_open_calls_are_limited_without_an_access_file(stack: AsyncExitStack, connect: Connect) -> None:
+    node = await started(stack, health_listen="127.0.0.1:0")
+    assert await hold_calls(connect(node, ""), TOO_MANY)
+
+
+@only_builtin
+@pytest.mark.parametrize("greedy", ["shop.test", "nobody.test"])
+async def test_a_caller_with_all_connections_loses_one_to_another(
+    start: Start, connect: Connect, greedy: str
+) -> None:
+    node = await start(max_connections=3)
+    for _ in range(3 + 8):  # The reserve for peers and probes, too.
+        assert not await hold_calls(connect(node, greedy), 1)
+    await get(connect(node, "token of web"))
+
+
+@only_builtin
+async def test_only_a_known_caller_with_fewer_connections_takes_one(start: Start, connect: Connect) -> None:
+    node = await start(max_connections=3)
+    for _ in range(3):
+        await get(connect(node, "shop.test"))
+    for name in ("nobody.test", "shop.test"):
+        with pytest.raises(CallFailed, match="max_connections"):
+            await get(connect(node, name))
+    await get(connect(node, "token of web"))
+    with pytest.raises(CallFailed, match="max_connections"):
+        await get(connect(node, "token of web"))
