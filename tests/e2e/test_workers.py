@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -210,3 +211,15 @@ def test_a_worker_that_is_told_to_stop_hands_over_and_comes_back(start_hosts: St
     wait_until(lambda: hosts[0].is_ready(victim, starts=2), f"{victim} is back")
     wait_converged(hosts)
     assert "-> dead" not in hosts[1].log.read_text()
+
+
+@pytest.mark.slow
+async def test_workers_serve_and_drain_with_grpcio(start_hosts: StartHosts) -> None:
+    [host] = start_hosts("a", flags=["--transport", "grpcio"])
+    entries = {f"k{number}": b"v" for number in range(50)}
+    async with Client(host.address, timeout=20) as cache:
+        await cache.set_many(entries)
+        assert await cache.get_many(list(entries)) == entries
+        host.process.terminate()
+        assert await asyncio.to_thread(host.process.wait, 60) == 0
+    assert "Traceback" not in host.log.read_text()

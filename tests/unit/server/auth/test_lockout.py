@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from typing import Any
 
 import pytest
 from grpc_health.v1 import health_pb2
@@ -47,7 +48,8 @@ def connect(stack: AsyncExitStack, identity: Callable[[str], Tls]) -> Connect:
 
 async def hold_calls(channel: Channel, count: int) -> list[CallFailed]:
     """Opens streams that need no rights, and leaves them open. Returns the errors of the refused ones."""
-    watch = stub(channel, health_pb2.DESCRIPTOR, "Health").Watch
+    file: Any = health_pb2.DESCRIPTOR
+    watch = stub(channel, file, "Health").Watch
     calls = [anext(watch(health_pb2.HealthCheckRequest())) for _ in range(count)]
     results = await asyncio.gather(*calls, return_exceptions=True)
     return [result for result in results if isinstance(result, CallFailed)]
