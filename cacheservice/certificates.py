@@ -216,7 +216,7 @@ class Certificates:
         if self._token is None:
             return ""
         try:
-            self._token.look()
+            self._token.reload_if_changed()
         except ValueError as error:
             _log.warning("%s; keeping the previous token", error)
         return f"Bearer {self._token.content}"

@@ -51,7 +51,7 @@ class WatchedFile(Generic[Content]):
         self._stamp = stamp_of(path)
         self.content = self._open()
 
-    def look(self) -> bool:
+    def reload_if_changed(self) -> bool:
         """Reloads the file if it has changed, and returns whether it has. On an error, keeps the old
         content."""
         stamp = stamp_of(self._path)

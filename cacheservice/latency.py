@@ -55,6 +55,10 @@ class CallWaits:
             self._settle(self._open)
             self._open[reason] -= 1
 
+    def is_waiting(self, reason: int) -> bool:
+        """Whether a wait for `reason` has begun and not ended."""
+        return self._open is not None and self._open[reason] > 0
+
     def breakdown(self, queued: float, total: float) -> list[float]:
         """Splits a latency of `total` seconds by reason. `queued` is the time before the call began."""
         if self._open is None:

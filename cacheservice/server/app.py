@@ -79,7 +79,7 @@ _FINISH_SECONDS = 5.0
 
 
 class NodeServer:
-    """A node with everything that serves it. Call `start`, then `join`, and `stop` at any time after that."""
+    """A node with its ports and background tasks. Call `start`, then `join`, and finally `stop`."""
 
     def __init__(self, settings: Settings, siblings: Sequence[str] = (), parent_started_us: int = 0) -> None:
         """A worker gets the addresses of all workers of its parent process, and the parent's start time in
@@ -89,11 +89,11 @@ class NodeServer:
         self._siblings = siblings
         self._clock = SystemClock()
         self._health = Health()
-        self._readiness = Readiness(self._health, services.SERVICES, [self._lacks_entries])
+        self._readiness = Readiness(self._health, services.SERVICES, [self._pending_handoffs])
         max_message_bytes = settings.max_message_bytes + PEER_SLACK
         self._certificates = settings.certificates()
         self._buffers = NodeBuffers(settings.buffer_bytes, settings.connection_bytes)
-        self._access = access_of(settings, self._own_names)
+        self._access = access_of(settings, self._certificate_names)
         self._channels = PeerChannels(
             max_message_bytes, self._certificates, self._buffers.of_clients, self._access.is_node
         )
@@ -174,7 +174,7 @@ class NodeServer:
             self._channels,
             clock,
             self._members_changed,
-            self._give_way,
+            self._on_id_conflict,
         )
         self._missing_replicas = MissingReplicasLog(settings, self._gossip.other_seeds)
         self._views = ViewBuilder(settings.vnodes, settings.replication_factor)
@@ -244,7 +244,7 @@ class NodeServer:
         has_seeds = others or bool(self._siblings)
         has_joined = not has_seeds or await self._gossip.joined(seconds, others=others)
         replicas = OtherPods(settings, {own, *self._siblings}, self._clock)
-        while await self._is_held_back(replicas):
+        while await self._must_wait_to_join(replicas):
             has_joined = await self._gossip.joined(seconds, others=others)
         if not has_joined:
             _log.warning(
@@ -266,7 +266,7 @@ class NodeServer:
         """
         await self._readiness.until_ready(self._settings.warmup_timeout_seconds)
 
-    async def _is_held_back(self, replicas: OtherPods) -> bool:
+    async def _must_wait_to_join(self, replicas: OtherPods) -> bool:
         """Whether other nodes refuse this one, or are missing. If so, reports the reason and pauses."""
         refusal = await self._gossip.refusal()
         # Waiting for other pods is part of a normal start, and logged errors raise an alert.
@@ -423,17 +423,17 @@ class NodeServer:
             _log.warning("the process that holds this node's id does not accept its entries: %s", failure)
         self._drain_limit = None
 
-    def _own_names(self) -> tuple[str, ...]:
+    def _certificate_names(self) -> tuple[str, ...]:
         """Returns the names in this node's certificate."""
         return () if self._certificates is None else names_in(self._certificates.own())
 
-    def _lacks_entries(self) -> str:
+    def _pending_handoffs(self) -> str:
         # After the loss of all nodes, the others hand over only once they have read their snapshots, too.
         awaited = [] if self._snapshots.restorer.is_serving_early else self._node.awaited()
         return f"{', '.join(awaited)} may have entries for this node" if awaited else ""
 
-    def _give_way(self, address: str) -> None:
-        """Stops serving. The other process has this node's id now, and owns whatever is written."""
+    def _on_id_conflict(self, address: str) -> None:
+        """Stops serving, because the process at `address` has won the conflict over this node's id."""
         self._admission.is_open = False
         self._admission.closed_because = f"the process at {address} has its id now"
         addresses = {member.node_id: member.address for member in self._core.members if member.is_reachable}
@@ -441,7 +441,7 @@ class NodeServer:
         self.name_taken.set_result(address)
 
     def _settled(self) -> None:
-        """Defers the announcement until the current change has been processed."""
+        """Announces that this node has received all its entries, once the current change is processed."""
         self._readiness.changed()
         self._snapshots.settled()
         asyncio.get_running_loop().call_soon(self._gossip.settled)

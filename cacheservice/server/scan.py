@@ -21,10 +21,10 @@ _NAME = "[A-Za-z0-9._-]{1,253}"
 _NAMES = f"((?:{_NAME}(?:,{_NAME})*)?)"
 _TOKEN = re.compile(rf"([0-9a-f]{{1,16}}):({_NAME}):([0-9a-f-]*):{_NAMES}:{_NAMES}")
 _MAX_TOKEN_CHARACTERS = 65_536
-"""More than the names of all nodes have."""
+"""Maximum length of a page token, with room for the ids of all nodes."""
 TIMEOUT_MS = 2_000
 RETRY_SECONDS = (0.05, 0.1, 0.2)
-"""Pauses before a node is asked again that does not know the scan's ring yet."""
+"""Pauses before a node is node_id again that does not know the scan's ring yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +35,11 @@ class _Cursor:
     """Epoch of the ring that the scan uses."""
     node_id: str = ""
     token: str = ""
-    """Page token of that node; empty to start at its beginning."""
+    """The page token within `node_id`; empty to start at its first entry."""
     skipped: tuple[str, ...] = ()
     """Nodes that could not be reached when their turn came."""
     partial: tuple[str, ...] = ()
-    """Nodes that listed only some of their entries. No other node can list the rest, as none knows which."""
+    """Nodes that failed after listing some entries. Their replicas cannot tell which entries remain."""
 
     def __str__(self) -> str:
         skipped, partial = ",".join(self.skipped), ",".join(self.partial)
@@ -58,7 +58,7 @@ class ClusterScan:
     """Serves pages of the whole cluster's entries, and pages of this node's entries to other nodes.
 
     All pages of a scan use the ring from its start, so that entries that move in the meantime are listed
-    once. If a node does not answer, it is skipped, and the next owners list its entries from then on.
+    once. If a node does not respond, it is skipped, and the next owners list its entries from then on.
     """
 
     def __init__(
@@ -81,13 +81,13 @@ class ClusterScan:
         names = [member.node_id for member in ring.members if member.node_id >= cursor.node_id]
         response = pb.ScanResponse()
         while names and not response.entries:
-            asked = names[0]
-            wanted = pb.ScanRequest()
-            wanted.CopyFrom(request)
-            wanted.page_token = cursor.token
-            response, cursor = await self._ask(asked, wanted, cursor, budget)
+            node_id = names[0]
+            node_request = pb.ScanRequest()
+            node_request.CopyFrom(request)
+            node_request.page_token = cursor.token
+            response, cursor = await self._page_or_skip(node_id, node_request, cursor, budget)
             if response.next_page_token:
-                cursor = replace(cursor, node_id=asked, token=response.next_page_token)
+                cursor = replace(cursor, node_id=node_id, token=response.next_page_token)
                 break
             names.pop(0)
             cursor = replace(cursor, node_id=names[0] if names else "", token="")
@@ -96,7 +96,7 @@ class ClusterScan:
         response.ring_epoch = self._node.ring_epoch()
         return response
 
-    async def page_here(
+    async def local_page(
         self, request: pb.ScanRequest, skipped: Collection[str], epoch: int
     ) -> pb.ScanResponse:
         """Returns a page of the entries whose primary, apart from the nodes in `skipped`, is this node.
@@ -117,7 +117,7 @@ class ClusterScan:
             response.unreachable.append(self._node_id)
         return response
 
-    async def _ask(
+    async def _page_or_skip(
         self, node_id: str, request: pb.ScanRequest, cursor: _Cursor, budget: RequestBudget
     ) -> tuple[pb.ScanResponse, _Cursor]:
         """Returns the node's page. If there is none, returns an empty one and records that in the cursor."""
@@ -136,7 +136,7 @@ class ClusterScan:
         self, node_id: str, request: pb.ScanRequest, cursor: _Cursor, budget: RequestBudget
     ) -> pb.ScanResponse:
         if node_id == self._node_id:
-            return await self.page_here(request, frozenset(cursor.skipped), cursor.epoch)
+            return await self.local_page(request, frozenset(cursor.skipped), cursor.epoch)
         for pause in RETRY_SECONDS:
             try:
                 return await self._transport.scan(

@@ -17,7 +17,7 @@ from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
-_PAUSE_SECONDS = 0.25
+_RECONNECT_SECONDS = 0.25
 """Pause before a peer is contacted again."""
 
 
@@ -41,7 +41,7 @@ class Relay:
         """The last event of each peer: a heartbeat while it is connected, otherwise a gap."""
 
     def follow(self, peers: Mapping[str, str], ring_epoch: int) -> None:
-        """Follows exactly these peers (addresses by node id). Reports for each whether it is connected."""
+        """Sets the peers to watch (addresses by node id), and queues a heartbeat or a gap for each."""
         for node_id, (address, task) in list(self._followed.items()):
             if peers.get(node_id) != address:
                 task.cancel()
@@ -61,12 +61,12 @@ class Relay:
             try:
                 await self._listen(node_id, address)
             except CallFailed as failure:
-                _log.debug("the events of %s: %s", node_id, failure)
+                _log.debug("watch stream to %s failed: %s", node_id, failure)
             last = self._last[node_id]
             if last.event is None:
                 self._last[node_id] = last._replace(event=Lost(0))
                 self._backlog.add(self._last[node_id])
-            await asyncio.sleep(_PAUSE_SECONDS)
+            await asyncio.sleep(_RECONNECT_SECONDS)
 
     async def _listen(self, node_id: str, address: str) -> None:
         channel = self._channels.at(address)
@@ -98,7 +98,7 @@ class Watches:
         self._clock = clock
         self._peers: dict[str, str] = {}
         self._relays: dict[Relay, Backlog] = {}
-        self._has_news: set[asyncio.Event] = set()
+        self._wakeups: set[asyncio.Event] = set()
         self._closed = False
 
     def follow(self, peers: Mapping[str, str]) -> None:
@@ -109,8 +109,8 @@ class Watches:
 
     def close(self) -> None:
         self._closed = True
-        for has_news in self._has_news:
-            has_news.set()
+        for wakeup in self._wakeups:
+            wakeup.set()
 
     async def serve(
         self, request: pb.WatchRequest, write: Callable[[pb.WatchResponse], Awaitable[None]], account: str
@@ -120,22 +120,22 @@ class Watches:
         Raises Overloaded if it has no room here, and NotReady when the node stops.
         """
         prefixes = watch_codec.prefixes(request)
-        has_news = asyncio.Event()
-        backlog = self._events.backlog(has_news.set, account)
+        wakeup = asyncio.Event()
+        backlog = self._events.backlog(wakeup.set, account)
         relay = (
             None if request.this_node_only else Relay(prefixes, account, backlog, self._channels, self._clock)
         )
         with self._events.watched(prefixes, backlog, account, 0 if relay is None else len(self._peers)):
-            self._has_news.add(has_news)
+            self._wakeups.add(wakeup)
             try:
                 if relay is None:
                     backlog.add(self._events.alive())
                 else:
                     self._relays[relay] = backlog
                     self._announce(relay, backlog)
-                await self._write_all(backlog, has_news, write)
+                await self._write_all(backlog, wakeup, write)
             finally:
-                self._has_news.discard(has_news)
+                self._wakeups.discard(wakeup)
                 if relay is not None:
                     self._relays.pop(relay, None)
                     relay.close()
@@ -145,23 +145,23 @@ class Watches:
     async def _write_all(
         self,
         backlog: Backlog,
-        has_news: asyncio.Event,
+        wakeup: asyncio.Event,
         write: Callable[[pb.WatchResponse], Awaitable[None]],
     ) -> None:
-        beat_at = self._clock.now_ms() + HEARTBEAT_MS
+        heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
         while not self._closed:
-            has_news.clear()
-            left_ms = beat_at - self._clock.now_ms()
+            wakeup.clear()
+            left_ms = heartbeat_at - self._clock.now_ms()
             if left_ms <= 0:
                 backlog.add(self._events.alive())
-                beat_at = self._clock.now_ms() + HEARTBEAT_MS
+                heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
             taken = backlog.take()
             if taken is None:
-                await _wait(has_news, left_ms)
+                await _wait(wakeup, left_ms)
                 continue
             await write(watch_codec.to_proto(*taken))
             if taken[0].node_id == self._node_id:
-                beat_at = self._clock.now_ms() + HEARTBEAT_MS
+                heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
 
     def _announce(self, relay: Relay, backlog: Backlog) -> None:
         """Reports this node's ring before the events of others, so that watchers know who is in it."""
@@ -170,9 +170,9 @@ class Watches:
         relay.follow(self._peers, alive.ring_epoch)
 
 
-async def _wait(has_news: asyncio.Event, most_ms: int) -> None:
+async def _wait(wakeup: asyncio.Event, timeout_ms: int) -> None:
     try:
-        async with asyncio.timeout(most_ms / 1_000):
-            await has_news.wait()
+        async with asyncio.timeout(timeout_ms / 1_000):
+            await wakeup.wait()
     except TimeoutError:
         return

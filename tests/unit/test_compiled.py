@@ -1,4 +1,4 @@
-"""What is compiled follows from the tree: of the folders that each key passes, all files without a coroutine.
+"""All files on the hot path are compiled, except those with a coroutine.
 
 In a trial, a compiled coroutine continued after it had been cancelled (docs/performance.md).
 """
@@ -10,36 +10,39 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PASSED_BY_EACH_KEY = (
-    "clock.py",
-    "ring.py",
+HOT_PATH = (
     "client/batching",
     "client/cluster",
-    "client/spans.py",
     "client/sync/direct_reads.py",
+    "client/telemetry.py",
     "client/values/keys.py",
+    "clock.py",
     "compressed.py",
-    "http2",
+    "frontends/grpc/exchange.py",
+    "frontends/grpc/unary.py",
+    "latency.py",
     "limits.py",
     "namespace.py",
     "node",
+    "persistence/blocks.py",
+    "ring.py",
+    "rpc",
+    "server/admission.py",
     "server/codecs",
+    "server/control",
+    "server/gateway.py",
     "server/peers",
-    "server/rpc",
-    "server/services",
-    "server/telemetry/observed_methods.py",
     "server/telemetry/slow_calls.py",
     "server/telemetry/timing.py",
     "store",
     "wire_format.py",
 )
-LEFT_OUT = {"node/snapshots/companions.py", "server/codecs/gossip.py"}
-"""No key passes them, and mypyc 2.4.1 fails on the second."""
+LEFT_OUT = {"server/codecs/gossip.py"}
+"""Not on the path of a key, and mypyc 2.4.1 fails on it."""
 
 
 def is_compiled(path: Path) -> bool:
-    """Not what waits, nor what says no more than its docstring. Without what a package hands on its callers
-    would be compiled as if nothing was known of it."""
+    """Whether the file has code and no coroutine. A package's re-exports count: mypyc needs their types."""
     tree = ast.parse(path.read_text())
     return len(tree.body) > 1 and not any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(tree))
 
@@ -48,7 +51,7 @@ def test_what_each_key_passes_is_compiled_unless_it_waits() -> None:
     package = ROOT / "cacheservice"
     files = [
         file
-        for place in PASSED_BY_EACH_KEY
+        for place in HOT_PATH
         for file in ([package / place] if place.endswith(".py") else (package / place).rglob("*.py"))
     ]
     names = {str(file.relative_to(package)) for file in files if is_compiled(file)}

@@ -7,8 +7,8 @@ from typing import Any
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
-from cacheservice.frontends.grpc.subscribers import Changes
 from cacheservice.rpc.server import Context
+from cacheservice.server.notifier import Notifier
 from cacheservice.server.readiness import Health
 
 
@@ -20,8 +20,8 @@ class HealthServicer:
 
     def __init__(self, health: Health) -> None:
         self._health = health
-        self._changes = Changes()
-        health.listeners.append(self._changes.changed)
+        self._notifier = Notifier()
+        health.listeners.append(self._notifier.changed)
 
     def _status(self, service: str) -> Any:
         is_serving = self._health.serving.get(service)
@@ -44,4 +44,4 @@ class HealthServicer:
         async def send(status: Any) -> None:
             await context.write(HealthCheckResponse(status=status))
 
-        await self._changes.tell(current, send)
+        await self._notifier.stream(current, send)

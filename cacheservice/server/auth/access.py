@@ -165,7 +165,7 @@ class Access:
         """
         while True:
             await asyncio.sleep(RELOAD_SECONDS)
-            if self._file is not None and self._file.look():
+            if self._file is not None and self._file.reload_if_changed():
                 self._principals.clear()
                 self._rates.clear()
                 self.budgets.accounts = self._file.rules.accounts

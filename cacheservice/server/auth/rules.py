@@ -264,11 +264,11 @@ class AccessFile(WatchedFile[Rules]):
     def rules(self) -> Rules:
         return self.content
 
-    def look(self) -> bool:
+    def reload_if_changed(self) -> bool:
         """Reads the file if it has changed. Returns whether there are new rules."""
         before = self.rules
         try:
-            has_changed = super().look()
+            has_changed = super().reload_if_changed()
         except ValueError as error:
             self._refused = None
             self.reload_failed = True

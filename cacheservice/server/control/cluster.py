@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 from cacheservice.errors import NotReady
-from cacheservice.frontends.grpc.subscribers import Changes
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import Context
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.config import Settings
+from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import cluster_pb2 as pb
 
 
 class ClusterServicer:
-    """Call `changed` after every change of the members, and `close` before the node stops."""
+    """Serves the topology. Call `changed` after every membership change, and `close` before stopping."""
 
     def __init__(self, node: Node, gossip: Gossip, settings: Settings, admission: Admission) -> None:
         self._admission = admission
         self._node = node
         self._gossip = gossip
         self._settings = settings
-        self._changes = Changes()
-        self.changed = self._changes.changed
-        self.close = self._changes.close
+        self._notifier = Notifier()
+        self.changed = self._notifier.changed
+        self.close = self._notifier.close
 
     async def Describe(self, request: pb.DescribeRequest, context: Context) -> pb.DescribeResponse:
         return pb.DescribeResponse(topology=self._topology(), ring_epoch=self._node.ring_epoch())
@@ -36,7 +36,7 @@ class ClusterServicer:
                 pb.WatchTopologyResponse(topology=topology, ring_epoch=self._node.ring_epoch())
             )
 
-        await self._changes.tell(self._topology, send)
+        await self._notifier.stream(self._topology, send)
         raise NotReady("this node is about to stop")
 
     def _topology(self) -> pb.Topology:

@@ -79,5 +79,5 @@ class PeerServicer:
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.scan.header)
         scan = request.scan
-        page = await self._cluster_scan.page_here(scan.scan, frozenset(scan.unreachable), scan.ring_epoch)
+        page = await self._cluster_scan.local_page(scan.scan, frozenset(scan.unreachable), scan.ring_epoch)
         return _Response(scan=page)

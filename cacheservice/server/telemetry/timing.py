@@ -9,7 +9,7 @@ from random import Random
 from time import monotonic, perf_counter
 from typing import Any, Final, Protocol
 
-from cacheservice.latency import CALL_WAITS, CallWaits
+from cacheservice.latency import CALL_WAITS, OWNERS, CallWaits
 from cacheservice.node.shard.stats.sampler import Sampler
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
@@ -146,8 +146,10 @@ class TimedBatches:
         started = perf_counter()
         work = self._begin(request, caller)
         if isinstance(work, PendingResponse):
-            # Requests to owners, and waiting for others' loads, need a task; copies to replicas do not.
-            waited = self._others if isinstance(work.future, asyncio.Task) else self._replicas
+            # Replication needs no task. Other waits do, except the forwarding of a single operation.
+            waits = CALL_WAITS.get()
+            is_forwarded = waits is not None and waits.is_waiting(OWNERS)
+            waited = self._others if is_forwarded or isinstance(work.future, asyncio.Task) else self._replicas
             work.future.add_done_callback(lambda _: waited.add(perf_counter() - started, weight))
         else:
             self._at_once.add(perf_counter() - started, weight)

@@ -139,10 +139,10 @@ def test_a_file_that_may_be_read_at_last_is_read(tmp_path: Path, monkeypatch: py
     path.write_text(NODES + '[applications."*"]\n')
     with monkeypatch.context() as forbidden:
         forbidden.setattr("builtins.open", Mock(side_effect=PermissionError(13, "Permission denied")))
-        assert not file.look()
+        assert not file.reload_if_changed()
     time.sleep(0.02)  # File systems have coarse clocks.
     path.chmod(0o640)
-    assert file.look()
+    assert file.reload_if_changed()
 
 
 def test_a_file_that_becomes_unusable_changes_nothing(
@@ -152,13 +152,13 @@ def test_a_file_that_becomes_unusable_changes_nothing(
     path.write_text(NODES)
     file = AccessFile(path)
     rules = file.rules
-    assert not file.look()
+    assert not file.reload_if_changed()
     path.write_text("[nodes")
-    assert not file.look()
+    assert not file.reload_if_changed()
     assert file.rules is rules
     assert "the previous rules stay in force" in caplog.text
     path.write_text(NODES + '[applications."*"]\nread = [""]\n')
-    assert file.look()
+    assert file.reload_if_changed()
     assert file.rules.caller((), "") is not None
 
 
@@ -168,11 +168,11 @@ def test_a_node_keeps_the_rules_by_which_it_is_one(tmp_path: Path, caplog: pytes
     path.write_text(NODES)
     file = AccessFile(path, lambda: ("127.0.0.1", "node.test"))
     path.write_text(NODES.replace("node.test", "mistyped"))
-    assert not file.look()
+    assert not file.reload_if_changed()
     assert file.rules.is_node(["node.test"])
     assert "no name of this node's certificate under [nodes] (127.0.0.1, node.test)" in caplog.text
     path.write_text(NODES.replace('"node.test"', '"node.test", "new"'))
-    assert file.look()
+    assert file.reload_if_changed()
     assert file.rules.is_node(["new"])
 
 
@@ -181,9 +181,9 @@ def test_refused_rules_apply_once_the_node_has_a_certificate_that_they_name(tmp_
     path.write_text(NODES)
     file = AccessFile(path, lambda: names)
     path.write_text(NODES.replace("node.test", "renewed.test"))
-    assert not file.look()
-    assert not file.look()
+    assert not file.reload_if_changed()
+    assert not file.reload_if_changed()
     names[:] = ["renewed.test"]
-    assert file.look()
+    assert file.reload_if_changed()
     assert file.rules.is_node(names)
-    assert not file.look()
+    assert not file.reload_if_changed()

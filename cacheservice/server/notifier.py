@@ -1,4 +1,4 @@
-"""Notifies watchers of the changes of a state."""
+"""Streams a state, such as the topology or the health status, to callers whenever it changes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TypeVar
 State = TypeVar("State")
 
 
-class Changes:
-    """Call `changed` after every change, and `close` to end all notifications."""
+class Notifier:
+    """Wakes the open streams of one state. Call `changed` after every change, and `close` to end them."""
 
     def __init__(self) -> None:
         self._watchers: set[asyncio.Event] = set()
@@ -24,7 +24,7 @@ class Changes:
         self._closed = True
         self.changed()
 
-    async def tell(self, current: Callable[[], State], send: Callable[[State], Awaitable[object]]) -> None:
+    async def stream(self, current: Callable[[], State], send: Callable[[State], Awaitable[object]]) -> None:
         """Sends the current state, and then each new one, until `close` is called.
 
         Changes that arrive while a state is being sent are combined.
