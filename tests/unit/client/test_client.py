@@ -249,6 +249,12 @@ async def test_nobody_there(connect: Connect) -> None:
     assert not isinstance(caught.value, OutcomeUnknown)
 
 
+@pytest.fixture
+def unary_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sends single operations as unary calls, like those with large values. test_once.py covers batches."""
+    monkeypatch.setattr("cacheservice.client.client.MAX_ON_STREAM", -1)
+
+
 class Silent(CacheServiceServicer):
     """Takes calls, and never answers them."""
 
@@ -279,6 +285,7 @@ async def silent(stack: AsyncExitStack) -> tuple[Silent, str]:
     return await serve(stack, Silent())  # type: ignore[abstract]
 
 
+@pytest.mark.usefixtures("unary_calls")
 async def test_what_may_have_been_done_is_not_done_again(silent: tuple[Silent, str]) -> None:
     servicer, address = silent
     async with Client([address], timeout=20) as cache:
@@ -289,6 +296,7 @@ async def test_what_may_have_been_done_is_not_done_again(silent: tuple[Silent, s
     assert servicer.calls == 2
 
 
+@pytest.mark.usefixtures("unary_calls")
 async def test_closing_the_client_ends_calls_in_flight_with_an_error(stack: AsyncExitStack) -> None:
     started = asyncio.Event()
 
@@ -355,6 +363,7 @@ async def test_a_write_that_needs_more_nodes_than_there_are_is_not_made(cache: C
     assert await cache.get("k") == b"v"
 
 
+@pytest.mark.usefixtures("unary_calls")
 async def test_a_conditional_write_that_was_done_on_too_few_nodes_is_not_done_again(
     stack: AsyncExitStack,
 ) -> None:

@@ -203,7 +203,9 @@ async def test_a_plain_function_where_an_async_one_is_needed_is_named(address: s
                 lambda: threads.get_or_load_many(["e"], wrong_here),
                 lambda: threads.cached("f:{_}")(wrong_here)("f"),
             ):
-                with pytest.raises(TypeError, match="needed is an async function: a SyncClient needs plain"):
+                with pytest.raises(
+                    TypeError, match="needed is an async function: a SyncClient needs a regular"
+                ):
                     call()
 
     wrong_here: Any = needed

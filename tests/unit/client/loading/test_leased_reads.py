@@ -39,7 +39,7 @@ async def test_one_of_those_who_share_a_row_gets_the_lease() -> None:
     gone.cancel()
     [batch] = taken(waiting)
     assert batch.keys == ["a", "b"]
-    assert not batch.waiting.is_done
+    assert not batch.receiver.is_done
     assert batch.settle(answer(b"token", b"")) == ([], [])
     assert [future.result().token for future in others] == [b"token", b""]
     assert [future.result().is_pending for future in (*others, other)] == [False, True, True]
@@ -64,7 +64,7 @@ async def test_a_lease_goes_back_when_all_have_gone() -> None:
     for future in futures[:2]:
         future.cancel()
     part = batch.select([0])
-    assert part.waiting.is_done
+    assert part.receiver.is_done
     part.settle(answer(b"token"))
     assert returns.leases == [("a", b"token")]
     assert not futures[2].done()
