@@ -1,6 +1,6 @@
 """Encoding of dictionary-compressed values, in a node's memory and on the network.
 
-It has the dictionary's number, the size of the value, and the blocks of a zstandard frame (RFC 8878). The
+Each has its dictionary's number, its original size, and the blocks of a zstandard frame (RFC 8878). The
 frame's header follows from the size, and is left out.
 
 The zstandard package is optional for clients, so it is imported on first use.
@@ -34,7 +34,10 @@ _SINGLE_SEGMENT: Final = b"\x28\xb5\x2f\xfd\xa0"
 _LEVEL: Final = 5
 _SEARCH_LOG: Final = 3
 _MATCH_BYTES: Final = 5
-"""These parameters compress 3 % better than level 3 in under twice the time; level 6 takes three times."""
+"""Minimum match length. With _LEVEL and _SEARCH_LOG, it beats level 3 by 3 % in under twice the time.
+
+Level 6 takes three times as long as level 3.
+"""
 _TABLE_LOG: Final = 14
 """Log2 of the size of the match tables: one cell per dictionary byte. Half as many make values 1.6 % larger;
 more gain nothing."""

@@ -18,7 +18,7 @@ REPLICAS: Final = 3
 DISK: Final = 4
 """Waiting until a write is durable on this node's disk."""
 EVENT_LOOP: Final = 5
-"""Everything else: this node works on the call, or on others before it gets back to it."""
+"""Time outside all waits, in which the event loop runs this call or other work."""
 REASONS: Final = ("queue", "load", "owners", "replicas", "disk", "event loop")
 """The names of the wait reasons, indexed by the constants QUEUE to EVENT_LOOP."""
 

@@ -74,9 +74,9 @@ class _Table:
 class Ring:
     """An immutable ring of `members`, whose node ids must be distinct.
 
-    `epoch` identifies the ring: a uint64 hash of the members and of how they differ. Only the empty ring has
-    0. If all members have the same replication factor the epoch does not depend on it. No process is in both
-    rings, since its own settings do not change.
+    `epoch` identifies the ring: a uint64 hash of the members and their settings. Only the empty ring has 0.
+    A replication factor that all members share is not hashed: changing it restarts every process, so no
+    process is a member of two rings that differ only in that factor.
     """
 
     def __init__(

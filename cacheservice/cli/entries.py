@@ -96,7 +96,7 @@ def set_(
     """Write a value."""
     content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     if [if_absent, if_present, if_version is not None].count(True) > 1:
-        raise typer.BadParameter("of --if-absent, --if-present and --if-version only one may be given")
+        raise typer.BadParameter("only one of --if-absent, --if-present and --if-version may be given")
 
     async def work() -> SetResult:
         async with open_client(split_targets(target)) as client:

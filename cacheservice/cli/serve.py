@@ -55,7 +55,7 @@ KERNEL_FACTOR = 1.1
 """A container's memory use as a multiple of its process's: kernel socket buffers are charged to it, too."""
 _DEFAULT_BUFFERS = 1 / 8
 _UNLIMITED = 1 << 60
-"""Limits from here on mean "unlimited": cgroup v1 reports nearly 2^63 if no limit is set."""
+"""Memory limits of at least this size mean "unlimited": cgroup v1 reports nearly 2^63 if no limit is set."""
 
 _STOP_SLACK_SECONDS = 15.0
 """Time in addition to drain_seconds that a node may take to leave the cluster and finish its requests."""

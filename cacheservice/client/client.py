@@ -392,7 +392,7 @@ class Client(Generic[Value]):
                         written = await self._router().stream(key).write(key, data, ttl_ms, stale_ms)
                 return written
             if [if_absent, if_present, if_version is not None].count(True) > 1:
-                raise ValueError("of if_absent, if_present and if_version only one may be given")
+                raise ValueError("only one of if_absent, if_present and if_version may be given")
             request = pb.SetRequest(
                 key=key,
                 value=data,
@@ -897,7 +897,7 @@ class Client(Generic[Value]):
 
     def _collection_loading(self) -> ReadThrough:
         """Binds the client to the running event loop, and returns its ReadThrough for collections."""
-        self._loading()  # Binds the client to it.
+        self._loading()  # Binds the client to the running event loop.
         return self.collection_read_through
 
     def sorted_set(self, key: str, member: type[Member] = str) -> SortedSet[Member, Value]:  # type: ignore[assignment]

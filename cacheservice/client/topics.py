@@ -46,7 +46,7 @@ class TopicGap:
     """Marks lost messages: the subscriber was too slow or disconnected, or the topic's primary changed."""
 
     lost: int
-    """Number of lost messages; 0 if it is unknown, in which case none may have been lost."""
+    """Number of lost messages; 0 if it is unknown, and possibly zero."""
 
 
 class SubscribingClient(Protocol):
@@ -167,7 +167,7 @@ class Subscription(Generic[Value]):
                 return
             except _RETRYABLE as error:
                 if not addresses and isinstance(error, Unavailable):
-                    # Once more, as for all calls: a load balancer then leads to another node.
+                    # Try all addresses once more: a load balancer may now pick another node.
                     addresses, again = again, []
                 if not addresses or loop.time() >= deadline:
                     raise

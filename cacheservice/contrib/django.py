@@ -399,6 +399,6 @@ def _clear(prefix: str) -> Work[None]:
     async def work(cache: Client) -> None:
         cleared = await cache.invalidate_prefix(prefix)
         if cleared.unreachable:
-            _log.warning("not reached yet by clear(): %s", ", ".join(cleared.unreachable))
+            _log.warning("clear() has not reached these nodes yet: %s", ", ".join(cleared.unreachable))
 
     return work

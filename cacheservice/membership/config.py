@@ -67,7 +67,7 @@ class MembershipConfig:
     sync_interval_ms: int = 60_000
     """Interval of full exchanges with a random member even if views agree, times 1 + members / 100."""
     recent_dead: int = 10
-    """Number of members that died last; every second attempt to reach a dead member picks one of these."""
+    """Every second attempt to reach a dead member picks among this many most recently dead members."""
     max_members: int = 10_000
     """Maximum number of members; more are ignored."""
     max_departed: int = 1_000

@@ -71,7 +71,7 @@ class Detector:
         """Node ids of the members to probe in this round; the next one is the last element."""
         self._successor_is_next = False
         self._last_response_at = now
-        """Time when any member last answered a probe or a request to probe."""
+        """Time when any member last responded to a probe or a request to probe."""
         self._next_probe = now + rng.randrange(config.probe_interval_ms)
 
     def due(self) -> int:

@@ -139,7 +139,7 @@ class BudgetedTable(Generic[Key, Value]):
 
     def __init__(self, budgets: Budgets, resource: str, limit: int) -> None:
         self.rows: OrderedDict[Key, Value] = OrderedDict()
-        """For reading only; the oldest first. A dict would be slow to find its first row after removals."""
+        """The rows, oldest first; read-only. A plain dict is slow to find its first row after removals."""
         self._budgets = budgets
         self._budget = budgets.add(resource, limit)
         self._sizes: dict[str, OrderedDict[Key, int]] = {}

@@ -91,7 +91,7 @@ class Coordinator:
         hops_left: int = MAX_HOPS,
         unreachable: frozenset[str] = NOWHERE,
     ) -> MaybeDeferred[list[Result]]:
-        """Has each operation applied by an owner of its key, and returns the results in order.
+        """Routes each operation to an owner of its key, and returns the results in order.
 
         Operations on one key are applied in order, except for reads with `nearest`. A forwarded request
         brings its own `hops_left`, and in `unreachable` the nodes that its sender has tried in vain.
@@ -220,7 +220,7 @@ class Coordinator:
 def _add_values(
     results: list[Result], targets: Sequence[tuple[ValueJoin, CollectionRead, int]], reads: Reads
 ) -> list[Result]:
-    """Distributes the values in `reads` over the targets, each of which gives its number of keys."""
+    """Adds the values in `reads` to the collection results. A target is (join, result, number of keys)."""
     start = 0
     for join, result, count in targets:
         end = start + count

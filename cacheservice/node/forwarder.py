@@ -70,7 +70,7 @@ class Forwarder:
         hops_left: int = MAX_HOPS,
         unreachable: frozenset[str] = NOWHERE,
     ) -> list[Result]:
-        """Has each operation applied by the first of its owners that responds; see `Coordinator.route`."""
+        """Executes each operation on its primary, failing over to the replicas; see `Coordinator.route`."""
         budget = self._router.new_budget(timeout_ms, hops_left)
         if len(operations) == 1 and self._router.is_primary(operations[0].key):
             return await self._apply_locally(budget, operations, unreachable)

@@ -167,7 +167,7 @@ class Node:
         return self.peers.view.ring
 
     def lists(self, ring: Ring, key: str, unreachable: Collection[str]) -> bool:
-        """Whether a scan lists the key here: this node is its first owner in `ring` outside `unreachable`."""
+        """Whether a scan lists the key here: this node is its primary in `ring` without `unreachable`."""
         owners = ring.owners(key, ring.replication_factor)
         return next((owner for owner in owners if owner not in unreachable), None) == self.node_id
 

@@ -299,7 +299,7 @@ class Inventory:
         except InvalidFile as error:
             self.keep(path, str(error))
         except OSError as error:
-            _log.warning("%s is not removed for now: %s", path, reason_of(error))
+            _log.warning("%s cannot be removed yet: %s", path, reason_of(error))
         else:
             return True
         return False

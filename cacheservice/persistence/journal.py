@@ -92,9 +92,9 @@ class JournalFlusher:
         """
         async with self._lock:
             if self._starts_over:
-                raise OSError(f"the journal has yet to begin: {self._journal.failure}")
+                raise OSError(f"the journal has not been started: {self._journal.failure}")
             if number_of(snapshot.path) < self._first_number:
-                raise OSError("the journal has begun only after the snapshot, and would make it void")
+                raise OSError("the journal was started after the snapshot, and would invalidate it")
             await self._open(snapshot)
             self._stats.size = 0
 

@@ -1,4 +1,4 @@
-"""Measures how long requests wait before they are read, and finds those with a slow response."""
+"""Measures how long requests wait before they are read, and reports slow requests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class QueueDelayEstimator:
         self._now = now
         self._later = later
         self._due = 0.0
-        """When the timer should run. While nothing is read, there is none."""
+        """When the timer is due. No timer runs while nothing is read."""
         self._due_before = 0.0
         """When the previous timer should have run."""
         self._ran = 0.0

@@ -36,7 +36,7 @@ class Admission:
         self.count -= 1
 
     def check(self) -> None:
-        """Raises NotReady or Overloaded unless another request is admitted."""
+        """Raises NotReady before the node has joined, and Overloaded if `limit` requests are in flight."""
         self.check_open()
         if self.count >= self._limit:
             self.refused += 1

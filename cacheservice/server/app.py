@@ -411,7 +411,7 @@ class NodeServer:
 
     async def _hand_over(self) -> None:
         if self.name_taken.done() and not self._has_served:
-            return  # It holds nothing but its own snapshot, in which deleted entries live on.
+            return  # This node has only its snapshot, which may contain entries that were deleted since.
         handoff = self._node.handoff
         try:
             async with asyncio.timeout_at(self._drains_until) as self._drain_limit:

@@ -24,7 +24,7 @@ _MAX_TOKEN_CHARACTERS = 65_536
 """Maximum length of a page token, with room for the ids of all nodes."""
 TIMEOUT_MS = 2_000
 RETRY_SECONDS = (0.05, 0.1, 0.2)
-"""Pauses before a node is node_id again that does not know the scan's ring yet."""
+"""Pauses between the retries of a page request to a node that does not know the scan's ring yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ class ClusterScan:
         try:
             response = await self._page_of(node_id, request, cursor, budget)
         except (PeerUnreachable, CacheServiceError):
-            # One reason is that a restarted node does not know the token from before.
+            # For example, a restarted node rejects the page tokens of its previous process.
             if request.page_token:
                 return pb.ScanResponse(), replace(cursor, partial=(*cursor.partial, node_id))
             return pb.ScanResponse(), replace(cursor, skipped=(*cursor.skipped, node_id))

@@ -30,7 +30,7 @@ PRIORITY = (PEER, HEALTH)
 FOR_NODES = (PEER,)
 FOR_OPERATORS = (ADMIN,)
 OPEN_TO_ALL = (HEALTH, reflection.SERVICE_NAME, _REFLECTION_V1)
-"""With an access file, these three tuples restrict or open services. The rest need a known caller."""
+"""Services that need no credentials. With an access file, all other services need a known caller."""
 
 
 class _PoolWithMethods:

@@ -78,7 +78,7 @@ class Entry(Record):
         self.stale_ms = stale_ms
         """How long after `expires` the entry is still served as stale."""
         self.load_ms = load_ms
-        """How long the writer took to load the value. Hashes reuse the field; see `expire_with_fields`."""
+        """How long the value took to load. A hash keeps an expiry offset here; see `expire_with_fields`."""
         self.tags = tags
         self.stale_if_error_ms = stale_if_error_ms
         """How long after `expires` the entry is kept for callers that fail to load the value

@@ -7,14 +7,17 @@ from contextlib import AsyncExitStack, suppress
 
 
 class Relay:
-    """Forwards TCP connections to a local port. One that sends while `swallows` is set goes silent."""
+    """Forwards TCP connections to a local port.
+
+    A connection that sends while `swallows` is set loses all further data in that direction.
+    """
 
     def __init__(self, to: int) -> None:
         self.to = to
         """The port for new connections."""
         self.port = 0
         self.connections = 0
-        self.asked_bytes = self.answered_bytes = 0
+        self.request_bytes = self.response_bytes = 0
         """Bytes sent by the clients, and by the server."""
         self.swallows = False
         self.cuts = 0
@@ -50,8 +53,8 @@ class Relay:
     ) -> None:
         is_lost, times_forgotten = False, self._times_forgotten
         while data := await reader.read(65_536):
-            self.asked_bytes += len(data) * (not is_back)
-            self.answered_bytes += len(data) * is_back
+            self.request_bytes += len(data) * (not is_back)
+            self.response_bytes += len(data) * is_back
             if self.cuts and self.cuts_at in data:
                 self.cuts -= 1
                 break

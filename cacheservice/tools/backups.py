@@ -331,7 +331,7 @@ class BackupPage(NamedTuple):
     """One page of scanned entries, stored as one record of a backup file."""
 
     wall_ms: int
-    """The moment from which their times to live count, in milliseconds since 1970."""
+    """The moment from which the entries' times to live count, in milliseconds since 1970."""
     entries: Sequence[pb.EntryInfo]
 
 

@@ -179,7 +179,7 @@ _FLUSH_POSITIONS: Final[dict[type[OperationBatch], int]] = {
     OperationBatch: 6,
     NonIdempotentBatch: 7,
 }
-"""Positions of these batch types in the flush order."""
+"""Position in the flush order, by type of operation batch."""
 
 
 class Batcher:

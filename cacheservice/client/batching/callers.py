@@ -54,7 +54,7 @@ class SingleKeyCallers:
             try:  # noqa: SIM105
                 future.set_result(result)
             except InvalidStateError:
-                pass  # Cancelled. That is too rare to ask each one first.
+                pass  # Cancelled futures are too rare to check for first.
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
         del key

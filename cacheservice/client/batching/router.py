@@ -77,7 +77,7 @@ class Router:
         self._timeout = timeout
         self._placement: Placement | None = None
         self._ring: Ring | None = None
-        """The ring of the placement."""
+        """The hash ring by which keys are routed; None while the topology is unknown."""
         self._replication_factor = 0
         self._by_owners: dict[tuple[str, ...], NodeStream] = {}
         """Stream of the preferred node, by the node ids of a key's owners; filled on demand."""
@@ -263,7 +263,7 @@ class Router:
         if response.HasField("refused"):
             error = from_status(response.refused)
             if isinstance(error, Unauthenticated) and not batch.rounds:
-                # The stream has the certificate and the token of the time when it was opened.
+                # The credentials may have been renewed since the stream was opened.
                 stream.reopen(batch)
             elif is_retryable(error):
                 self.fail_over(stream, batch, error)

@@ -202,7 +202,7 @@ def error_of(failure: CallFailed) -> tuple[CacheServiceError, bool]:
 
 
 def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed: bool) -> int:
-    """Returns how often all addresses are tried again if the last one has failed in this way."""
+    """Returns the number of extra rounds over all addresses, given the failure of the last attempt."""
     if isinstance(failure, ConnectFailed):
         return 1
     if not maybe_executed:

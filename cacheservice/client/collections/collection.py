@@ -140,7 +140,7 @@ class Members(Generic[Member]):
         try:
             return list(map(kind, texts))
         except Exception as error:
-            # Its message says which text it was.
+            # The error names the invalid member.
             wrong = f"a member of {format_key(self._key)} is not {kind.__name__}: {error}"
             raise UndecodableValue(wrong, key=self._key) from error
 

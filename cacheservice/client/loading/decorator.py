@@ -112,7 +112,7 @@ class CachedMethod:
         self._function = function
         self._parts = keys, read, remove
         if next(iter(signature_of(function).parameters), "") == "cls":
-            # From Python 3.13 on, a class method passes its class to calls only, not to these two.
+            # From Python 3.13 on, a class method does not pass its class to `key` and `invalidate`.
             bound = _through_cache(function, *self._parts, (_UnknownClass(),))
             vars(self).update({name: getattr(bound, name) for name in ("key", "invalidate")})
 

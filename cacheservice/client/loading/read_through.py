@@ -199,7 +199,7 @@ class ReadThrough:
         lease becomes void.
         """
         for queue in self._unsaved.queues_with(key):
-            await queue.flush()  # Its older value must not reach the origin after this one.
+            await queue.flush()  # An older queued value must not reach the origin after this write.
         load = await self.begin_write(key, value, remove)
         # The origin may have changed from here on, so the last step goes on if the caller is cancelled.
         try:

@@ -138,8 +138,8 @@ async def read_collection(
         # Evictions send no event. Older responses would keep `get_or_load` from reloading the collection.
         copies.forget(key)
     elif response.HasField("copy_terms"):
-        terms, data = response.copy_terms, response.SerializeToString()
-        found = Versioned(data, response.version, terms.ttl_ms, terms.ring_epoch, is_cacheable=True)
+        options, data = response.copy_terms, response.SerializeToString()
+        found = Versioned(data, response.version, options.ttl_ms, options.ring_epoch, is_cacheable=True)
         copies.offer_response(key, request_key, found, ticket)
     return response
 

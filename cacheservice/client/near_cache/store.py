@@ -96,8 +96,7 @@ class NearCacheStore:
         self._recent_changes: OrderedDict[str, tuple[int, int]] = OrderedDict()
         """Recent changes by key, the latest last.
 
-        The first number is the minimum version of a copy. A read must have begun when there had been at least
-        as many changes as the second number says, or its result is not kept.
+        Each is (minimum version, minimum `Ticket.changes`). A read below either minimum is not cached.
         """
 
     def __len__(self) -> int:

@@ -162,12 +162,12 @@ class Background:
             if self.is_stopped:
                 return False
             self._waiting.append(call)
-            # A signal handler or a finalizer may interrupt the next lines: by a call of its own, or, by an
-            # exception, for ever. So a later call does not rely on them to wake the loop.
+            # A signal handler or finalizer may interrupt the next lines with a nested call, or abort them
+            # with an exception. So a later call does not rely on them to wake the loop.
             is_inside, self._is_beginning = self._is_beginning, True
             if is_inside or not self._is_woken:
                 self._is_woken = True
-                with suppress(RuntimeError):  # The loop was closed, as below.
+                with suppress(RuntimeError):  # A fork has closed the loop.
                     self._loop.call_soon_threadsafe(self._begin_waiting)
             self._is_beginning = is_inside
             if self.is_stopped and call in self._waiting:

@@ -374,7 +374,7 @@ class SyncClient(Generic[Value]):
             options = load_options(ttl, stale, stale_if_error, 0, tags)
             key = checked_key(key)
             for queue in self._unsaved.queues_with(key):
-                queue.flush()  # Its older value must not reach the origin after this one.
+                queue.flush()  # An older queued value must not reach the origin after this write.
             load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
             try:
                 call_sync(writer, key, value)

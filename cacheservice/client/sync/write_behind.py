@@ -150,7 +150,7 @@ class SyncWriteBehind:
     def _work(self) -> None:
         try:
             self._loop.run_forever()
-            if calls := asyncio.all_tasks(self._loop):  # Other threads began them during `close`.
+            if calls := asyncio.all_tasks(self._loop):  # Calls that other threads started during `close`.
                 self._loop.run_until_complete(asyncio.wait(calls))
         finally:
             self._worker.stop()

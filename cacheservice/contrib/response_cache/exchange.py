@@ -130,7 +130,7 @@ class Exchange:
             self._inputs.observe(scope)
 
     def body_read(self) -> None:
-        """Notes that the route has read the request's body, which is not part of the key."""
+        """Records that the route has read the request's body, which is not part of the key."""
         if self._lookup is not None:
             self._lookup.has_read_body = True
         else:

@@ -29,7 +29,7 @@ BYTES_PER_STEP = 1024 * 1024
 """Bytes of values that are encoded before the event loop serves other calls."""
 RESULT_BYTES = BYTES_PER_STEP // 256
 ERROR_BYTES = BYTES_PER_STEP // 32
-"""Encoding a result or an error takes as long as encoding a value of this size."""
+"""Cost of encoding an error, in bytes of BYTES_PER_STEP. RESULT_BYTES is the fixed cost of a result."""
 
 BatchResponse: TypeAlias = pb.BatchGetResponse | pb.BatchSetResponse | pb.BatchDeleteResponse
 

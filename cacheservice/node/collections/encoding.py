@@ -23,7 +23,7 @@ SORTED_SET: Final = 0xF5
 HASH: Final = 0xF6
 LIST: Final = 0xF7
 SET: Final = 0xF8
-"""No text in UTF-8 begins with one of these bytes."""
+"""The first byte of each kind of collection. No UTF-8 text begins with any of the four."""
 
 ENCODING_VERSION: Final = 1 if byteorder == "little" else 129
 """Version of the encoding. Numbers use native byte order, so that columns can be read in place."""

@@ -1,7 +1,7 @@
 """The stored value of a collection entry: the request ids of recent writes, then the encoded collection.
 
     count  uint16
-    ids    (uint64, uint32) * count  XXH3 of each, and when it was noted, in seconds since 1970, oldest first
+    ids    (uint64, uint32) * count  XXH3 of each, and when it was added, in seconds since 1970, oldest first
 
 The ids make it safe to retry a write whose response was lost, on any node that holds the collection. They are
 kept for ID_SECONDS even if the collection becomes empty.
@@ -88,7 +88,7 @@ class StoredCollection:
         self.ttl_ms = ttl_ms
         """Time until the entry expires; 0 for never."""
         self.random = random
-        """For operations that choose at random."""
+        """Random number generator for operations that sample members."""
         self._ids = min(value_start + _COUNT.size, self.start)
 
     def is_duplicate(self, request_id: bytes) -> bool:

@@ -30,7 +30,7 @@ WRONG_OWNER_PAUSE_MS = 50
 class Topics:
     """The topics of a cluster, as one of its nodes sees them.
 
-    A topic is numbered by its primary on the ring, or by the next one while that does not respond. A node
+    A topic is numbered by its primary on the ring, or by a replica if the primary is unreachable. A node
     with subscribers of a topic subscribes there once for all of them.
 
     Delivery is at most once, because nothing is resent. Subscribers are notified of a gap whenever the owner
@@ -131,7 +131,7 @@ class Topics:
                 self.subscriptions.remove(subscriber)
 
     def _owner(self, topic: str, unreachable: set[str]) -> str:
-        """Returns the topic's first owner outside `unreachable`, preferring healthy nodes."""
+        """Returns the topic's acting primary: an owner outside `unreachable`, preferably a healthy one."""
         owners = [owner for owner in self._peers.view.owners(topic) if owner not in unreachable]
         if not owners:
             raise NoOwnerReachable(f"no node that owns the topic {format_key(topic)} could be reached")

@@ -50,7 +50,7 @@ class _Pass:
 
     begin: float
     end: float
-    """The part of the entries to send: 0.0 to 0.25 is the hottest quarter."""
+    """`begin` and `end` select the entries to send by hotness: 0.0 to 0.25 is the hottest quarter."""
     as_first: bool
     """Whether to send only those entries that this node should send before other holders do."""
     if_room: bool

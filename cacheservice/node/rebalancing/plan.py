@@ -84,10 +84,10 @@ class NewOwners:
             if as_first and holders and holders[0] != self._node_id:
                 return []
             if self._node_id in owners and self._node_id not in holders:
-                # This node owns the key again, and what it still holds may be out of date.
+                # This node owns the key again, and its old entry may be out of date.
                 holders = []
             elif self.leaves:
-                # No node asks this one again, and a full owner may have evicted entries that are read here.
+                # This node is leaving, and a full owner may have evicted entries that are read here.
                 holders = []
         return [
             node_id
@@ -104,7 +104,7 @@ END = 1 << 96
 MAX_PARTS = 16
 
 _Part = tuple[int, int, ClusterView | None]
-"""Start, end, and the view for whose owners the part has been handed over, if any."""
+"""A range of the store: start, end, and the view for which it has been handed over, if any."""
 
 
 class HandoffProgress:

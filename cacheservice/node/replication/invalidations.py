@@ -73,7 +73,7 @@ class Invalidations:
         """By node: its membership generation, and the number of the last fence in `_own` that it has."""
 
     def expect_rejoins(self) -> None:
-        """Notes that other nodes may soon rejoin with old entries from their snapshots.
+        """Records that other nodes may soon rejoin with old entries from their snapshots.
 
         Must be called at startup if persistence is enabled, even if this node has no files.
         """
@@ -128,7 +128,7 @@ class Invalidations:
                 durable = self._wait_durable(fence, VERSION_TIMEOUT_MS)
                 removed += await self._remove(fence)
         if durable is not None:
-            # If it is not on this disk, it is on others: a node that starts asks them for their fences.
+            # A disk error is tolerable: a starting node fetches the fences from its peers.
             await durable.future
         return removed
 

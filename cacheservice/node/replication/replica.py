@@ -149,7 +149,7 @@ class Replica:
         key, packed = change.key, change.packed
         if packed is None or self._shard.holds(key):
             return self._shard.accept_handoff(change, if_room=if_room)
-        # It may be refused, but an earlier entry must not take its place.
+        # Even if the change is refused, a restore must not bring back an older entry of the key.
         self._shard.tombstones.written(key, change.version)
         is_primary = self._peers.view.ring.owns(self._node_id, (key,))
         if not is_primary and self._spare_replicas.are_refused(key):

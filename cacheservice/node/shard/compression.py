@@ -147,7 +147,7 @@ class Compression:
             name: DictionaryTrainer(name) if policy.is_compressed else None
             for name, policy in namespaces.by_name.items()
         }
-        """By namespace; None for those that are not compressed."""
+        """Trainers by namespace; None for a namespace that is not compressed."""
         self._max_trainers = MAX_NAMESPACES + len(self._trainers)
         self._sampled = 0
         self._max_sampled_bytes = TOTAL_SAMPLES_FACTOR * sample_bytes

@@ -42,7 +42,7 @@ class PendingRecords:
         self.size = 0
         """Approximate size in bytes."""
         self.on_disk: asyncio.Future[str] | None = None
-        """Exists if a caller waits. The result is the reason why the changes are not on the disk, or ""."""
+        """Future for the writes that wait for durability, if any. Its result is the disk error, or ""."""
 
     def settle(self, failure: str = "") -> None:
         """Wakes the waiting writes. `failure` is empty if the records are durable, or else the reason."""

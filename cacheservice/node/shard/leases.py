@@ -78,7 +78,7 @@ class _ActiveLease:
     that their holders load are just as good, and waiting callers get one sooner.
     """
     ended: asyncio.Event | None = None
-    """Created only when a caller waits for it, because it takes more memory than everything else here."""
+    """Set when the lease ends. Created for the first waiter, because it is larger than the other fields."""
 
 
 @dataclass(slots=True)
@@ -120,7 +120,7 @@ class Leases:
     ) -> Lease | LoadFailure | None:
         """Grants the lease; returns None if another caller has it.
 
-        Returns a Failure if nobody may load the value yet, also if `limit` does not allow it. `next_version`
+        Returns a LoadFailure if nobody may load the value yet, for example because of `limit`. `next_version`
         returns a version above all that were ever written here.
         """
         now = self._clock.now_ms()
@@ -134,7 +134,7 @@ class Leases:
             return self._delay(key, wait_ms)
         earlier: tuple[bytes, ...] = ()
         if held is not None:
-            # Its holder may be dead or slow. In neither case does the next caller have to wait.
+            # The lease has expired, so the next caller does not wait for its dead or slow holder.
             earlier = (held.token, *held.earlier)[:MAX_EARLIER_TOKENS]
             self._end(key)
             self.stats.failed += 1

@@ -11,11 +11,11 @@ class JournalMode(IntEnum):
     """When a write becomes durable on the nodes that hold it."""
 
     NONE = 0
-    """With the next snapshot."""
+    """Writes become durable with the next snapshot."""
     SECOND = 1
-    """Within a second."""
+    """Writes become durable within a second."""
     WRITE = 2
-    """Before it is acknowledged."""
+    """Writes become durable before they are acknowledged."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -134,7 +134,7 @@ class Shard:
         self.tombstones = Tombstones(clock, self.budgets)
         self.changes = ChangeFeed()
         self.journal: Journal | None = None
-        """Notes them, if any namespace has a journal."""
+        """Buffers the shard's changes for the disk; None unless a namespace has a journal."""
         self._clock = clock
         self._versions = HybridLogicalClock(clock)
         self.max_response_bytes = max_response_bytes
@@ -588,7 +588,7 @@ class Shard:
         if change.patch is not None:
             packed = None if current is None else _patched(change.patch, packed, current)
             if packed is None:
-                # The sender then sends the whole entry.
+                # The patch's base is missing. The old version makes the sender send the whole entry.
                 return 0 if current is None else version_of(current)
         try:
             self.put(key, version, packed, cold, change.compressed)

@@ -101,7 +101,7 @@ class Sweeps:
                 original = self._compression.decompress(packed)
                 entry = unpack(original)
                 if entry.collection and start_of(entry.value, 0) == len(entry.value):
-                    continue  # It has become empty, and only the ids of its last writes are left.
+                    continue  # An empty collection, kept only for its request ids.
                 size += _listed_bytes(key, entry, limits.with_values)
                 if len(entries) == limits.entries or (entries and size > limits.size):
                     return Page(entries, position, now)

@@ -58,7 +58,7 @@ class Tombstones:
 
     def keys(self) -> list[str]:
         """Returns the keys of all tombstones, possibly including expired ones, in no particular order."""
-        return list(dict.__iter__(self._found.rows))  # Ten times as fast as in order.
+        return list(dict.__iter__(self._found.rows))  # Ten times as fast as OrderedDict's iterator.
 
     def add(self, key: str, version: int) -> None:
         now = self._clock.now_ms()

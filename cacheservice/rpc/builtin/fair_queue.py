@@ -71,7 +71,7 @@ class FairQueue:
         self._now = now
         self._soon = soon
         self._left = self._per_turn = CALLS_PER_TURN
-        """Number of calls that may still begin in this turn, and at most in one turn."""
+        """`_left` calls may still start in this event loop iteration, out of `_per_turn`."""
         self._is_scheduled = False
         self._queues: dict[object, deque[QueuedCall]] = {}
         """Waiting calls by connection. The connection whose turn is next comes first."""
@@ -85,10 +85,10 @@ class FairQueue:
         self._turn_started = 0.0
         """Start time of the current turn of the event loop."""
         self._cost = INITIAL_COST
-        """Seconds that a call takes, with everything else that the node does meanwhile."""
+        """Moving average of the event loop's seconds per started call, including unrelated work."""
         self._begun = float(CALLS_PER_TURN)
         self._seconds = INITIAL_COST * CALLS_PER_TURN
-        """Weighted sums of the calls that have begun, and of the time that their turns took."""
+        """Decaying sum of the duration of event loop iterations; `_begun` sums the calls they started."""
         self._is_held = False
 
     def hold(self) -> None:

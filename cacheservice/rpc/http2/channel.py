@@ -211,7 +211,7 @@ class Channel:
         if self._current is None or not self._current.accepts_calls:
             if self._current is not None:
                 self._current.stays_open = False
-            # Perhaps an earlier one, which was full or silent for a moment.
+            # Reuse an earlier connection that was only temporarily full or silent.
             self._current = next((each for each in self._open if each.accepts_calls), None)
             if self._current is not None:
                 self._current.stays_open = True

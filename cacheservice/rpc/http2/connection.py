@@ -452,7 +452,7 @@ class Stream:
         self._connection.floods.data_sent()
 
     def _queue(self, parts: list[bytes | memoryview]) -> None:
-        self._unsent = self._unsent or deque()  # Not earlier: most streams never need one.
+        self._unsent = self._unsent or deque()  # Created lazily: most streams never queue data.
         self._unsent.extend([memoryview(part) for part in parts if part])
         size = sum(map(len, parts))
         self._unsent_bytes += size
@@ -652,7 +652,7 @@ class StallDetector:
             progress_bytes, stream.progress_bytes = stream.progress_bytes, 0
             pending_bytes, stall = stream.pending_bytes, before.get(stream.id)
             if is_scarce and stream.is_server_stream and stream.kept:
-                # Its large request would hold the memory for as long as the client likes.
+                # The client could otherwise pin the memory of a large request indefinitely.
                 _end(connection, stream, is_scarce=True)
             elif not pending_bytes:
                 continue

@@ -278,7 +278,7 @@ class FrameReader:
         """The stream whose headers are still incomplete; 0 if there is none."""
         self._buffer = b""
         self._unfinished_ticks = 0
-        """For how long the same headers, or the same frame in the buffer, have been incomplete."""
+        """Number of ticks for which the current header block or buffered frame has been incomplete."""
         self._missing = 0
         """Missing bytes of a DATA frame whose beginning was already passed to its stream."""
         self._partial_frame = (0, 0)

@@ -178,7 +178,7 @@ class HeaderReader:
         try:
             decoded = self._decoder.decode(block, raw=True)
         except HPACKError as error:
-            # Its text may contain an address in memory, which is not for the peer.
+            # The error's text may contain a memory address, which must not reach the peer.
             raise ProtocolError(
                 ErrorCode.COMPRESSION_ERROR, f"headers that cannot be read ({type(error).__name__})"
             ) from None

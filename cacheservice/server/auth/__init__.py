@@ -1,1 +1,1 @@
-"""Who may call which method, and with which keys."""
+"""Authentication of callers, and authorization by method and key prefix."""

@@ -261,7 +261,7 @@ class Access:
         return denied
 
     def denied_keys(self, caller: Caller, keys: Sequence[str], *, reads: bool, writes: bool) -> Errors:
-        """Like `denied_operations`, for a batch that reads or writes each of the keys."""
+        """Returns the errors of forbidden keys, by position. Raises Overloaded beyond the rate limit."""
         principal = self._throttled(caller, len(keys))
         denied: Errors = {}
         for permission, is_needed in ((principal.read, reads), (principal.write, writes)):

@@ -44,7 +44,7 @@ Action = Literal["read", "write", "invalidate"]
 ACTIONS: tuple[Action, ...] = ("read", "write", "invalidate")
 Prefix = Annotated[str, StringConstraints(max_length=MAX_KEY_BYTES)]
 Prefixes = Annotated[tuple[Prefix, ...], Field(max_length=MAX_PREFIXES)]
-"""Bounded like the prefixes of Watch, because watching all keys means watching all readable prefixes."""
+"""The key prefixes of one right. The limits of Watch apply, because a watch may cover all of them."""
 TokenHash = Annotated[str, StringConstraints(pattern="^sha256:[0-9a-f]{64}$")]
 
 
@@ -66,7 +66,7 @@ class Permission:
         return self._error(format_key(key))
 
     def batch_error(self, key: str, earlier_errors: int) -> PermissionDenied:
-        """Like `error`, but late rows of a batch share one error: encoding 10,000 would stall the node."""
+        """Returns a forbidden row's error. Late rows share one: encoding 10,000 would stall the node."""
         return self.error(key) if earlier_errors < MAX_DISTINCT_ERRORS else self._shared_error
 
     def _error(self, subject: str) -> PermissionDenied:

@@ -321,13 +321,13 @@ def _handoff_response(versions: list[int]) -> _Response:
 
 
 def _with_refused(changes: Sequence[Change | None], held: Sequence[int]) -> list[int]:
-    """Returns the versions of the changes that were taken, and 0 for those that were refused."""
+    """Returns the version of each accepted change, and 0 for each refused change."""
     versions = iter(held)
     return [0 if change is None else next(versions) for change in changes]
 
 
 def _forward_response(batch: decode.Decoded, results: Sequence[Result]) -> _Response:
-    """Returns the results to forwarded operations, with the errors of invalid ones in their places."""
+    """Returns the results of forwarded operations, with the errors of invalid ones in their places."""
     response = _Response()
     forward = response.forward
     add = forward.results.add

@@ -188,7 +188,10 @@ class Gossip:
     async def holds_id(self) -> None:
         """Waits until no other process is known to have this node's id; for ever if one is running."""
         if (rival := self._core.rival) is not None:
-            _log.info("checking whether the process at %s, which has this node's id, runs", rival.address)
+            _log.info(
+                "checking whether the process at %s, which has this node's id, is still running",
+                rival.address,
+            )
         while self._core.rival is not None:
             self._acknowledged.clear()
             await self._acknowledged.wait()

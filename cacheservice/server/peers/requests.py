@@ -423,7 +423,7 @@ MAX_ROUTES: Final = 1_000
 
 
 class ForwardRoute:
-    """Destination, hop limit, failed nodes and caller: operations that share them can share a message."""
+    """Destination, hop limit, failed nodes and caller. Operations with one route can share a message."""
 
     def __init__(
         self, headers: PeerHeaders, node_id: str, hops_left: int, tried: frozenset[str], caller: str

@@ -42,7 +42,10 @@ MAX_NAMESPACES = 100
 FEW_ENTRIES = 2_000
 """Stores with fewer entries are scanned for namespace sizes on every scrape."""
 COUNT_SECONDS = 50.0
-"""Minimum interval between scans of a larger store: once a minute with typical scrape intervals."""
+"""Minimum interval between scans for namespace sizes in a store with at least FEW_ENTRIES entries.
+
+With typical scrape intervals, this gives one scan per minute.
+"""
 
 _MEMBER_STATES = ("joining", "warming", "alive", "leaving", "suspect", "dead", "left")
 

@@ -412,7 +412,7 @@ class AofReplay:
             self._leave_out(other, element.reason)
             return
         self._change(other, deque, deque.appendleft if into.lower() == b"left" else deque.append, element)
-        if key == other and before:  # The list was not removed when it was empty for a moment.
+        if key == other and before:  # Rotating a list keeps its expiry, even with a single element.
             self._expire(key, before.expires_ms)
 
     def _combine(self, operation: Callable[..., set[bytes]], target: bytes, *keys: bytes) -> None:

@@ -70,7 +70,7 @@ class MemcachedSource:
         self._connections: list[MemcachedConnection] = []
         """One connection per server, in the same order."""
         self._done = 0.0
-        """Number of servers that are done, with the share of the current one."""
+        """Number of finished servers, plus the fraction of the current server that has been read."""
 
     def batches(self, start: Position | None) -> Iterator[KeyBatch]:
         finished: list[list[object]] = start["servers"] if start else []
@@ -242,7 +242,7 @@ class MemcachedConnection:
             with self._errors():
                 self._send([b"lru_crawler metadump %s\r\n" % kind])
                 line = self._line()
-                if line == b"OK\r\n":  # Older servers begin without it.
+                if line == b"OK\r\n":  # Older servers send no OK line.
                     line = self._line()
             if not line.startswith((b"BUSY", b"ERROR locked")) or time.monotonic() > until:
                 return line

@@ -652,7 +652,7 @@ class RdbKey(NamedTuple):
     shape: Shape
     database: int
     expires_ms: int
-    """When it expires, in milliseconds since 1970; 0 for never."""
+    """Expiry time of the key, in milliseconds since 1970; 0 for never."""
 
 
 def has_rdb_magic(head: bytes) -> bool:
@@ -729,7 +729,7 @@ def keys_of(
             on_aux(reader.string_up_to(_HEAD_BYTES) or b"", reader.string_up_to(_HEAD_BYTES))
         elif first in records:
             if first == _SLOT:
-                on_aux(b"slot-info", None)  # As Valkey calls it.
+                on_aux(b"slot-info", None)  # Valkey's name for this record.
             skip(reader, records[first])
         else:
             raise UnknownRdbType(

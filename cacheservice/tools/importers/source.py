@@ -37,7 +37,7 @@ class SourceStale(SourceFailed):
 class SourceValue(NamedTuple):
     value: bytes
     expires_ms: int
-    """When it expires, by Clock.now_ms; 0 for never."""
+    """Expiry time of the entry, by Clock.now_ms; 0 for never."""
     lost: str = ""
     """Name of source metadata that the cluster cannot store, such as memcached's client flags."""
     is_collection: bool = False

@@ -25,7 +25,7 @@ class KeyTally:
     kept: int = 0
     """Keys that the cluster already had, or that an application deleted during the import."""
     gone: int = 0
-    """Expired, removed or invalidated in the source."""
+    """Keys that had expired, or were removed or invalidated, in the source."""
     not_selected: int = 0
     left_out: dict[str, KeyCount] = field(default_factory=dict)
     """Selected keys that could not be imported, by reason."""

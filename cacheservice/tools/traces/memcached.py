@@ -22,7 +22,7 @@ _LOOKAHEAD = 1_000
 memcached logs the lookup of each write as a read, and lines of other threads may come in between.
 """
 _NEGATIVE = 1 << 31
-"""Times to live from here on are negative, and were written as unsigned numbers: the entry has expired."""
+"""Smallest logged time to live that is a negative number printed as unsigned: the entry has expired."""
 
 
 class _RequestBuffer:

@@ -100,9 +100,9 @@ async def through(relay: Relay, connect: Connect, **options: Any) -> Client:
 
 async def share_on_the_wire(cache: Client, relay: Relay, entries: dict[str, bytes]) -> float:
     """Reads the entries; returns the size of what the node has sent relative to that of their values."""
-    before = relay.answered_bytes
+    before = relay.response_bytes
     assert await cache.get_many(entries) == entries
-    return (relay.answered_bytes - before) / sum(map(len, entries.values()))
+    return (relay.response_bytes - before) / sum(map(len, entries.values()))
 
 
 def size_of(dictionary: Dictionary, entries: dict[str, bytes]) -> float:
@@ -116,9 +116,9 @@ async def test_values_travel_compressed_and_their_dictionary_once(
     first, second = [await share_on_the_wire(cache, relay, entries) for _ in range(2)]
     assert second < 0.4
     assert first - second > 0.9 * size_of(node.dictionary_of("a:0"), entries)
-    before = relay.answered_bytes
+    before = relay.response_bytes
     assert await cache.get("a:0") == entries["a:0"]
-    assert relay.answered_bytes - before < len(entries["a:0"]) / 2
+    assert relay.response_bytes - before < len(entries["a:0"]) / 2
 
 
 @pytest.mark.parametrize(
