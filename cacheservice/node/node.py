@@ -109,6 +109,7 @@ class Node:
         """Version up to which the restored snapshot has the writes; 0 unless the node has restored one."""
         self.hot_replicas = HotReplicas(shard, self.peers, transfer)
         self.replicator = Replicator(transport, self.peers)
+        self.config = config
         self.invalidations = Invalidations(
             config.node_id,
             shard,
@@ -118,6 +119,7 @@ class Node:
             clock,
             self.replicator.hints,
             self.handoff,
+            config.forward_timeout_ms,
         )
         self.repair = Repair(
             shard,

@@ -67,6 +67,7 @@ class ClusterScan:
         self._clock = clock
         self._node_id = node_id
         self._node = node
+        self._timeout_ms = max(TIMEOUT_MS, node.config.forward_timeout_ms)
         self._transport = transport
         self._max_bytes = max_response_bytes // 2
 
@@ -140,7 +141,11 @@ class ClusterScan:
         for pause in RETRY_SECONDS:
             try:
                 return await self._transport.scan(
-                    node_id, request, cursor.skipped, cursor.epoch, timeout_ms=budget.attempt_ms(TIMEOUT_MS)
+                    node_id,
+                    request,
+                    cursor.skipped,
+                    cursor.epoch,
+                    timeout_ms=budget.attempt_ms(self._timeout_ms),
                 )
             except NotReady:
                 await asyncio.sleep(pause)

@@ -24,6 +24,7 @@ MAX_SUBSCRIBER_BYTES = 10_000 * SUBSCRIBER_BYTES
 POSITION_BYTES = 200
 """Approximate size of a position that a subscriber has seen."""
 SUBSCRIBE_MS = 1_000
+"""Timeout of a subscription request to another node, unless the forward timeout is longer."""
 WRONG_OWNER_PAUSE_MS = 50
 
 
@@ -146,7 +147,7 @@ class Topics:
         if owner == self._peers.node_id:
             return self.primary.subscribe(owner, session, interests, is_new=is_new)
         return await self._transport.subscribe(
-            owner, session, interests, is_new=is_new, timeout_ms=SUBSCRIBE_MS
+            owner, session, interests, is_new=is_new, timeout_ms=max(SUBSCRIBE_MS, self._forward_timeout_ms)
         )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

@@ -53,7 +53,9 @@ class Invalidations:
         clock: Clock,
         hints: Hints,
         handoff: Handoff,
+        forward_timeout_ms: int,
     ) -> None:
+        self._version_timeout_ms = max(VERSION_TIMEOUT_MS, forward_timeout_ms)
         self._hints = hints
         self._handoff = handoff
         self._clock = clock
@@ -92,7 +94,7 @@ class Invalidations:
         """
         deadline = self._clock.now_ms() + timeout_ms
         others = self._peers.view.others(self._node_id)
-        version_timeout_ms = min(VERSION_TIMEOUT_MS, max(1, timeout_ms // 3))
+        version_timeout_ms = min(self._version_timeout_ms, max(1, timeout_ms // 3))
         versions = await asyncio.gather(
             *(self._peer_version(node_id, version_timeout_ms) for node_id in others)
         )
@@ -125,7 +127,7 @@ class Invalidations:
         durable = None
         for fence in fences:
             if self._shard.fence(fence):
-                durable = self._wait_durable(fence, VERSION_TIMEOUT_MS)
+                durable = self._wait_durable(fence, self._version_timeout_ms)
                 removed += await self._remove(fence)
         if durable is not None:
             # A disk error is tolerable: a starting node fetches the fences from its peers.

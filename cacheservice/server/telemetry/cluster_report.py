@@ -24,7 +24,7 @@ from cacheservice.wire import from_call
 FRESH_SECONDS: Final = 1.0
 """Time for which a report is cached."""
 STATS_TIMEOUT_SECONDS: Final = 2.0
-"""Timeout of the request for one member's statistics."""
+"""Timeout of the request for one member's statistics, unless forward_timeout_seconds is longer."""
 SEARCH_SECONDS: Final = 60.0
 """Interval and timeout of the search for big keys."""
 MAX_KEYS: Final = 10
@@ -36,6 +36,7 @@ class ClusterReport:
     def __init__(self, settings: Settings, node: Node, gossip: Gossip, channels: PeerChannels) -> None:
         self._cluster_id = settings.cluster_id
         self._shows_keys = settings.http_keys == "shown"
+        self._timeout = max(STATS_TIMEOUT_SECONDS, settings.forward_timeout_seconds)
         self._node = node
         self._gossip = gossip
         self._channels = channels
@@ -88,14 +89,12 @@ class ClusterReport:
             return report
         admin = admin_of(self._channels, member)
         try:
-            report["stats"] = _as_dict(
-                await admin.Stats(admin_pb2.StatsRequest(), timeout=STATS_TIMEOUT_SECONDS)
-            )
+            report["stats"] = _as_dict(await admin.Stats(admin_pb2.StatsRequest(), timeout=self._timeout))
             if self._shows_keys:
                 request = admin_pb2.HotKeysRequest(limit=MAX_KEYS)
-                report["hot_keys"] = _as_dict(
-                    await admin.HotKeys(request, timeout=STATS_TIMEOUT_SECONDS)
-                ).get("keys", [])
+                report["hot_keys"] = _as_dict(await admin.HotKeys(request, timeout=self._timeout)).get(
+                    "keys", []
+                )
         except CallFailed as failure:
             report["error"] = from_call(*failure.status).message
         except CacheServiceError as error:

@@ -14,14 +14,10 @@ StartNode = Callable[..., Awaitable[grpc.aio.Channel]]
 LONG_LIMITS = {
     "client.batching.reconnect.CONNECT_SECONDS": 20.0,
     "rpc.http2.channel.CONNECT_SECONDS": 20.0,
-    "node.replication.invalidations.VERSION_TIMEOUT_MS": 20_000,
-    "node.pubsub.topics.SUBSCRIBE_MS": 20_000,
     "server.peers.channels.CONNECT_SECONDS": 20.0,
     "server.peers.gossip._SEND_TIMEOUT_SECONDS": 20.0,
-    "server.scan.TIMEOUT_MS": 20_000,
     "persistence.journal.STUCK_SECONDS": 20.0,
     "server.telemetry.otlp.LAST_PUSH_SECONDS": 20.0,
-    "server.telemetry.cluster_report.STATS_TIMEOUT_SECONDS": 20.0,
     "server.telemetry.tracing.LAST_PUSH_SECONDS": 20.0,
 }
 """Time limits that have no setting, and that a busy machine would exceed."""
