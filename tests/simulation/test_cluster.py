@@ -18,10 +18,11 @@ from cacheservice.node.operations import (
     SetResult,
 )
 from cacheservice.node.shard.tombstones import FenceKind
+from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 
-SEEDS = range(8)
+SEEDS = [*range(3), *in_simulation(range(3, 8))]
 TIMEOUT_MS = 5_000
 
 

@@ -292,19 +292,19 @@ def test_the_same_seed_takes_the_same_course(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", [1, 2, *in_simulation([3, 4])])
 def test_some_seeds(seed: int, kind: str) -> None:
     run(story(seed, kind, 120))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *in_simulation([1, 2])])
 def test_some_seeds_on_hosts_of_two_nodes(seed: int) -> None:
     run(story(seed, "hosts", 120))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seed", [8, 9, 12, *in_simulation([10, 11, 13])])
+@pytest.mark.parametrize("seed", [8, *in_simulation(range(9, 14))])
 def test_more_seeds(seed: int, kind: str) -> None:
     run(story(seed, kind, 300))
 

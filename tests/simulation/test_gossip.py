@@ -169,8 +169,8 @@ def test_the_same_seed_takes_the_same_course_whatever_the_order_of_sets() -> Non
     assert runs[0] == runs[1] != b""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("hundred", [1, *in_simulation(range(2, 21))])
+@pytest.mark.simulation
+@pytest.mark.parametrize("hundred", range(1, 21))
 def test_two_clusters_survive_all_sorts_of_faults_with_many_seeds(hundred: int) -> None:
     for seed in range(100 * hundred, 100 * hundred + 100):
         print(f"seed {seed}")

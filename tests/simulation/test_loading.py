@@ -221,7 +221,7 @@ def test_nothing_removed_comes_back_by_a_load(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [6, 7, *in_simulation(range(8, 12))])
+@pytest.mark.parametrize("seed", [6, *in_simulation(range(7, 12))])
 def test_more_seeds(seed: int) -> None:
     run(story(seed, 300))
 

@@ -62,7 +62,8 @@ def in_ways(*ways: tuple[str, str]) -> Callable[[pytest.Metafunc], None]:
     def generate(metafunc: pytest.Metafunc) -> None:
         marks = metafunc.definition.iter_markers("parametrize")
         if "way" in metafunc.fixturenames and not any(mark.args[0] == "way" for mark in marks):
-            metafunc.parametrize("way", ways, indirect=True, ids=" over ".join)
+            slow = [pytest.param(way, marks=pytest.mark.slow) for way in ways[1:]]
+            metafunc.parametrize("way", [ways[0], *slow], indirect=True, ids=" over ".join)
 
     return generate
 
