@@ -64,10 +64,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture
-def no_doubts(monkeypatch: pytest.MonkeyPatch) -> None:
+def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keeps in-process nodes from treating a stall of a busy machine as a suspension.
 
-    These would then ask each other before they answer, and refuse writes for a moment.
+    They would otherwise verify reads with their replicas, and refuse writes for a moment.
     """
     monkeypatch.setattr("cacheservice.node.rebalancing.ownership.SUSPENSION_MS", 60_000)
 

@@ -6,9 +6,9 @@ import pytest
 from playwright.async_api import Page, async_playwright, expect
 
 from tests.programs import installed
-from tests.unit.server.conftest import _are_patient, _are_sure
+from tests.unit.server.conftest import _ignore_stalls, _long_timeouts
 
-__all__ = ["WAIT_MS", "_are_patient", "_are_sure"]
+__all__ = ["WAIT_MS", "_ignore_stalls", "_long_timeouts"]
 
 WAIT_MS = 30_000
 

@@ -26,8 +26,8 @@ class Way(NamedTuple):
 
 
 @pytest.fixture(autouse=True)
-def _are_sure(no_doubts: None) -> None:
-    """No node asks others before it answers."""
+def _ignore_stalls(ignore_stalls: None) -> None:
+    """Applies `ignore_stalls` to every test."""
 
 
 @pytest.fixture(autouse=True)

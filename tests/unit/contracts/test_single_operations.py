@@ -24,7 +24,7 @@ Call = Callable[..., Awaitable[Any]]
 
 
 @pytest.fixture(autouse=True)
-def _no_stalls(no_doubts: None, steady_time: SteadyTime) -> None:
+def _no_stalls(ignore_stalls: None, steady_time: SteadyTime) -> None:
     """If the process stalls, no timeout ends, and no node asks others before it answers."""
 
 

@@ -24,14 +24,14 @@ LONG_LIMITS = {
 
 
 @pytest.fixture(autouse=True)
-def _are_patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, limit in LONG_LIMITS.items():
         monkeypatch.setattr(f"cacheservice.{name}", limit)
 
 
 @pytest.fixture(autouse=True)
-def _are_sure(no_doubts: None) -> None:
-    """No node asks others before it answers."""
+def _ignore_stalls(ignore_stalls: None) -> None:
+    """Applies `ignore_stalls` to every test."""
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from cacheservice.address import split_address
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import LocalCluster, ProcessCluster, free_port, wait_until
 
-pytestmark = pytest.mark.usefixtures("no_doubts")
+pytestmark = pytest.mark.usefixtures("ignore_stalls")
 ENTRIES = {f"key:{number}": b"value" for number in range(50)}
 
 

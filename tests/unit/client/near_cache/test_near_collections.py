@@ -24,7 +24,7 @@ from tests.unit.client.near_cache.test_near_copies import live
 
 KEY = "near:1"
 Read = Callable[[], Awaitable[Any]]
-pytestmark = pytest.mark.usefixtures("no_doubts")
+pytestmark = pytest.mark.usefixtures("ignore_stalls")
 both_routings = pytest.mark.parametrize("routing", ["direct", "proxy"])
 
 
