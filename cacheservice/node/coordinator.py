@@ -81,7 +81,7 @@ class Coordinator:
         ]
         if not joins:
             return results
-        join = partial(self._join, joins, timeout_ms)
+        join = partial(self._join, joins, self._router.new_budget(timeout_ms, MAX_HOPS))
         return self._spawn(chain(results, join)) if isinstance(results, Deferred) else join(results)
 
     def route(
@@ -202,7 +202,7 @@ class Coordinator:
         attempt.results.add_done_callback(lambda _: retry.cancel())
 
     def _join(
-        self, joins: Sequence[tuple[int, ValueJoin]], timeout_ms: int, results: list[Result]
+        self, joins: Sequence[tuple[int, ValueJoin]], budget: RequestBudget, results: list[Result]
     ) -> MaybeDeferred[list[Result]]:
         """Reads the keys that the results at the given positions name, and adds their values."""
         keys: list[str] = []
@@ -213,7 +213,7 @@ class Coordinator:
                 wanted = join.keys(result.response)
                 keys += wanted
                 targets.append((join, result, len(wanted)))
-        reads = self.get_many(keys, timeout_ms, values_only=True)
+        reads = self.get_many(keys, max(1, budget.deadline - budget.clock.now_ms()), values_only=True)
         return then(reads, partial(_add_values, results, targets))
 
 

@@ -75,6 +75,7 @@ class Primary:
         results: list[Result] = []
         changes: list[Change] = []
         positions: list[int] = []
+        fills: set[int] = set()
         refusal = self._ownership.refusal()
         omitted: frozenset[int] = frozenset()
         sizes = [0]
@@ -111,15 +112,14 @@ class Primary:
             except CacheServiceError as error:
                 result = error.without_traceback()
             if change is not None:
+                if isinstance(operation, (Set, WriteCollection)) and operation.lease_token:
+                    fills.add(len(changes))
                 changes.append(change)
                 positions.append(position)
             results.append(result)
         if not changes:
             return results
         synchronous = {each.key for each in operations if isinstance(each, Set) and each.min_replicas > 1}
-        fills = {
-            each.key for each in operations if isinstance(each, (Set, WriteCollection)) and each.lease_token
-        }
         acks = self.commit(budget, changes, unreachable, synchronous, fills)
         return then(acks, partial(_complete_results, operations, results, positions))
 
@@ -129,7 +129,7 @@ class Primary:
         changes: Sequence[Change],
         unreachable: frozenset[str] = NOWHERE,
         synchronous: Collection[str] = (),
-        fills: Collection[str] = (),
+        fills: Collection[int] = (),
     ) -> MaybeDeferred[Acks]:
         """Replicates changes that were just applied, and waits until the journaled ones are durable.
 

@@ -96,21 +96,23 @@ class Repair:
         changes, targets = write.changes, write.targets
         if any(status.missed for status in statuses):
             await self._write_to_fallbacks(write, statuses)
+        voided: list[int] = []
         newer: dict[int, Change] = {}
         versions = [change.version for change in changes]
         for position, (change, status) in enumerate(zip(changes, statuses, strict=True)):
-            if status.latest > change.version and change.key in write.fills:
+            if status.latest > change.version and position in write.fills:
                 versions[position] = status.latest
                 self._shard.drop(change.key, change.version)
-                timeout_ms = write.budget.attempt_ms(self._timeout_ms)
-                await asyncio.gather(
-                    *(self._fetch(node_id, [change.key], timeout_ms) for node_id in targets[position])
-                )
+                voided.append(position)
             elif status.latest > change.version:
                 bumped = self._shard.bump_version(change, status.latest)
                 if bumped is not None:
                     newer[position] = bumped
                     versions[position] = bumped.version
+        # Only now: a fetched entry would replace a later write of the batch before its version is bumped.
+        for position in voided:
+            keys, timeout_ms = [changes[position].key], write.budget.attempt_ms(self._timeout_ms)
+            await asyncio.gather(*(self._fetch(node_id, keys, timeout_ms) for node_id in targets[position]))
         if newer:
             again = [targets[position] for position in newer]
             resent = list(newer.values())

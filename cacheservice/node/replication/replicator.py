@@ -172,7 +172,7 @@ class InFlightWrite:
         changes: Sequence[Change],
         targets: list[list[str]],
         unreachable: frozenset[str],
-        fills: Collection[str],
+        fills: Collection[int],
     ) -> None:
         self.budget = budget
         self.changes = changes
@@ -214,12 +214,12 @@ class ReplicatedWrites:
         changes: Sequence[Change],
         unreachable: frozenset[str] = NOWHERE,
         synchronous: Collection[str] = (),
-        fills: Collection[str] = (),
+        fills: Collection[int] = (),
     ) -> asyncio.Future[list[Ack]]:
         """Sends the changes to the replicas of their keys. Replicas in `unreachable` get hints instead.
 
         In a namespace with asynchronous replication, it waits only for the keys in `synchronous`. `fills`
-        are the keys whose values were loaded under a lease; see `Repair.repair_replicas`.
+        are the positions of the values that were loaded under a lease; see `Repair.repair_replicas`.
         """
         targets = self._targets([change.key for change in changes], synchronous)
         write = InFlightWrite(budget, changes, targets, unreachable, fills)

@@ -7,6 +7,8 @@ import asyncio
 from cacheservice.errors import EntryTooLarge, NoOwnerReachable, TooFewReplicas, WrongOwner
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import (
+    TO_LOAD,
+    Change,
     Delete,
     Get,
     GetOutcome,
@@ -18,7 +20,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
-from cacheservice.store import Packed, unpack
+from cacheservice.store import Entry, Packed, unpack
 from tests.unit.node.cluster import (
     NAMES,
     RING,
@@ -192,3 +194,17 @@ async def test_nothing_is_asked_of_an_empty_ring() -> None:
     empty = Cluster("n1", ring=Ring([]))
     assert isinstance(await empty.one("n1", Get("a")), NoOwnerReachable)
     assert await empty.execute("n1") == []
+
+
+async def test_a_write_survives_the_voided_fill_before_it_in_its_batch(cluster: Cluster) -> None:
+    key = key_owned_by("n2", "n3")
+    miss = await cluster.one("n2", Get(key, lease=TO_LOAD))
+    assert isinstance(miss, GetResult)
+    assert miss.lease is not None
+    missed_version = cluster.nodes["n2"].shard.next_version() + 100
+    cluster.nodes["n3"].shard.merge(Change.of(key, Entry(b"missed", missed_version, 0)))
+    results = await cluster.execute("n2", Set(key, b"loaded", lease_token=miss.lease.token), Set(key, b"new"))
+    assert [isinstance(result, SetResult) and result.stored for result in results] == [False, True]
+    found = await cluster.one("n2", Get(key))
+    assert isinstance(found, GetResult)
+    assert found.value == b"new"
