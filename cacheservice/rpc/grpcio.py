@@ -308,6 +308,9 @@ class _PipelinedCall:
         on_slow = self._pipeline.on_slow
         self._tracker = None if on_slow is None else SlowRequestTracker(on_slow, arrivals)
 
+    def has_room_for(self, size: int) -> bool:  # noqa: ARG002
+        return True  # grpcio has no memory budget.
+
     def send(self, message: bytes) -> None:
         self._unsent.append(message)
         self._progress.set()

@@ -29,7 +29,6 @@ from cacheservice.errors import AnswerTooLarge, CacheServiceError, InternalError
 from cacheservice.latency import CallWaits
 from cacheservice.rpc.http2.dispatch import UNKNOWN_CALLERS as UNKNOWN_CALLERS
 from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
-from cacheservice.rpc.http2.memory_budget import SMALL_BYTES as SMALL_BYTES
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
 from cacheservice.wire import status_code, to_status
 
@@ -112,6 +111,9 @@ class PipelineContext(Identity, Protocol):
 
     def send(self, message: bytes) -> None:
         """Sends a serialised message that is not a response, ahead of all responses that are built later."""
+
+    def has_room_for(self, size: int) -> bool:
+        """Whether the server's memory budget, if any, lets this caller get a response of `size` bytes."""
 
 
 class Pipeline:

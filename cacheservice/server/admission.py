@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 from asyncio import Future
+from functools import partial
 from typing import Any
 
 from cacheservice.errors import NotReady, Overloaded
+from cacheservice.node.budgets import UNRESTRICTED, Budget
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS
 
 
 class Admission:
-    """Admits requests once the node is open, and at most `limit` at a time."""
+    """Admits requests once the node is open, and at most `limit` at a time.
+
+    Each request is charged to an account, and `Budget.room` keeps one application from taking all places.
+    """
 
     def __init__(self, limit: int) -> None:
         self.is_open = False
         self.closed_because = "it has not joined its cluster yet"
         self.refused = 0
-        self.count = 0
-        self._limit = limit
+        self._in_flight = Budget("requests in flight", limit)
+
+    @property
+    def count(self) -> int:
+        """Number of requests in flight."""
+        return self._in_flight.total
 
     def check_open(self) -> None:
         """Raises NotReady while the node has not joined its cluster.
@@ -27,20 +36,23 @@ class Admission:
         if not self.is_open:
             raise NotReady(f"this node is not ready: {self.closed_because}")
 
-    def hold_until(self, done: Future[Any]) -> None:
-        """Counts a request that has passed `check` as in flight, until the future is done or cancelled."""
-        self.count += 1
-        done.add_done_callback(self._release)
-
-    def _release(self, _: object) -> None:
-        self.count -= 1
-
-    def check(self) -> None:
-        """Raises NotReady before the node has joined, and Overloaded if `limit` requests are in flight."""
+    def check(self, account: str = UNRESTRICTED) -> None:
+        """Raises NotReady before the node has joined, and Overloaded if the account has no free place."""
         self.check_open()
-        if self.count >= self._limit:
-            self.refused += 1
-            raise Overloaded(
-                f"{self._limit} requests are in flight at this node already",
-                retry_after_ms=str(OVERLOAD_RETRY_MS),
-            )
+        budget = self._in_flight
+        if budget.total >= budget.limit:
+            reason = f"{budget.limit} requests are in flight at this node already"
+        elif budget.room(account) <= 0 and account in budget.held:
+            reason = f"{account} has {budget.held[account]} requests in flight, its share of max_in_flight"
+        else:
+            return
+        self.refused += 1
+        raise Overloaded(reason, retry_after_ms=str(OVERLOAD_RETRY_MS))
+
+    def hold_until(self, done: Future[Any], account: str = UNRESTRICTED) -> None:
+        """Counts a request that has passed `check` as in flight, until the future is done or cancelled."""
+        self._in_flight.charge(account, 1)
+        done.add_done_callback(partial(self._release, account))
+
+    def _release(self, account: str, _: object) -> None:
+        self._in_flight.charge(account, -1)

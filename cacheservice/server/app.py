@@ -357,9 +357,7 @@ class NodeServer:
         gateway = Gateway(
             node, self._access, admission, cluster_scan, self._watches, self._pubsub, timeout_ms
         )
-        exchange = Exchange(
-            gateway, self._bounds, self._buffers.of_clients, self._telemetry.timed, slow_calls.of_client
-        )
+        exchange = Exchange(gateway, self._bounds, self._telemetry.timed, slow_calls.of_client)
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)
         ask = partial(relay, self._gossip, self._channels)
         admin = AdminServicer(

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from cacheservice.errors import NotReady
+from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
@@ -114,7 +115,7 @@ class Gateway:
         timeout = self._admit(caller, timeout_ms)
         denied: Errors = self._access.denied_operations(caller, operations) if self._has_rules else {}
         allowed = without_rows(list(operations), denied) if denied else operations
-        results = self._in_flight(self._coordinator.execute(allowed, timeout))
+        results = self._in_flight(caller, self._coordinator.execute(allowed, timeout))
         if wait_ms:
             results = _spawn(self._node.lease_waits.wait_for_loads(allowed, results, wait_ms, timeout))
         if not self.may_read(caller, ""):
@@ -139,6 +140,7 @@ class Gateway:
         if self._has_rules:
             denied = self._access.denied_keys(caller, keys, reads=True, writes=lease)
         reads = self._in_flight(
+            caller,
             self._coordinator.get_many(
                 without_rows(keys, denied),
                 timeout,
@@ -147,7 +149,7 @@ class Gateway:
                 lease=lease,
                 wait_ms=wait_ms,
                 keep_compressed=keep_compressed,
-            )
+            ),
         )
         return then(reads, partial(_with_denied, denied)) if denied else reads
 
@@ -157,7 +159,7 @@ class Gateway:
         denied: Errors = {}
         if self._has_rules:
             denied = self._access.denied_keys(caller, [row[0] for row in rows], reads=False, writes=True)
-        writes = self._in_flight(self._coordinator.set_many(without_rows(rows, denied), timeout))
+        writes = self._in_flight(caller, self._coordinator.set_many(without_rows(rows, denied), timeout))
         return then(writes, partial(_with_denied, denied)) if denied else writes
 
     def scan(
@@ -167,7 +169,9 @@ class Gateway:
         prefix, _ = decode.page_of_scan(request)
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "read", prefix)
-        page: MaybeDeferred[ScanResponse] = self._in_flight(_spawn(self._scans.page(request, timeout)))
+        page: MaybeDeferred[ScanResponse] = self._in_flight(
+            caller, _spawn(self._scans.page(request, timeout))
+        )
         return then(page, partial(self._finish_scan, caller))
 
     def invalidate(
@@ -176,13 +180,13 @@ class Gateway:
         """Removes the entries with a tag or a key prefix from all nodes. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "invalidate", pattern)
-        return self._in_flight(_spawn(self._node.invalidations.invalidate(kind, pattern, timeout)))
+        return self._in_flight(caller, _spawn(self._node.invalidations.invalidate(kind, pattern, timeout)))
 
     def publish(self, caller: Caller, topic: str, value: bytes, timeout_ms: int | None) -> MaybeDeferred[int]:
         """Publishes a message, and returns the number of subscribers. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "write", topic)
-        return self._in_flight(_spawn(self._pubsub.topics.publish(topic, value, timeout)))
+        return self._in_flight(caller, _spawn(self._pubsub.topics.publish(topic, value, timeout)))
 
     def subscribe(
         self, caller: Caller, request: SubscribeRequest, send: Callable[[SubscribeResponse], Awaitable[None]]
@@ -199,7 +203,7 @@ class Gateway:
             self._access.require(caller, "read", topic, cost=0)
             return send(message)
 
-        return self._pubsub.serve(topic, seen, send_if_allowed, self._access.account(caller))
+        return self._pubsub.serve(topic, seen, send_if_allowed, self._account(caller))
 
     def watch(
         self, caller: Caller, request: WatchRequest, send: Callable[[WatchResponse], Awaitable[None]]
@@ -226,8 +230,11 @@ class Gateway:
         """Counts a request that a front end has refused because it would miss its deadline."""
         self._admission.refused += 1
 
+    def _account(self, caller: Caller) -> str:
+        return self._access.account(caller) if self._has_rules else UNRESTRICTED
+
     def _admit(self, caller: Caller, timeout_ms: int | None) -> int:
-        self._admission.check()
+        self._admission.check(self._account(caller))
         return self._begin(caller.name, timeout_ms)
 
     def _begin(self, caller_name: str, timeout_ms: int | None) -> int:
@@ -235,10 +242,10 @@ class Gateway:
             CALLER.set(caller_name)
         return self.default_timeout_ms if timeout_ms is None else timeout_ms
 
-    def _in_flight(self, result: MaybeDeferred[T]) -> MaybeDeferred[T]:
+    def _in_flight(self, caller: Caller, result: MaybeDeferred[T]) -> MaybeDeferred[T]:
         """Counts a deferred request towards `max_in_flight` until it completes or is cancelled."""
         if isinstance(result, Deferred):
-            self._admission.hold_until(result.future)
+            self._admission.hold_until(result.future, self._account(caller))
         return result
 
     def _finish_scan(self, caller: Caller, page: ScanResponse) -> ScanResponse:

@@ -14,9 +14,7 @@ from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
-    SMALL_BYTES,
     MaybePending,
-    MemoryBudget,
     OnSlow,
     Pipeline,
     PipelineContext,
@@ -57,7 +55,10 @@ def requests(message: pb.ExchangeRequest) -> Iterable[pb.ExchangeRequest]:
 class Session:
     """The state of one stream. `dictionaries` is None unless the caller decompresses values itself."""
 
-    def __init__(self, caller: Caller, dictionaries: SentDictionaries | None) -> None:
+    def __init__(
+        self, caller: Caller, dictionaries: SentDictionaries | None, has_room_for: Callable[[int], bool]
+    ) -> None:
+        self.has_room_for = has_room_for
         self.caller = caller
         self.dictionaries = dictionaries
 
@@ -69,14 +70,12 @@ class Exchange:
         self,
         gateway: Gateway,
         bounds: Bounds,
-        memory: MemoryBudget,
         observe: Callable[[Any], Callable[[Any, Any], MaybePending]],
         slow_log: Callable[[str], OnSlow | None],
     ) -> None:
         """`observe` wraps `begin` with telemetry. `slow_log` returns the slow log for a caller's name."""
         self._gateway = gateway
         self._bounds = bounds
-        self._memory = memory
         self._slow_log = slow_log
         self._observed_begin = observe(self.begin)
 
@@ -86,7 +85,7 @@ class Exchange:
         dictionaries = None
         if self._gateway.compresses and context.headers.get(DICTIONARIES_HEADER) == ZSTANDARD:
             dictionaries = SentDictionaries(context.send, partial(self._gateway.may_read, caller))
-        session, begin = Session(caller, dictionaries), self._observed_begin
+        session, begin = Session(caller, dictionaries, context.has_room_for), self._observed_begin
         return Pipeline(
             lambda request: begin(request, session),
             split=requests,
@@ -145,20 +144,20 @@ class Exchange:
                 return reads, lambda done: self._encode_reads(batch_id, session, done, keys.refused)
             case "set":
                 if not (request.set.keys or request.set.values):
-                    return Writes([], []), partial(self._encode_writes, batch_id, {})
+                    return Writes([], []), partial(self._encode_writes, batch_id, session, {})
                 entries = codec.entries(request.set, self._bounds)
                 writes = gateway.set_many(caller, entries.rows(), timeout_ms)
-                return writes, partial(self._encode_writes, batch_id, entries.refused)
+                return writes, partial(self._encode_writes, batch_id, session, entries.refused)
             case "delete":
                 keys = codec.keys(request.delete.keys) if request.delete.keys else codec.Keys([], {})
                 results = gateway.execute(caller, [Delete(key) for key in keys.keys], timeout_ms)
-                return results, partial(self._encode_deletions, batch_id, keys.refused)
+                return results, partial(self._encode_deletions, batch_id, session, keys.refused)
             case "operations":
                 items = request.operations.operations
                 batch_size("operations", items, MAX_COMBINED)
                 batch = Decoded(items, lambda item: operation_from_proto(item, self._bounds))
                 results = gateway.execute(caller, batch.operations, timeout_ms)
-                return results, partial(self._encode_operations, batch_id, batch)
+                return results, partial(self._encode_operations, batch_id, session, batch)
             case _:
                 raise InvalidArgument.of("batch", "present", "none")
 
@@ -169,18 +168,24 @@ class Exchange:
         if session.dictionaries is not None and (compressed := session.dictionaries.make_readable(reads)):
             response.get.compressed.extend(compressed)
         message = codec.with_reads(self._serialize(batch_id, response), reads.outcomes, reads.values)
-        return self._if_memory(batch_id, message)
+        return self._if_memory(batch_id, session, message)
 
-    def _encode_writes(self, batch_id: int, invalid: Errors, writes: Writes) -> bytes:
+    def _encode_writes(self, batch_id: int, session: Session, invalid: Errors, writes: Writes) -> bytes:
         message = self._serialize(batch_id, codec.writes(writes.with_refused(invalid) if invalid else writes))
-        return self._if_memory(batch_id, message)
+        return self._if_memory(batch_id, session, message)
 
-    def _encode_deletions(self, batch_id: int, invalid: Errors, results: list[Result]) -> bytes:
-        return self._if_memory(batch_id, self._serialize(batch_id, codec.deletions(results, invalid)))
+    def _encode_deletions(
+        self, batch_id: int, session: Session, invalid: Errors, results: list[Result]
+    ) -> bytes:
+        return self._if_memory(
+            batch_id, session, self._serialize(batch_id, codec.deletions(results, invalid))
+        )
 
-    def _encode_operations(self, batch_id: int, batch: Decoded, results: list[Result]) -> bytes:
+    def _encode_operations(
+        self, batch_id: int, session: Session, batch: Decoded, results: list[Result]
+    ) -> bytes:
         message = self._serialize(batch_id, operation_results(batch, results))
-        if self._has_memory_for(message):
+        if session.has_room_for(len(message)):
             return message
         # The writes have been applied and may not be idempotent, so only the reads can still be refused.
         return self._serialize(batch_id, operation_results(batch, without_values(results)))
@@ -188,12 +193,9 @@ class Exchange:
     def _encode_error(self, batch_id: int, error: CacheServiceError) -> bytes:
         return self._serialize(batch_id, pb.ExchangeResponse(refused=to_status(error)))
 
-    def _if_memory(self, batch_id: int, message: bytes) -> bytes:
+    def _if_memory(self, batch_id: int, session: Session, message: bytes) -> bytes:
         """Returns the response to an idempotent batch, or Overloaded if there is no memory to send it."""
-        return message if self._has_memory_for(message) else self._encode_error(batch_id, no_room())
-
-    def _has_memory_for(self, message: bytes) -> bool:
-        return len(message) <= SMALL_BYTES or not self._memory.is_overdrawn_by(len(message))
+        return message if session.has_room_for(len(message)) else self._encode_error(batch_id, no_room())
 
     def _serialize(self, batch_id: int, response: pb.ExchangeResponse) -> bytes:
         response.batch_id = batch_id

@@ -72,6 +72,7 @@ class _Context:
         self.headers = stream.headers
         self.peer_names = stream.peer_names
         self.send = stream.send
+        self.has_room_for = stream.has_room_for
 
 
 class PipelinedCall:

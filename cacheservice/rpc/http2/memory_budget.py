@@ -46,6 +46,13 @@ class WaitingStream(Protocol):
     def memory_available(self) -> None: ...
 
 
+class CallerShare:
+    """The bytes that all connections of one application hold, including messages that wait for room."""
+
+    def __init__(self) -> None:
+        self.used = 0
+
+
 class MemoryBudget:
     """A memory account, in bytes, that connections share.
 
@@ -81,6 +88,8 @@ class MemoryBudget:
 
         It is not part of `used`, so that large messages and small calls cannot lock each other out.
         """
+        self.shares: dict[str, CallerShare] = {}
+        """By account. Half the limit is guaranteed to the accounts in equal parts, whatever others hold."""
         self.scheduler = Scheduler(soon)
         self.soon = soon
         self._waiting: dict[ConnectionBudget, None] = {}
@@ -138,6 +147,7 @@ class ConnectionBudget:
         self._call_bytes = -FREE_CALLS_BYTES
         """Estimated memory of the open calls minus FREE_CALLS_BYTES. Only a positive value is shared."""
         self._is_bounded = is_bounded
+        self._share: CallerShare | None = None
         self._wanted: dict[WaitingStream, int] = {}
         """Bytes that each stream is waiting for."""
         self._parked: dict[WaitingStream, int] = {}
@@ -163,7 +173,22 @@ class ConnectionBudget:
         shared_budget.used += self.held
         self.shared_budget.call_bytes -= max(0, self._call_bytes)
         shared_budget.call_bytes += max(0, self._call_bytes)
-        self.shared_budget = shared_budget
+        self._charge(-self.held - self.parked)
+        self.shared_budget, self._share = shared_budget, None
+
+    def charge_to(self, account: str) -> None:
+        """Charges the connection's memory to an application. Call it once, when the caller is known."""
+        self._share = self.shared_budget.shares.setdefault(account, CallerShare())
+        self._charge(self.held + self.parked)
+
+    def _charge(self, size: int) -> None:
+        if self._share is not None:
+            self._share.used += size
+
+    def _is_guaranteed(self, size: int) -> bool:
+        """Whether `size` more bytes are within the guaranteed share of the connection's application."""
+        share, shared = self._share, self.shared_budget
+        return share is not None and (share.used + size) * len(shared.shares) <= shared.limit // 2
 
     def open_call(self, header_bytes: int) -> int:
         """Charges a new call. Returns the bytes to pass to `close_call`, or 0 if there is no room."""
@@ -184,10 +209,12 @@ class ConnectionBudget:
 
     def hold(self, size: int) -> None:
         self.held += size
+        self._charge(size)
         self.shared_budget.used += size
 
     def free(self, size: int) -> None:
         self.held -= size
+        self._charge(-size)
         self.shared_budget.free(size)
 
     def queue(self, size: int) -> None:
@@ -209,7 +236,10 @@ class ConnectionBudget:
         """
         shared_budget = self.shared_budget
         return not self._is_bounded or (
-            shared_budget.used + min(size, shared_budget.limit // 2) <= shared_budget.limit
+            (
+                shared_budget.used + min(size, shared_budget.limit // 2) <= shared_budget.limit
+                or self._is_guaranteed(size)
+            )
             and self.held + min(size, shared_budget.per_connection // 2) <= shared_budget.per_connection
         )
 
@@ -217,13 +247,19 @@ class ConnectionBudget:
         """Whether the peer accepts responses fast enough to produce another one."""
         shared_budget = self.shared_budget
         return self.unsent <= SMALL_BYTES or (
-            self.unsent <= shared_budget.per_connection and shared_budget.unsent <= shared_budget.limit
+            self.unsent <= shared_budget.per_connection
+            and (shared_budget.unsent <= shared_budget.limit or self._is_guaranteed(0))
         )
 
     def is_overdrawn_by(self, size: int) -> bool:
         """Whether `size` more bytes overdraw the shared budget and exceed the guaranteed minimum."""
         is_small = self.held + self.parked + size <= self.shared_budget.per_connection // GUARANTEED_DIVISOR
-        return self._is_bounded and not is_small and self.shared_budget.is_overdrawn_by(size)
+        return (
+            self._is_bounded
+            and not is_small
+            and self.shared_budget.is_overdrawn_by(size)
+            and not self._is_guaranteed(size)
+        )
 
     def wait_for_memory(self, stream: WaitingStream, size: int, received: int) -> bool:
         """Makes the stream wait until there is room for `size` more bytes.
@@ -263,6 +299,7 @@ class ConnectionBudget:
 
     def _park(self, size: int) -> None:
         self.parked += size
+        self._charge(size)
         self.shared_budget.parked += size
 
     def forget(self, stream: WaitingStream) -> None:

@@ -183,6 +183,8 @@ class Server:
                 return
             was_admitted = self._vacate(protocol)
             self._accounts[protocol] = account
+            if account:
+                stream.budget.charge_to(account)
             if was_admitted:
                 self._admit(protocol)
         if protocol in self._over_limit:

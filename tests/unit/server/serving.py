@@ -10,6 +10,7 @@ import grpc
 
 from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.http2.server import Server
+from cacheservice.rpc.server import MemoryBudget
 from cacheservice.server.app import NodeServer
 from cacheservice.testing import LocalCluster
 from tests.waiting import until
@@ -18,8 +19,10 @@ MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 
 
 @asynccontextmanager
-async def serving(methods: Methods, **options: Any) -> AsyncIterator[grpc.aio.Channel]:
-    server = Server(methods.handlers, MAX_MESSAGE_BYTES)
+async def serving(
+    methods: Methods, buffers: MemoryBudget | None = None, **options: Any
+) -> AsyncIterator[grpc.aio.Channel]:
+    server = Server(methods.handlers, MAX_MESSAGE_BYTES, shared_budget=buffers)
     port = server.bind("127.0.0.1", 0)
     server.start()
     try:

@@ -13,7 +13,7 @@ from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
-from cacheservice.rpc.server import MemoryBudget, Method
+from cacheservice.rpc.server import Method
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs.decode import Bounds
@@ -25,9 +25,7 @@ from tests.unit.node.no_transport import NoTransport
 DEFAULT_TIMEOUT_MS = 30_000
 
 
-def cache_methods(
-    owners: object, admission: Admission, memory: MemoryBudget | None = None
-) -> dict[str, Method]:
+def cache_methods(owners: object, admission: Admission) -> dict[str, Method]:
     """Returns the methods by path. `owners` replaces `execute` or `get_many` of the node's Forwarder."""
     clock = ManualClock()
     shard = Shard("n1", Store(1 << 16), clock, Namespaces(), Random(1))
@@ -37,5 +35,5 @@ def cache_methods(
     unused: Any = None
     gateway = Gateway(node, Access(None), admission, unused, unused, unused, DEFAULT_TIMEOUT_MS)
     bounds = Bounds(1 << 20, 2)
-    exchange = Exchange(gateway, bounds, memory or MemoryBudget(), lambda begin: begin, lambda _: None)
+    exchange = Exchange(gateway, bounds, lambda begin: begin, lambda _: None)
     return service_methods({CACHE: CacheServicer(gateway, exchange, bounds, 1 << 25)})

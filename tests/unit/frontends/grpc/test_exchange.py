@@ -353,10 +353,8 @@ async def serving(
         admission = Admission(1_000)
         admission.is_open = True
     methods = Methods()
-    methods.handlers[EXCHANGE] = Pipelines(arrivals).handler(
-        cache_methods(batches, admission, buffers)[EXCHANGE]
-    )
-    async with serving_methods(methods) as channel:
+    methods.handlers[EXCHANGE] = Pipelines(arrivals).handler(cache_methods(batches, admission)[EXCHANGE])
+    async with serving_methods(methods, buffers) as channel:
         yield CacheServiceStub(channel)
 
 

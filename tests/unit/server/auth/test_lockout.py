@@ -1,4 +1,4 @@
-"""No caller can take all open calls or all connections of a node."""
+"""No caller can take all open calls, connections, buffers or requests in flight of a node."""
 
 from __future__ import annotations
 
@@ -108,3 +108,41 @@ async def test_only_a_known_caller_with_fewer_connections_takes_one(start: Start
     await get(connect(node, "token of web"))
     with pytest.raises(CallFailed, match="max_connections"):
         await get(connect(node, "token of web"))
+
+
+@only_builtin
+async def test_a_caller_keeps_its_share_of_buffers_that_others_have_filled(
+    start: Start, connect: Connect
+) -> None:
+    node = await start()
+    shop = stub(connect(node, "shop.test"), cache_pb2.DESCRIPTOR, "CacheService")
+    await get(connect(node, "token of web"))
+    buffers = node._buffers.of_clients
+    buffers.used += 2 * MiB
+    await shop.Set(cache_pb2.SetRequest(key="cart:1", value=bytes(100_000)), timeout=60)
+    with pytest.raises(CallFailed, match="large messages in flight"):
+        await shop.Set(cache_pb2.SetRequest(key="cart:1", value=bytes(200_000)), timeout=60)
+    await until(lambda: not any(share.used for share in buffers.shares.values()))
+
+
+async def test_requests_in_flight_are_charged_to_their_caller(
+    start: Start, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await start(max_in_flight=4)
+    shop = stub(connect(node, "shop.test"), cache_pb2.DESCRIPTOR, "CacheService")
+    responds = asyncio.Event()
+
+    async def slow_page(*_: object) -> cache_pb2.ScanResponse:
+        await responds.wait()
+        return cache_pb2.ScanResponse()
+
+    monkeypatch.setattr("cacheservice.server.scan.ClusterScan.page", slow_page)
+    request = cache_pb2.ScanRequest(prefix="cart:")
+    scans = asyncio.gather(*(shop.Scan(request, timeout=60) for _ in range(5)), return_exceptions=True)
+    await until(lambda: node._admission.count + node._admission.refused == 5)
+    await get(connect(node, "token of web"))
+    responds.set()
+    refused = [str(result) for result in await scans if isinstance(result, CallFailed)]
+    assert len(refused) == 2
+    assert "shop has 3 requests in flight" in refused[0]
+    await shop.Scan(request, timeout=60)
