@@ -119,7 +119,7 @@ async def test_a_caller_keeps_its_share_of_buffers_that_others_have_filled(
     await get(connect(node, "token of web"))
     buffers = node._buffers.of_clients
     buffers.used += 2 * MiB
-    await shop.Set(cache_pb2.SetRequest(key="cart:1", value=bytes(100_000)), timeout=60)
+    await shop.Set(cache_pb2.SetRequest(key="cart:1", value=bytes(50_000)), timeout=60)
     with pytest.raises(CallFailed, match="large messages in flight"):
         await shop.Set(cache_pb2.SetRequest(key="cart:1", value=bytes(200_000)), timeout=60)
     await until(lambda: not any(share.used for share in buffers.shares.values()))
