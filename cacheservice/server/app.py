@@ -416,7 +416,8 @@ class NodeServer:
                 await (handoff.send_to_successor() if self.name_taken.done() else handoff.completed())
                 await self._node.repair.replay_hints()
         except TimeoutError:
-            _log.warning("drain timed out")
+            if self._settings.drain_seconds:  # With 0, no handoff is wanted.
+                _log.warning("drain timed out")
         except PeerUnreachable as failure:
             _log.warning("the process that holds this node's id does not accept its entries: %s", failure)
         self._drain_limit = None
