@@ -11,8 +11,6 @@ import pytest
 from benchmarks.demos.restart_readers import WINDOW_SECONDS
 from benchmarks.demos.restart_run import RESTARTS, Restart, SteadyLoad, run
 
-pytestmark = pytest.mark.slow
-
 LOAD = SteadyLoad(rate=1_000.0, keys=300, before=6.0, after=40.0)
 
 

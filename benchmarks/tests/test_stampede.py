@@ -8,8 +8,6 @@ import pytest
 
 from benchmarks.demos.stampede_run import VARIANTS, Load, Variant, run
 
-pytestmark = pytest.mark.slow
-
 LOAD = Load(rate=1_000.0, processes=2, seconds=4.0, ttl=1.5)
 
 

@@ -153,7 +153,6 @@ def test_a_node_that_comes_back_elsewhere_is_taken_in(own_cluster: ProcessCluste
         again.stop()
 
 
-@pytest.mark.slow
 def test_members_can_be_watched(own_cluster: ProcessCluster) -> None:
     first, _, victim = own_cluster.nodes
     command = [sys.executable, "-m", "cacheservice", "members", "--watch", "--target", first.address]
@@ -288,7 +287,6 @@ def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.slow
 def test_replay_while_a_node_is_killed(own_cluster: ProcessCluster, tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     random = Random(3)

@@ -105,7 +105,6 @@ def test_threads_get_their_own_responses(cache: SyncClient) -> None:
         list(pool.map(read, range(16)))
 
 
-@pytest.mark.slow
 def test_nodes_that_die_or_hang_fail_no_read(impatient_cluster: ProcessCluster) -> None:
     with SyncClient(impatient_cluster.addresses, timeout=6) as cache:
         cache.set_many({key: key.encode() for key in KEYS}, ttl=600)

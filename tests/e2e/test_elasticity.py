@@ -155,7 +155,6 @@ async def fill(addresses: Sequence[str], keys: Iterable[str], *tags: str) -> Non
             await cache.set(key, b"v", tags=tags)
 
 
-@pytest.mark.slow
 async def test_a_rolling_restart_is_not_noticed(start_cluster: StartCluster) -> None:
     cluster = start_cluster(5)
     load = Load(cluster.addresses)
@@ -170,7 +169,6 @@ async def test_a_rolling_restart_is_not_noticed(start_cluster: StartCluster) -> 
     await load.check([node.address for node in cluster.running])
 
 
-@pytest.mark.slow
 async def test_a_rolling_change_of_what_decides_places_is_not_noticed(start_cluster: StartCluster) -> None:
     """Each node is stopped as soon as the one before says that it is ready."""
     cluster = start_cluster(3)
@@ -189,7 +187,6 @@ async def test_a_rolling_change_of_what_decides_places_is_not_noticed(start_clus
         assert (topology.replication_factor, topology.virtual_nodes) == (3, 64)
 
 
-@pytest.mark.slow
 async def test_growing_and_shrinking_is_not_noticed(start_cluster: StartCluster) -> None:
     cluster = start_cluster(3)
     load = Load(cluster.addresses)
@@ -206,7 +203,6 @@ async def test_growing_and_shrinking_is_not_noticed(start_cluster: StartCluster)
     await load.check([node.address for node in cluster.running])
 
 
-@pytest.mark.slow
 async def test_a_killed_node_is_not_missed_and_gets_its_entries_back(start_cluster: StartCluster) -> None:
     cluster = start_cluster(5)
     load = Load(cluster.addresses, copies=COPIES)
@@ -245,7 +241,6 @@ async def test_what_a_drained_node_alone_held_is_still_there(start_cluster: Star
         assert list(read_via(node, keys)) == keys
 
 
-@pytest.mark.slow
 async def test_an_invalidated_tag_is_gone_everywhere_even_where_it_could_not_be_told(
     start_cluster: StartCluster,
 ) -> None:

@@ -25,7 +25,7 @@ from tests.e2e.origin import Origin, load_from
 from tests.e2e.processes import patient_cluster
 
 KEY = "go:greeting"
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * BUILD_SECONDS)]
+pytestmark = pytest.mark.timeout(2 * BUILD_SECONDS)
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,7 @@ ALL = PROCESSES * CALLERS
 DEADLINE_SECONDS = 60.0
 """For so many processes to start, or to answer, on a busy machine. Each caller gives up after ten seconds."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 class Callers:

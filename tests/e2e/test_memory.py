@@ -107,7 +107,6 @@ async def test_a_large_write_is_refused_with_a_delay_while_others_take_all_memor
             pass
 
 
-@pytest.mark.slow
 async def test_leases_that_nobody_fills_leave_the_entries_their_room(tmp_path: Path) -> None:
     """As many as a node keeps, and then entries that take four fifths of the default memory."""
     node = NodeProcess(tmp_path, "n1", "--max-memory", "256MiB", "--lease-seconds", "1", *PATIENT)

@@ -21,8 +21,6 @@ NAMES = ("n1", "n2", "n3")
 KEYS = [f"near:{number}" for number in range(60)]
 DEADLINE_SECONDS = 30
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:

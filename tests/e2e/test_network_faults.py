@@ -125,7 +125,6 @@ def stay_whole(nodes: NodesOnHosts, seconds: float) -> None:
         time.sleep(0.1)
 
 
-@pytest.mark.slow
 def test_who_does_not_hear_one_other_hears_of_it_by_way_of_the_rest(nodes: NodesOnHosts) -> None:
     """For longer than a suspicion takes that nobody confirms."""
     nodes.network.deafen(1, 2)
@@ -134,7 +133,6 @@ def test_who_does_not_hear_one_other_hears_of_it_by_way_of_the_rest(nodes: Nodes
     nodes.wait_converged()
 
 
-@pytest.mark.slow
 def test_a_process_that_stands_still_for_three_seconds_is_forgiven(nodes: NodesOnHosts) -> None:
     nodes.nodes[2].pause()
     stay_whole(nodes, 3)
@@ -143,7 +141,6 @@ def test_a_process_that_stands_still_for_three_seconds_is_forgiven(nodes: NodesO
     nodes.wait_converged()
 
 
-@pytest.mark.slow
 def test_a_process_that_stands_still_for_long_is_dead_and_comes_back(nodes: NodesOnHosts) -> None:
     stopped, *others = nodes.nodes[2], *nodes.nodes[:2], *nodes.nodes[3:]
     stopped.pause()
@@ -156,7 +153,6 @@ def test_a_process_that_stands_still_for_long_is_dead_and_comes_back(nodes: Node
     assert "-> dead" not in stopped.log.read_text(), "it blames the others for the time it missed"
 
 
-@pytest.mark.slow
 def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None:
     nodes.network.lose(20)
     stay_whole(nodes, FAULT_SECONDS)
@@ -164,7 +160,6 @@ def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None
     nodes.wait_converged()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterwards(
     nodes: NodesOnHosts,
@@ -195,7 +190,6 @@ async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterward
     nodes.wait_converged()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [("--min-members", "3")], indirect=True)
 async def test_with_min_members_the_smaller_side_of_a_parted_network_only_reads(nodes: NodesOnHosts) -> None:
     small, large = nodes.nodes[:2], nodes.nodes[2:]

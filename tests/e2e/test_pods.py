@@ -29,7 +29,6 @@ def kubernetes(tmp_path: Path) -> Iterator[Kubernetes]:
         yield cluster
 
 
-@pytest.mark.slow
 async def test_another_replication_factor_and_other_vnodes_cost_nothing(
     kubernetes: Kubernetes, tool: Tool
 ) -> None:
@@ -46,7 +45,6 @@ async def test_another_replication_factor_and_other_vnodes_cost_nothing(
     assert {pod.topology().replication_factor for pod in pods.pods.values()} == {3}
 
 
-@pytest.mark.slow
 async def test_a_machine_with_two_of_five_pods_is_not_missed(kubernetes: Kubernetes, tool: Tool) -> None:
     pods = kubernetes.install(charted(tool), replicas=5, machines=4)
     pods.wait_ready()
@@ -61,7 +59,6 @@ async def test_a_machine_with_two_of_five_pods_is_not_missed(kubernetes: Kuberne
     await load.check(pods.addresses)
 
 
-@pytest.mark.slow
 async def test_installations_do_not_mix_though_one_gets_an_address_of_the_other(
     kubernetes: Kubernetes, tool: Tool
 ) -> None:
@@ -86,7 +83,6 @@ async def test_installations_do_not_mix_though_one_gets_an_address_of_the_other(
         assert read_via(pod, load.keys) == {}
 
 
-@pytest.mark.slow
 async def test_no_pod_is_ready_alone_while_dns_fails(kubernetes: Kubernetes, tool: Tool) -> None:
     kubernetes.dns.fails = True
     pods = kubernetes.install(charted(tool))
@@ -99,7 +95,6 @@ async def test_no_pod_is_ready_alone_while_dns_fails(kubernetes: Kubernetes, too
     pods.wait_ready()
 
 
-@pytest.mark.slow
 def test_no_pod_is_ready_alone_while_the_others_are_out_of_reach(kubernetes: Kubernetes, tool: Tool) -> None:
     """On one machine, where pods that are only starting must not wait for each other for ever."""
     kubernetes.network.part([1], [2])
@@ -114,7 +109,6 @@ def test_no_pod_is_ready_alone_while_the_others_are_out_of_reach(kubernetes: Kub
     pods.wait_ready()
 
 
-@pytest.mark.slow
 def test_a_pod_with_another_cluster_id_stops_the_rollout(kubernetes: Kubernetes, tool: Tool) -> None:
     pods = kubernetes.install(charted(tool), replicas=2)
     pods.wait_ready()
@@ -125,7 +119,6 @@ def test_a_pod_with_another_cluster_id_stops_the_rollout(kubernetes: Kubernetes,
     assert not pod.is_ready
 
 
-@pytest.mark.slow
 async def test_each_name_prefix_makes_one_cluster(kubernetes: Kubernetes, tool: Tool, tmp_path: Path) -> None:
     blue, green = (kubernetes.install(with_prefix(tool, tmp_path, name), 2) for name in ("blue", "green"))
     for pods in (blue, green):
@@ -135,7 +128,6 @@ async def test_each_name_prefix_makes_one_cluster(kubernetes: Kubernetes, tool: 
     assert not any(read_via(pod, ["key"]) for pod in green.pods.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4 first", "IPv6 first"])
 async def test_pods_with_both_families(tmp_path: Path, tool: Tool, ipv6: bool) -> None:
     """DNS lists each pod twice. The first one does not take itself for another, and is ready alone."""
@@ -158,7 +150,6 @@ async def test_pods_with_ipv6_alone(tmp_path: Path, tool: Tool) -> None:
         assert all("key" in read_via(pod, ["key"]) for pod in pods.pods.values())
 
 
-@pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("value_bytes", "memory"), [(100, "8MiB"), (4_000, "64MiB")])
@@ -185,7 +176,6 @@ async def test_a_rolling_update_of_full_pods_loses_only_what_is_hardly_read(
     assert outcome.loss.share_of_reads < 0.002
 
 
-@pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(600)
 async def test_full_pods_refuse_large_writes_rather_than_be_killed(

@@ -47,9 +47,7 @@ def test_a_cluster_that_was_gone_has_its_entries_again(tmp_path: Path, ends: str
     assert {key: value for key, value in found.items() if value} == LEFT
 
 
-@pytest.mark.parametrize(
-    "fault", ["unwritable folder", pytest.param("damaged file of a worker", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("fault", ["unwritable folder", "damaged file of a worker"])
 def test_a_node_that_cannot_use_its_files_says_so_and_exits(tmp_path: Path, fault: str) -> None:
     folder = tmp_path / "data" / ("n1-w0" if "worker" in fault else "n1")
     asyncio.run(fill(folder.parent, node_id=folder.name))

@@ -37,7 +37,6 @@ def cluster(tmp_path: Path, earlier: Path) -> Iterator[ProcessCluster]:
     cluster.stop()
 
 
-@pytest.mark.slow
 async def test_an_update_and_its_undoing_are_not_noticed(cluster: ProcessCluster, earlier: Path) -> None:
     load = Load(cluster.addresses)
 

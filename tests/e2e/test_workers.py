@@ -126,7 +126,6 @@ async def test_workers_are_members_and_end_with_their_parent(start_hosts: StartH
     assert "Traceback" not in log
 
 
-@pytest.mark.slow
 async def test_a_killed_worker_is_started_anew_and_nothing_is_lost(start_hosts: StartHosts) -> None:
     hosts = start_hosts("a", "b")
     first, second = hosts
@@ -186,7 +185,6 @@ def test_a_port_that_is_taken_ends_all(tmp_path: Path) -> None:
     assert not any(is_running(pid) for worker in host.workers for pid in host.pids(worker))
 
 
-@pytest.mark.slow
 def test_of_two_parents_of_one_name_the_first_stays(tmp_path: Path) -> None:
     one = Host(tmp_path, "same")
     one.wait_ready()
@@ -203,7 +201,6 @@ def test_of_two_parents_of_one_name_the_first_stays(tmp_path: Path) -> None:
         assert one.stop() == 0
 
 
-@pytest.mark.slow
 def test_a_worker_that_is_told_to_stop_hands_over_and_comes_back(start_hosts: StartHosts) -> None:
     hosts = start_hosts("a", "b")
     victim = hosts[0].workers[0]
@@ -213,7 +210,6 @@ def test_a_worker_that_is_told_to_stop_hands_over_and_comes_back(start_hosts: St
     assert "-> dead" not in hosts[1].log.read_text()
 
 
-@pytest.mark.slow
 async def test_workers_serve_and_drain_with_grpcio(start_hosts: StartHosts) -> None:
     [host] = start_hosts("a", flags=["--transport", "grpcio"])
     entries = {f"k{number}": b"v" for number in range(50)}

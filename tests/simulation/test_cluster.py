@@ -52,6 +52,7 @@ def test_nodes_find_each_other_and_agree_on_the_ring(seed: int) -> None:
     simulate(seed, 7, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_crash_is_found_out_and_a_restart_elsewhere_taken_in(seed: int) -> None:
     async def scenario(world: World) -> None:
@@ -64,6 +65,7 @@ def test_a_crash_is_found_out_and_a_restart_elsewhere_taken_in(seed: int) -> Non
     simulate(seed, 5, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nobody_alive_is_declared_dead_with_one_percent_loss(seed: int) -> None:
     async def scenario(world: World) -> None:
@@ -74,6 +76,7 @@ def test_nobody_alive_is_declared_dead_with_one_percent_loss(seed: int) -> None:
     simulate(seed, 5, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_parted_cluster_heals(seed: int) -> None:
     async def scenario(world: World) -> None:

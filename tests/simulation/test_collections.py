@@ -70,6 +70,7 @@ def test_they_expire() -> None:
     simulate(story)
 
 
+@pytest.mark.slow
 def test_they_count_in_bytes_and_are_evicted() -> None:
     max_bytes, prefixes = 100_000, [f"{number}-" for number in range(100)]
 

@@ -286,6 +286,7 @@ async def _watch_bounds(world: World) -> None:
 KINDS = ("topology", "network", "memory", "settings", "all")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_same_seed_takes_the_same_course(kind: str) -> None:
     assert run(story(0, kind, 60)) == run(story(0, kind, 60))
@@ -297,6 +298,7 @@ def test_some_seeds(seed: int, kind: str) -> None:
     run(story(seed, kind, 120))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *in_simulation([1, 2])])
 def test_some_seeds_on_hosts_of_two_nodes(seed: int) -> None:
     run(story(seed, "hosts", 120))

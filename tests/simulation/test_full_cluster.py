@@ -63,6 +63,7 @@ def hit_ratio(world: World) -> float:
     return float(sum(held) / WEIGHTS[-1])
 
 
+@pytest.mark.slow
 def test_a_rolling_update_costs_no_hits_though_memory_is_full() -> None:
     """Two nodes have room for everything once."""
 
@@ -96,6 +97,7 @@ def fill_tightly(world: World, entry: Entry, most: int) -> list[str]:
     return keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [100, 4_000])
 def test_nothing_is_lost_if_each_primary_has_just_enough_room(value_bytes: int) -> None:
     """Almost every second copy has to go for that, though the last ones are hard to find."""

@@ -152,6 +152,7 @@ def test_two_clusters_survive_all_sorts_of_faults(seed: int) -> None:
     wreak(seed, 2 * MINUTE)
 
 
+@pytest.mark.slow
 def test_the_same_seed_takes_the_same_course_whatever_the_order_of_sets() -> None:
     """Which differs from process to process."""
     code = f"from {__name__} import wreak; print(wreak(7, 60_000))"
@@ -191,6 +192,7 @@ def test_a_death_is_soon_known_everywhere_and_a_rebirth_at_once(seed: int) -> No
     assert world.false_deaths == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:1])
 def test_nobody_alive_is_taken_for_dead_with_one_percent_loss(seed: int) -> None:
     world = GossipWorld(seed)
@@ -201,6 +203,7 @@ def test_nobody_alive_is_taken_for_dead_with_one_percent_loss(seed: int) -> None
     assert world.false_deaths == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:1])
 @pytest.mark.parametrize("period_ms", [1_000, 5_000, 20_000])
 def test_a_starved_node_does_not_accuse_the_others_successfully(seed: int, period_ms: int) -> None:
@@ -212,6 +215,7 @@ def test_a_starved_node_does_not_accuse_the_others_successfully(seed: int, perio
     world.until(world.is_whole, MINUTE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:1])
 def test_a_node_that_loses_most_of_its_messages_does_not_either(seed: int) -> None:
     world = GossipWorld(seed)
@@ -222,6 +226,7 @@ def test_a_node_that_loses_most_of_its_messages_does_not_either(seed: int) -> No
     assert world.false_deaths == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:1])
 def test_three_groups_parted_for_an_hour_heal_by_themselves(seed: int) -> None:
     world = GossipWorld(seed)
@@ -268,6 +273,7 @@ def test_an_address_that_another_cluster_has_now_is_refused_by_both(seed: int) -
     assert world.false_deaths == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leave_is_heard_whatever_is_lost(seed: int) -> None:
     world = GossipWorld(seed)
@@ -283,6 +289,7 @@ def test_a_leave_is_heard_whatever_is_lost(seed: int) -> None:
         assert node.members(State.DEAD) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_who_is_heard_by_others_is_not_taken_for_dead_by_one_who_does_not_hear_it(seed: int) -> None:
     world = GossipWorld(seed)
@@ -293,6 +300,7 @@ def test_who_is_heard_by_others_is_not_taken_for_dead_by_one_who_does_not_hear_i
     assert world.is_whole()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ms", [1_000, 2_000, 3_000])
 def test_a_short_pause_is_forgiven(ms: int) -> None:
     for seed in range(20):
@@ -304,6 +312,7 @@ def test_a_short_pause_is_forgiven(ms: int) -> None:
         assert not any("-> dead" in line for line in world.trace)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ms", [1_000, 3_000])
 def test_so_is_a_short_cut_of_the_network(ms: int) -> None:
     for seed in range(20):
@@ -338,6 +347,7 @@ def test_clocks_that_jump_harm_nobody(seed: int) -> None:
     assert world.is_whole()
 
 
+@pytest.mark.slow
 def test_news_reaches_hundreds_of_nodes_in_less_than_three_seconds() -> None:
     world = GossipWorld(1)
     start_cluster(world, 300)
@@ -348,6 +358,7 @@ def test_news_reaches_hundreds_of_nodes_in_less_than_three_seconds() -> None:
     world.until(world.is_whole, 3_000)
 
 
+@pytest.mark.slow
 def test_the_dead_that_are_remembered_are_bounded() -> None:
     config = MembershipConfig(max_departed=20)
     world = GossipWorld(1, config)

@@ -145,6 +145,7 @@ async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool, has_full_dis
         world.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(2), *in_simulation(range(2, 40))])
 @pytest.mark.parametrize("lose_a_disk", [False, True])
 def test_nothing_is_lost_that_was_acknowledged(seed: int, lose_a_disk: bool) -> None:
@@ -156,6 +157,7 @@ def test_nothing_is_lost_that_was_acknowledged_while_a_disk_was_full(seed: int) 
     run(story(seed, JournalMode.WRITE, lose_a_disk=False, has_full_disk=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 20))])
 @pytest.mark.parametrize("has_full_disk", [False, True])
 def test_nothing_is_lost_that_is_older_than_a_second(seed: int, has_full_disk: bool) -> None:

@@ -125,6 +125,7 @@ def test_nothing_comes_back_over_what_happens_meanwhile_and_all_else_does(seed: 
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "operation",
     [
@@ -149,6 +150,7 @@ def test_an_entry_stays_away_if_a_write_has_not_found_it(operation: Callable[[st
     simulate(0, 2, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_read_all", [False, True])
 def test_a_write_counts_that_one_owner_has_missed_and_the_other_evicted(
     has_read_all: bool,
@@ -172,6 +174,7 @@ def test_a_write_counts_that_one_owner_has_missed_and_the_other_evicted(
     simulate(0, 2, story)
 
 
+@pytest.mark.slow
 def test_keys_that_others_own_now_stay_as_those_have_them() -> None:
     async def story(world: World) -> None:
         await write_long_ago(world)
@@ -199,6 +202,7 @@ def test_what_the_last_node_to_stop_has_written_for_the_others_outdates_their_en
     simulate(0, 3, story)
 
 
+@pytest.mark.slow
 def test_owners_with_snapshots_of_different_times_agree_on_the_later_entries() -> None:
     async def story(world: World) -> None:
         await write_long_ago(world)
@@ -232,6 +236,7 @@ def test_a_node_that_has_restored_first_waits_for_those_with_later_snapshots() -
     simulate(0, 2, story)
 
 
+@pytest.mark.slow
 def test_nodes_that_are_stopped_meanwhile_lose_nothing_and_bring_nothing_back() -> None:
     async def story(world: World) -> None:
         await cut_the_power(world)
@@ -276,6 +281,7 @@ async def delete_too_much(world: World) -> None:
     await do(world, [Delete(key) for key in KEYS])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bound", "value", "exceed"),
     [

@@ -226,10 +226,12 @@ def test_more_seeds(seed: int) -> None:
     run(story(seed, 300))
 
 
+@pytest.mark.slow
 def test_the_same_seed_takes_the_same_course() -> None:
     assert run(story(1, 60)) == run(story(1, 60))
 
 
+@pytest.mark.slow
 def test_each_expiry_costs_one_load() -> None:
     async def work() -> None:
         world = World(1, 3)
@@ -259,6 +261,7 @@ async def _rush(world: World, origin: Origin, callers: int, key: str) -> list[in
     )
 
 
+@pytest.mark.slow
 def test_a_thousand_callers_on_three_nodes_cost_one_load() -> None:
     async def work() -> None:
         world = World(2, 3)
@@ -297,6 +300,7 @@ def test_when_the_owner_dies_during_the_load_there_are_two_at_most(seed: int) ->
     run(work())
 
 
+@pytest.mark.slow
 def test_when_loads_fail_all_who_wait_hear_of_it() -> None:
     async def work() -> None:
         world = World(3, 3)
@@ -380,6 +384,7 @@ async def _lose_everything(most: int, max_loads_per_second: float) -> tuple[int,
     return origin.failed, ratios
 
 
+@pytest.mark.slow
 def test_a_cluster_that_lost_everything_spares_a_weak_origin() -> None:
     async def work() -> None:
         failed, ratios = await _lose_everything(20, 20)

@@ -102,6 +102,7 @@ async def start_all(world: World, names: Sequence[str], pause: float) -> None:
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("away", [1, 100 * HOUR])
 def test_what_was_there_is_there_after_all_nodes_were_stopped(seed: int, away: float) -> None:
@@ -141,6 +142,7 @@ def test_pods_that_are_deleted_together_and_return_one_by_one_lose_nothing(seed:
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nodes_with_snapshots_of_different_times_agree_before_they_answer(seed: int) -> None:
     """After a power cut: what was written, deleted or invalidated before the last snapshot of either owner
@@ -171,6 +173,7 @@ def test_nodes_with_snapshots_of_different_times_agree_before_they_answer(seed: 
     simulate(seed, 4, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("prefix", "when_settled"), [("key:1", False), ("", True)])
 def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
@@ -204,6 +207,7 @@ def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
     simulate(seed, 4, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("away", [60, 10 * HOUR])
 def test_a_node_that_returns_to_a_living_cluster_brings_nothing_back(seed: int, away: float) -> None:
@@ -231,6 +235,7 @@ def test_a_node_that_returns_to_a_living_cluster_brings_nothing_back(seed: int, 
     simulate(seed, 4, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_old_snapshot_among_later_ones_brings_nothing_back(seed: int) -> None:
     """A volume of a node that was removed long ago is found again when all nodes start."""
@@ -277,6 +282,7 @@ async def come_back(world: World, names: list[str]) -> None:
     await world.until_whole(30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("crashes", [False, True])
 def test_nodes_that_went_one_after_the_other_bring_nothing_back(
@@ -327,6 +333,7 @@ def test_all_snapshots_count_if_nothing_was_written_while_nodes_went_one_after_t
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("is_parted", [False, True])
 def test_snapshots_count_if_they_have_what_those_who_stayed_never_got(seed: int, is_parted: bool) -> None:
@@ -406,6 +413,7 @@ def test_snapshots_count_until_those_who_stayed_have_written_theirs(
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::2])
 def test_full_nodes_that_are_stopped_within_seconds_all_restore_their_snapshots(seed: int) -> None:
     async def story(world: World) -> None:

@@ -79,6 +79,7 @@ async def story(seed: int, kind: str, seconds: float) -> tuple[int, int, int]:
         world.stop()
 
 
+@pytest.mark.slow
 def test_without_trouble_every_message_arrives() -> None:
     had, lost, gaps = run(story(1, "none", 60))
     assert (had > 3_000, lost, gaps) == (True, 0, 0)

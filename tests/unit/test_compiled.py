@@ -9,6 +9,8 @@ import ast
 import tomllib
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 HOT_PATH = (
     "client/batching",
@@ -47,6 +49,7 @@ def is_compiled(path: Path) -> bool:
     return len(tree.body) > 1 and not any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(tree))
 
 
+@pytest.mark.slow
 def test_what_each_key_passes_is_compiled_unless_it_waits() -> None:
     package = ROOT / "cacheservice"
     files = [

@@ -26,6 +26,7 @@ def test_shares_are_even(count: int) -> None:
     assert pstdev(shares.values()) < 0.07 / count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 10, 100])
 def test_a_joining_node_takes_its_part_and_nothing_moves_between_the_others(count: int) -> None:
     before, after = Ring(members(count)), Ring(members(count + 1))
@@ -163,6 +164,7 @@ def test_owners_without_some_are_those_of_the_ring_without_them(
     assert ring.owners_without(gone, key, count) == rest.owners(key, count)
 
 
+@pytest.mark.slow
 def test_a_ring_on_one_host_keeps_one_copy() -> None:
     ring = Ring(RingMember(f"n1-w{worker}", failure_domain="n1") for worker in range(64))
     assert ring.failure_domain_count == 1

@@ -216,7 +216,6 @@ def test_adaptive_is_never_much_worse_than_lru(row: Row) -> None:
     assert percent_missed(row.trace, row.entries, "adaptive") <= row.lru + 1
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.xdist_group("arc_oltp-1869")
 def test_adaptive_is_better_than_arc_on_average() -> None:

@@ -71,7 +71,6 @@ def python_for(version: str, folder: Path) -> str:
     return python
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("version", ["5.2", "6.0", "6.1"] if SOAK else ["5.2", "6.1"])
 def test_djangos_own_tests_pass(

@@ -14,19 +14,16 @@ def _arguments(request: pytest.FixtureRequest, node: str) -> None:
     request.cls.config_args = {"arguments": {"targets": node, "timeout": 10, "ttl": 60}}
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_arguments")
 class TestBackend(fixtures._GenericBackendTestSuite):
     backend = "cacheservice"
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_arguments")
 class TestSerializer(fixtures._GenericSerializerTestSuite, fixtures._GenericBackendTestSuite):
     backend = "cacheservice"
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_arguments")
 class TestMutex(fixtures._GenericMutexTestSuite):
     backend = "cacheservice"

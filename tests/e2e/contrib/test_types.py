@@ -34,7 +34,6 @@ def test_the_program_uses_every_public_method() -> None:
         assert own - used - INTERNAL == set(), kind
 
 
-@pytest.mark.slow
 def test_strict_types(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM.read_text())

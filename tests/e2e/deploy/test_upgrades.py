@@ -17,8 +17,6 @@ from cacheservice.testing import wait_until
 from tests.e2e.deploy.control_plane import SECONDS, ControlPlane, control_plane
 from tests.e2e.deploy.rendering import CHART, K8S, Object, Tool
 
-pytestmark = pytest.mark.slow
-
 NAME = "cacheservice"
 VOLUMES = "persistence.enabled=true"
 Command = tuple[str | Path, ...]

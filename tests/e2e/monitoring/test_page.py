@@ -104,7 +104,6 @@ async def test_a_browser_shows_it_and_sorts_by_any_column(stack: AsyncExitStack,
     assert errors == []
 
 
-@pytest.mark.slow
 async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute(
     stack: AsyncExitStack, browser_page: Page
 ) -> None:
@@ -136,7 +135,6 @@ async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute
     await expect(browser_page.locator("#hot tbody td").first).to_have_text("shop:1")
 
 
-@pytest.mark.slow
 async def test_the_picture_shows_what_each_service_saves(
     stack: AsyncExitStack, browser_page: Page, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -36,8 +36,6 @@ from tests.certificates import NAME, Authority
 from tests.e2e.monitoring.drawing import drawn, lines_of
 from tests.programs import installed
 
-pytestmark = pytest.mark.slow
-
 PATIENT = ("--forward-timeout-seconds", "20", "--replication-timeout-seconds", "20")
 ROOT = Path(__file__).resolve().parents[3]
 MONITORING = ROOT / "deploy" / "monitoring"

@@ -22,7 +22,7 @@ from tests.e2e.go_program import BUILD_SECONDS
 from tests.e2e.rpc.h2spec.build import built
 from tests.unit.server.serving import channel_to, started
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * BUILD_SECONDS)]
+pytestmark = pytest.mark.timeout(2 * BUILD_SECONDS)
 
 Case = tuple[str, str]
 """Section and description."""

@@ -57,6 +57,7 @@ def test_workers_get_all_settings_from_their_parent(monkeypatch: pytest.MonkeyPa
     assert configs[1].siblings == ("127.0.0.1:7700", "127.0.0.1:7701")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"half of", None])
 def test_files_that_cannot_be_used_any_longer_are_named(tmp_path: Path, content: bytes | None) -> None:
     tls = Authority().issue(tmp_path / "tls")

@@ -113,6 +113,7 @@ async def test_conditions(cache: Client) -> None:
         await cache.set("a", b"", if_absent=True, if_present=True)
 
 
+@pytest.mark.slow
 async def test_many(cache: Client) -> None:
     values = {f"k{number}": str(number).encode() for number in range(25_000)}
     await cache.set_many(values, ttl=60)
@@ -121,6 +122,7 @@ async def test_many(cache: Client) -> None:
     assert await cache.get_many([]) == {}
 
 
+@pytest.mark.slow
 async def test_many_large_values_go_in_several_messages(cache: Client) -> None:
     values = {f"k{number}": bytes(3 * 1024 * 1024) for number in range(20)}
     await cache.set_many(values)
@@ -164,6 +166,7 @@ async def test_a_target_that_is_down_is_passed_over(start: Start, connect: Conne
         assert await cache.incr("c") == number + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", DIRECT, indirect=True, ids=" over ".join)
 async def test_other_nodes_are_learnt_and_take_over(start: Start, connect: Connect, way: Way) -> None:
     first = NodeServer(Settings(**TEST_SETTINGS, **way.settings))

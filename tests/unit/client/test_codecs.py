@@ -68,6 +68,7 @@ async def cache(address: str, stack: AsyncExitStack) -> Client[Any]:
     )
 
 
+@pytest.mark.slow
 @given(value=json_values, above=limits)
 def test_json_and_pickle_round_trips(value: Any, above: int | None) -> None:
     codecs: list[Codec[Any]] = [JsonCodec(), PickleCodec()]
@@ -186,6 +187,7 @@ async def test_compression_without_a_codec(address: str, stack: AsyncExitStack, 
         await cache.set("k", wrong)
 
 
+@pytest.mark.slow
 async def test_compression_makes_room_for_more_than_a_node_takes(cache: Client[Any]) -> None:
     values = {key: key * (9 * 1024 * 1024) for key in "ab"}
     await cache.set("a", values["a"])

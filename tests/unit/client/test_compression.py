@@ -60,6 +60,7 @@ def test_damaged_bytes(stored: bytes) -> None:
         decompress(stored)
 
 
+@pytest.mark.slow
 def test_the_longest_that_is_compressed_can_be_read() -> None:
     longest = bytes(MAX_BYTES)
     stored = compress(longest, 0)

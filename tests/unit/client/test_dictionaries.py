@@ -264,6 +264,7 @@ async def test_a_client_that_leaves_the_work_to_the_nodes_does_not_ask(
         assert await share_on_the_wire(cache, relay, entries) > 1
 
 
+@pytest.mark.slow
 def test_the_client_can_be_imported_without_zstandard() -> None:
     program = "import sys; sys.modules['zstandard'] = None; from cacheservice import Client, SyncClient"
     subprocess.run([sys.executable, "-c", program], check=True)

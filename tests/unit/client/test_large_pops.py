@@ -31,6 +31,7 @@ async def filled(stack: AsyncExitStack, address: str, **options: Any) -> Client:
     return cache
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("routing", ["proxy", "direct"])
 async def test_concurrent_pops_that_exceed_a_message_all_get_their_elements(routing: str) -> None:
     async with AsyncExitStack() as stack:

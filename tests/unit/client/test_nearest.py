@@ -80,6 +80,7 @@ async def read_all(cache: Client, **options: Any) -> None:
     assert found == list(VALUES.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("of_client", "of_call"),
     [({"read_preference": "nearest"}, {}), ({}, {"read_preference": "nearest"})],
@@ -100,6 +101,7 @@ async def test_reads_are_served_in_the_clients_zone(
     assert after == [before[0] + 2 * len(VALUES) + 20, *before[1:]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("of_client", "of_call"),
     [({}, {}), ({"read_preference": "nearest"}, {"read_preference": "owner"})],
@@ -119,6 +121,7 @@ async def test_the_primaries_are_asked(
         assert (found.served_by == "n1", found.from_replica) == (key in OF_N1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zone", ["", "elsewhere"])
 async def test_where_no_owner_is_in_the_zone_the_first_one_is_asked(
     servers: dict[str, NodeServer], connect: Connect, zone: str

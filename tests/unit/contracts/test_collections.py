@@ -119,6 +119,7 @@ async def test_a_hash(make: Callable[..., Any]) -> None:
     assert await session.get("user") is None
 
 
+@pytest.mark.slow
 async def test_a_list(make: Callable[..., Any]) -> None:
     recent = make("list", "recent")
     await recent.push("a", {"b": 1})
@@ -156,6 +157,7 @@ async def test_sets(make: Callable[..., Any]) -> None:
     assert await liked.size() == 2
 
 
+@pytest.mark.slow
 async def test_a_set_may_have_more_members_than_an_answer(clients: Clients) -> None:
     make = await clients.open()
     some, others = make("unsorted_set", "{s}:some", int), make("unsorted_set", "{s}:others", int)
@@ -442,6 +444,7 @@ def test_both_clients_create_collections_from_the_same_parameters(name: str) -> 
     assert asynchronous.parameters == blocking.parameters
 
 
+@pytest.mark.slow
 async def test_a_range_without_a_count_is_complete(make: Callable[..., Any], clients: Clients) -> None:
     numbers, jobs, board = list(range(10_500)), make("list", "jobs"), make("sorted_set", "board", int)
     for part in (numbers[:6_000], numbers[6_000:]):
@@ -481,6 +484,7 @@ async def test_writing_nothing_is_no_error(make: Callable[..., Any]) -> None:
     assert (await make("set_many", {}), await make("delete_many", [])) == (None, 0)
 
 
+@pytest.mark.slow
 async def test_undecodable_elements_are_reported(make: Callable[..., Any], clients: Clients) -> None:
     raw = await clients.open(codec=None)
     await raw("list", "jobs").push(b"1", b"{", b"3", b"4")

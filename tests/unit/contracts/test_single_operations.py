@@ -83,6 +83,7 @@ async def test_a_delete_of_one_version_leaves_the_next(call: Call) -> None:
         await call("delete", "0", if_version=0)
 
 
+@pytest.mark.slow
 async def test_each_has_its_result(call: Call) -> None:
     for number in range(20):
         key = f"k{number}"

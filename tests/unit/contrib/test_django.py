@@ -25,6 +25,7 @@ def cache_at(address: str, prefix: str = "", **options: Any) -> CacheServiceCach
     return CacheServiceCache(address, {"KEY_PREFIX": prefix, "OPTIONS": {"timeout": 10, **options}})
 
 
+@pytest.mark.slow
 def test_clear_leaves_what_belongs_to_others(node: str) -> None:
     shop, prefixed = cache_at(node, "shop"), cache_at(node, "shop:eu")
     other_keys = CacheServiceCache(
@@ -297,6 +298,7 @@ def test_text_that_looks_like_a_number_stays_text(node: str) -> None:
     assert cache.incr("n") == cache.get("n") == 2
 
 
+@pytest.mark.slow
 def test_a_value_that_is_too_large_takes_the_old_one_away(
     node: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -407,6 +409,7 @@ print("done")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [PREFORK, GEVENT], ids=["fork, loops and threads", "gevent"])
 def test_process_models(node: str, script: str) -> None:
     done = run(script, node)

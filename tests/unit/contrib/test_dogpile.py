@@ -65,6 +65,7 @@ def test_the_application_goes_on_without_a_cache() -> None:
     region.delete("a")
 
 
+@pytest.mark.slow
 def test_a_value_that_is_too_large_takes_the_old_one_away(node: str) -> None:
     region = region_at(node, namespace="large")
     large = bytes(9_000_000)
@@ -98,6 +99,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.slow
 def test_a_lock_ends_with_its_holder(node: str) -> None:
     assert run(DIES, node).stdout == "done\n"
     mutex = region_at(node, namespace="short").backend.get_mutex("dies")
@@ -126,6 +128,7 @@ print("done")
 """
 
 
+@pytest.mark.slow
 def test_a_lock_outlives_a_fork(node: str) -> None:
     done = run(FORKS, node)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr

@@ -218,6 +218,7 @@ def calls_for(draw: st.DrawFn, plan: Plan) -> list[Call]:
     return draw(st.lists(call, min_size=2, max_size=5))
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(40), deadline=None, suppress_health_check=list(HealthCheck))
 @given(plan=PLANS, data=st.data())
 async def test_an_application_responds_as_without_the_cache(

@@ -306,6 +306,7 @@ def test_a_process_does_not_answer_for_its_predecessor() -> None:
     assert not sent(harness.hear("a", Ping(1)), Ack)
 
 
+@pytest.mark.slow
 def test_the_dead_are_tried_for_ever() -> None:
     harness = Harness("a", "b")
     harness.silent = {"a"}

@@ -137,6 +137,7 @@ def _without_waiting_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
+@pytest.mark.slow
 async def test_an_error_of_any_call_costs_nothing(tmp_path: Path) -> None:
     await fail_each_call(tmp_path, lambda number: [(ERRORS[number % len(ERRORS)], number % 5 == 0)])
 

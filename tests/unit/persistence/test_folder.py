@@ -115,6 +115,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", ["1000000", "0"])
 def test_a_file_that_may_not_grow_leaves_the_last_snapshot(tmp_path: Path, most: str) -> None:
     """As on a full disk."""

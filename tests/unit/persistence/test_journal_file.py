@@ -91,6 +91,7 @@ def complete(size: int, sizes: list[int]) -> list[SnapshotBlock]:
     return fences_first([some for some, end in zip(SMALL, sizes[1:], strict=True) if end <= size])
 
 
+@pytest.mark.slow
 def test_a_torn_end_is_cut_off_wherever_it_is(tmp_path: Path) -> None:
     sizes = written(tmp_path / "whole", SMALL)
     whole = (tmp_path / "whole").read_bytes()

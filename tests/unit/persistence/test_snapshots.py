@@ -65,11 +65,13 @@ async def snapshot(server: NodeServer, client: Client) -> SnapshotResponse:
         raise from_call(*error.status) from None
 
 
+@pytest.mark.slow
 async def test_what_a_node_held_is_there_after_a_restart(tmp_path: Path) -> None:
     assert await use(tmp_path, fill) == {}
     assert await use(tmp_path) == VALUES
 
 
+@pytest.mark.slow
 async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest_before_they_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -107,6 +109,7 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
     assert await use(tmp_path) == {key: VALUES[key] for key in KEYS[100:]}
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_stopped_while_it_waits_for_a_later_snapshot_keeps_its_own(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -155,6 +158,7 @@ async def test_the_keys_that_were_read_most_are_known_after_a_restart(tmp_path: 
         await use(tmp_path, look)
 
 
+@pytest.mark.slow
 async def test_the_keys_that_were_read_most_come_from_a_snapshot_that_is_not_restored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +182,7 @@ async def test_times_to_live_go_on_while_the_node_is_away(tmp_path: Path) -> Non
     assert await use(tmp_path) == {KEYS[1]: b"long"}
 
 
+@pytest.mark.slow
 async def test_a_damaged_snapshot_is_skipped_for_the_one_before_on_request(tmp_path: Path) -> None:
     async def fill_twice(server: NodeServer, client: Client) -> None:
         await fill(server, client)
@@ -195,6 +200,7 @@ async def test_a_damaged_snapshot_is_skipped_for_the_one_before_on_request(tmp_p
     assert last.read_bytes() == content
 
 
+@pytest.mark.slow
 async def test_a_full_disk_is_reported_and_costs_nothing_else(tmp_path: Path) -> None:
     async def write_on_a_full_disk(server: NodeServer, client: Client) -> None:
         await snapshot(server, client)
@@ -219,6 +225,7 @@ async def test_snapshots_are_written_on_schedule(tmp_path: Path) -> None:
     await use(tmp_path, wait, snapshot_seconds=0.05)
 
 
+@pytest.mark.slow
 async def test_without_a_schedule_the_snapshot_of_the_last_stop_counts_once(tmp_path: Path) -> None:
     """It is gone before the node takes any write."""
     await use(tmp_path, fill)
@@ -256,6 +263,7 @@ async def test_a_snapshot_has_what_was_written_before_it_was_asked_for(
     await use(tmp_path, ask_meanwhile)
 
 
+@pytest.mark.slow
 async def test_a_node_that_went_before_the_others_does_not_bring_back_what_they_replaced(
     tmp_path: Path,
 ) -> None:
@@ -298,6 +306,7 @@ async def test_a_folder_that_cannot_be_used_is_an_error_at_the_start(tmp_path: P
         await use(file)
 
 
+@pytest.mark.slow
 async def test_two_nodes_do_not_share_a_folder(tmp_path: Path) -> None:
     async def start_another(_: NodeServer, __: Client) -> None:
         with pytest.raises(OSError, match="each cluster needs its own data_dir"):

@@ -64,6 +64,7 @@ class EventLoop:
         self.sent[number] = self.now
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connections", [10, 400, 2_000])
 def test_of_any_number_of_requests_most_that_are_possible_are_done_in_time(connections: int) -> None:
     loop = EventLoop(connections)

@@ -91,6 +91,7 @@ async def test_a_large_request_counts_until_it_is_served(
     await until(lambda: buffers.total == 0)
 
 
+@pytest.mark.slow
 async def test_who_reads_no_responses_has_no_more_made(
     client: Http2Protocol, servicer: Servicer, buffers: MemoryBudget
 ) -> None:

@@ -102,6 +102,7 @@ async def test_what_takes_too_long_is_cancelled_then(channel: grpc.aio.Channel, 
     assert not methods._open
 
 
+@pytest.mark.slow
 async def test_answers_that_wait_for_their_caller_leave_before_the_end(methods: Methods) -> None:
     """Of one whose window is small, and who takes it slowly."""
     async with http2_client(methods) as (client, server):

@@ -99,6 +99,7 @@ async def test_many_responses(channel: grpc.aio.Channel) -> None:
     assert isinstance(from_rpc_error(await failure(call.read())), NotReady)
 
 
+@pytest.mark.slow
 async def test_who_writes_waits_for_who_reads(channel: grpc.aio.Channel, servicer: Servicer) -> None:
     call = many(channel, b"1000000 100")
     await until(lambda: servicer.written)

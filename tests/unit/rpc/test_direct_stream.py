@@ -142,6 +142,7 @@ async def test_no_more_is_begun_than_may_be_in_flight(caller: Caller, work: Work
     assert set(caller.answers) == {key.encode() for key in work.begun}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1_000, 15_000, 100_000])
 async def test_no_more_is_begun_than_the_caller_takes(caller: Caller, work: Work, size: int) -> None:
     """However small the answers are, and however much room the caller's windows have."""

@@ -33,6 +33,7 @@ MESSAGES: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MESSAGES)
 def test_a_message_of_too_many_parts_is_refused(name: str) -> None:
     data = MESSAGES[name].SerializeToString()
@@ -40,6 +41,7 @@ def test_a_message_of_too_many_parts_is_refused(name: str) -> None:
         parse_request(type(MESSAGES[name]).FromString, data)
 
 
+@pytest.mark.slow
 def test_the_largest_batches_pass() -> None:
     tags = [f"tag {number}" for number in range(MAX_TAGS)]
     entry = pb.SetRequest(key="k", value=b"v" * 50, ttl_seconds=1, stale_seconds=1, tags=tags, min_replicas=2)

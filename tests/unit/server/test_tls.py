@@ -82,6 +82,7 @@ async def test_files_that_cannot_be_used_do_not_end_the_service(
     assert await status(address_of(server), client) == HealthCheckResponse.SERVING
 
 
+@pytest.mark.slow
 async def test_nodes_find_each_other_again_with_new_certificates(
     start: Start, authority: Authority, tmp_path: Path
 ) -> None:
@@ -107,6 +108,7 @@ async def replicated(cache: Client, replicas: int) -> None:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_nodes_may_all_have_one_name_instead_of_their_addresses(
     start: Start, authority: Authority, tmp_path: Path
 ) -> None:
@@ -118,6 +120,7 @@ async def test_nodes_may_all_have_one_name_instead_of_their_addresses(
         await replicated(cache, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sibling", [False, True])
 async def test_nodes_are_found_by_names_that_their_certificates_have(
     start: Start, stack: AsyncExitStack, authority: Authority, tmp_path: Path, is_sibling: bool

@@ -27,6 +27,7 @@ def run(store: Store, requests: list[str]) -> float:
     return store.stats.hits / len(requests)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["lru", "adaptive"])
 def test_the_estimate_is_what_such_a_store_would_do(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 1 / 32)
@@ -43,12 +44,14 @@ def test_without_reads_nothing_is_gained() -> None:
     assert Store(1 << 20).curve.estimate(2.0, 0.5) == 0.5
 
 
+@pytest.mark.slow
 def test_more_memory_than_all_entries_need_gains_nothing() -> None:
     store = Store(1 << 30)
     hit_ratio = run(store, zipf_requests(50_000, keys=5_000, seed=2))
     assert store.curve.estimate(2.0, hit_ratio) == pytest.approx(hit_ratio, abs=0.001)
 
 
+@pytest.mark.slow
 def test_the_sample_stays_small_however_large_the_store() -> None:
     store = Store(1 << 40)
     for number in range(100_000):

@@ -24,6 +24,7 @@ def pieces_to_sort(report: Path) -> int:
     return sum(int(count) for count in re.findall(r'<unsorted .*count="(\d+)"', report.read_text()))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_info"), reason="only glibc postpones this")
 def test_the_memory_of_expired_entries_is_sorted_on_the_way(tmp_path: Path) -> None:
     store = Store(1 << 30)

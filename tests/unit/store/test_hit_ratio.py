@@ -45,6 +45,7 @@ def zipf(keys: int, requests: int, alpha: float, seed: int) -> list[str]:
     return Random(seed).choices(names, cum_weights=list(weights), k=requests)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "reference"), [("lru", cachetools.LRUCache), ("fifo", cachetools.FIFOCache)]
 )
@@ -58,6 +59,7 @@ def test_hits_are_exactly_those_of_cachetools(
     assert hits > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "reference"), [("lru", cachetools.LRUCache), ("fifo", cachetools.FIFOCache)]
 )
@@ -73,6 +75,7 @@ def test_with_many_segments_the_hit_ratio_is_nearly_exact(
     assert hits == pytest.approx(expected, abs=0.003 * len(requests))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 def test_splitting_costs_next_to_no_hits(monkeypatch: pytest.MonkeyPatch, policy: str) -> None:
     requests = zipf(10_000, 60_000, alpha=0.9, seed=2)

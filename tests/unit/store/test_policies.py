@@ -204,6 +204,7 @@ def test_a_key_removed_by_its_user_is_not_remembered() -> None:
     assert keyed.evict() == "x"
 
 
+@pytest.mark.slow
 def test_the_small_queue_becomes_as_long_as_the_load_wants_it() -> None:
     """First each key is used for a while and then never again, then some are used always amid a scan."""
     random = Random(5)

@@ -228,6 +228,7 @@ def test_a_longer_time_to_live_takes_effect(first: int, second: int) -> None:
     assert store.get("a", 59_999) is not None
 
 
+@pytest.mark.slow
 def test_many_that_expire_at_once_are_removed_in_slices() -> None:
     store = Store(1 << 30)
     for number in range(20_000):
@@ -249,6 +250,7 @@ def test_many_that_expire_at_once_are_removed_in_slices() -> None:
     check_books(store)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("most_in_a_segment")
 def test_every_entry_goes_soon_after_its_death_however_far_off_that_was() -> None:
     random = Random(11)
@@ -288,6 +290,7 @@ def test_there_is_nothing_to_do_in_an_idle_store_until_an_entry_dies() -> None:
     assert busy == [300_000 + TICK_MS]
 
 
+@pytest.mark.slow
 def test_maintenance_looks_at_so_many_segments_at_a_time_and_then_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -302,6 +305,7 @@ def test_maintenance_looks_at_so_many_segments_at_a_time_and_then_goes_on(
     )
 
 
+@pytest.mark.slow
 def test_a_huge_entry_evicts_some_at_once_and_maintenance_the_rest() -> None:
     store = Store(10 << 20)
     number = 0
@@ -326,6 +330,7 @@ def test_a_huge_entry_evicts_some_at_once_and_maintenance_the_rest() -> None:
     check_books(store)
 
 
+@pytest.mark.slow
 def test_small_writes_after_a_huge_one_share_what_it_left_to_evict() -> None:
     store = Store(10 << 20)
     for number in range(150_000):
@@ -367,6 +372,7 @@ def test_however_many_huge_entries_come_the_overdraft_is_bounded(
     assert refused > 0
 
 
+@pytest.mark.slow
 def test_no_segment_outgrows_its_bound_and_each_is_some_use() -> None:
     store = Store(1 << 30)
     for number in range(50_000):
@@ -397,6 +403,7 @@ def test_keys_whose_hashes_begin_alike_are_found_all_the_same(
     check_books(store)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("most_in_a_segment")
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 @pytest.mark.parametrize("page", [1, 7, None])
@@ -440,6 +447,7 @@ def scanned(store: Store, prefix: str, page: int | None) -> Iterator[list[str]]:
         start = found[-1][0] + 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("most_in_a_segment")
 @pytest.mark.parametrize("by", ["tag", "prefix"])
 def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_split(by: str) -> None:

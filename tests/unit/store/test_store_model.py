@@ -273,6 +273,7 @@ def test_the_store_beside_a_dict(policy: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 def test_the_store_beside_a_dict_on_a_long_run(policy: str) -> None:
     random = Random(policy)

@@ -88,6 +88,7 @@ async def test_behind_the_only_address_there_may_be_another_node(play: Play, con
     assert (one, many) == (b"a", {"b": b"b", "c": b"c"})
 
 
+@pytest.mark.slow
 async def test_a_node_that_hangs_delays_few_calls(play: Play, connect: Connect) -> None:
     bad, bad_address = await play(silence)
     _, good_address = await play(hits)
@@ -143,6 +144,7 @@ async def test_single_keys_that_found_no_owner_are_asked_for_elsewhere(play: Pla
     assert await asyncio.gather(*map(cache.get, keys)) == [key.encode() for key in keys]
 
 
+@pytest.mark.slow
 async def test_a_node_that_stops_in_the_midst_of_batches_fails_nobody(
     stack: AsyncExitStack, connect: Connect
 ) -> None:

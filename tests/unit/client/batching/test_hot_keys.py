@@ -243,6 +243,7 @@ async def heated(cache: Client) -> None:
             await asyncio.gather(*(cache.get_many([KEY, f"other{number}"]) for number in range(500)))
 
 
+@pytest.mark.slow
 async def test_a_key_that_is_asked_for_often_is_read_from_any_of_its_owners(
     servers: dict[str, NodeServer], connect: Connect
 ) -> None:
@@ -259,6 +260,7 @@ async def test_a_key_that_is_asked_for_often_is_read_from_any_of_its_owners(
         assert list(cache.hot) == [KEY]
 
 
+@pytest.mark.slow
 async def test_callers_who_share_their_reads_of_a_key_read_it_from_the_primary(
     servers: dict[str, NodeServer], connect: Connect
 ) -> None:
@@ -275,6 +277,7 @@ async def test_callers_who_share_their_reads_of_a_key_read_it_from_the_primary(
     assert await spread(cache, servers, read_by_many) == {"n0"}
 
 
+@pytest.mark.slow
 async def test_what_was_written_is_read_by_all_from_then_on(connect: Connect) -> None:
     writer = await connect()
     readers = [await connect(hot_lot=lot) for lot in (0.0, 0.9)]
@@ -291,6 +294,7 @@ async def test_what_was_written_is_read_by_all_from_then_on(connect: Connect) ->
     assert [await reader.get(KEY) for reader in readers] == [None, None]
 
 
+@pytest.mark.slow
 async def test_ones_own_writes_that_are_not_waited_for_are_read(connect: Connect) -> None:
     cache = await connect(hot_lot=0.9)
     cache.hot.record(KEY, LONG_MS)
@@ -305,6 +309,7 @@ async def test_ones_own_writes_that_are_not_waited_for_are_read(connect: Connect
         assert await removing
 
 
+@pytest.mark.slow
 async def test_a_replica_that_lacks_the_entry_asks_the_primary(
     servers: dict[str, NodeServer], connect: Connect
 ) -> None:
@@ -330,6 +335,7 @@ async def test_the_other_owner_responds_when_one_stops(
     assert await asyncio.gather(*(cache.get(KEY) for _ in range(50))) == [b"v"] * 50
 
 
+@pytest.mark.slow
 async def test_with_proxy_routing_no_key_is_hot(connect: Connect) -> None:
     cache, others = await connect(routing="proxy"), await connect()
     await others.set(KEY, b"v")

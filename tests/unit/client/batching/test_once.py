@@ -165,6 +165,7 @@ async def test_a_new_stream_for_new_credentials_waits_for_what_is_in_flight(
     assert await count == 1
 
 
+@pytest.mark.slow
 async def test_a_node_that_stops_counts_nothing_twice(stack: AsyncExitStack, connect: Connect) -> None:
     servers = await cluster(stack, 3, drain_seconds=20)
     cache = await connect([address_of(server) for server in servers], timeout=20)

@@ -155,6 +155,7 @@ async def test_a_value_too_large_for_the_node_fails_its_own_caller_alone(
     assert await cache.get("a") == b"1"
 
 
+@pytest.mark.slow
 async def test_the_timeout_holds_for_a_call_as_a_whole(play: Play, connect: Connect) -> None:
     node, address = await play(silence)
     cache = await connected(await connect([address], timeout=0.3))
@@ -195,6 +196,7 @@ async def forwarded(cache: Client, servers: Sequence[NodeServer]) -> int:
     return sum(answer.forwarded for answer in stats)
 
 
+@pytest.mark.slow
 async def test_direct_routing_asks_the_owners(stack: AsyncExitStack, connect: Connect) -> None:
     servers = await cluster(stack, 3)
     cache = await connect([address_of(servers[0])])
@@ -243,6 +245,7 @@ async def test_more_reads_leave_for_one_of_several_nodes_when_they_are_worth_a_m
         call.cancel()
 
 
+@pytest.mark.slow
 async def test_proxy_routing_asks_the_target_alone(stack: AsyncExitStack, connect: Connect) -> None:
     servers = await cluster(stack, 3)
     cache = await connect([address_of(servers[1])], routing="proxy")
@@ -254,6 +257,7 @@ async def test_proxy_routing_asks_the_target_alone(stack: AsyncExitStack, connec
     assert await forwarded(cache, servers) > 500
 
 
+@pytest.mark.slow
 async def test_large_values_come_by_way_of_any_node(stack: AsyncExitStack, connect: Connect) -> None:
     servers = await cluster(stack, 2)
     cache = await connect([address_of(servers[0])], timeout=30, routing="proxy")
@@ -262,6 +266,7 @@ async def test_large_values_come_by_way_of_any_node(stack: AsyncExitStack, conne
     assert await cache.get_many([*values, "missing"]) == values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
 async def test_thousands_of_callers_each_get_their_own(
     stack: AsyncExitStack, connect: Connect, routing: str

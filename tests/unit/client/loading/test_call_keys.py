@@ -80,6 +80,7 @@ TEXTS = st.text(st.sampled_from("ab1:%-'()\ud800ä"), max_size=4)
 TEMPLATES = ["{a}:{b}", "{a}{b}", "x-{a}-{b}-{a}", "{a}a{b}", "{a}a:1{b}", "{b}%{a}", "{a}ä{b}", "{a}25{b}"]
 
 
+@pytest.mark.slow
 @given(st.sampled_from(TEMPLATES), st.tuples(TEXTS, TEXTS), st.tuples(TEXTS, TEXTS))
 def test_separators_in_arguments_do_not_matter(template: str, one: Any, other: Any) -> None:
     assert (key_of(template, *one) == key_of(template, *other)) == (one == other)

@@ -32,6 +32,7 @@ async def address(start: Start) -> str:
     return await start(namespaces=LIMITS)
 
 
+@pytest.mark.slow
 async def test_everybody_gets_a_turn(address: str, connect: Connect) -> None:
     keys = [f"some:{number}" for number in range(30)]
     origin = Origin(**dict.fromkeys(keys, b"v"))
@@ -54,6 +55,7 @@ async def test_everybody_gets_a_turn(address: str, connect: Connect) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_callers_of_the_same_keys_do_not_wait_for_each_other(address: str, connect: Connect) -> None:
     keys = [f"some:{number}" for number in range(30)]
     expected = dict.fromkeys(keys, b"v")

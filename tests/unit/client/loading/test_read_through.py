@@ -47,6 +47,7 @@ async def test_callers_in_one_process_share_a_load(cache: Client) -> None:
     assert len(origin.calls) == 1
 
 
+@pytest.mark.slow
 async def test_callers_in_several_processes_share_a_load(connect: Connect) -> None:
     origin = Origin(a=b"1")
     clients = [await connect() for _ in range(5)]
@@ -277,6 +278,7 @@ async def test_a_lease_that_comes_when_nobody_waits_any_longer_is_released(
     assert await other.get_or_load("a", origin.load, wait=5) == b"1"
 
 
+@pytest.mark.slow
 async def test_a_caller_that_goes_away_while_it_reads_leaves_no_lease_behind(connect: Connect) -> None:
     """Wherever its request, or the answer, is at that moment."""
     cache, other = await connect(), await connect()
@@ -326,6 +328,7 @@ async def test_a_loader_that_gives_no_bytes_is_reported_and_leaves_nothing_stuck
     assert await cache.get_or_load("a", Origin(a=b"1").load) == b"1"
 
 
+@pytest.mark.slow
 async def test_what_the_cache_does_not_take_is_nobodys_obstacle(
     connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:

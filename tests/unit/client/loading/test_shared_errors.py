@@ -91,6 +91,7 @@ def test_notes_are_not_shared_and_a_cycle_of_causes_ends() -> None:
     assert isinstance(detached(error), ValueError)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_collection", [False, True])
 async def test_callers_of_a_failed_load(cache: Client, is_collection: bool) -> None:
     may_fail = asyncio.Event()

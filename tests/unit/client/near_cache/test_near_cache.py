@@ -109,6 +109,7 @@ def routing(request: pytest.FixtureRequest) -> Any:
     return request.param
 
 
+@pytest.mark.slow
 async def test_what_was_read_is_not_asked_for_again(cluster: Cluster, routing: Routing) -> None:
     await cluster.start(*NAMES)
     other = await cluster.client()
@@ -273,6 +274,7 @@ async def test_everything_is_dropped_when_a_stream_ends_and_kept_again_when_all_
     assert await kept(cache, keys[0]) == b"v"
 
 
+@pytest.mark.slow
 async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again(
     cluster: Cluster, routing: Routing
 ) -> None:

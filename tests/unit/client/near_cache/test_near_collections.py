@@ -84,6 +84,7 @@ def evict(cluster: Cluster) -> None:
         assert server._node.shard.store.drop(KEY)
 
 
+@pytest.mark.slow
 @both_routings
 @pytest.mark.parametrize("is_evicted", [False, True])
 async def test_what_others_change_is_dropped(cluster: Cluster, routing: Routing, is_evicted: bool) -> None:

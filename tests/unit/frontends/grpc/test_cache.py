@@ -189,6 +189,7 @@ async def test_values_up_to_the_bound(cache: Any, size: int) -> None:
     assert len((await cache.Get(pb.GetRequest(key="k"))).value) == size
 
 
+@pytest.mark.slow
 async def test_a_full_batch_is_taken(cache: Any) -> None:
     keys = [str(number) for number in range(MAX_BATCH)]
     stored = await cache.BatchSet(
@@ -275,6 +276,7 @@ async def test_stats(channel: grpc.aio.Channel) -> None:
     assert (stats.entries, stats.bytes, stats.tombstones) == (0, 0, 1)
 
 
+@pytest.mark.slow
 async def test_expired_entries_are_collected_without_being_asked_for(channel: grpc.aio.Channel) -> None:
     cache: Any = CacheServiceStub(channel)
     admin: Any = AdminServiceStub(channel)

@@ -47,6 +47,7 @@ async def usage(server: NodeServer, client: Client) -> NamespaceUsage:
     return found
 
 
+@pytest.mark.slow
 async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path: Path) -> None:
     assert sum(map(len, VALUES.values())) > 1.2 * MAX_MEMORY
     async with AsyncExitStack() as stack:
@@ -72,6 +73,7 @@ async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path:
             assert (printed["bytes"], printed["held_bytes"]) == (entry.size, entry.held_size)
 
 
+@pytest.mark.slow
 async def test_the_next_process_has_the_dictionary_though_it_has_too_little_to_learn_from(
     tmp_path: Path,
 ) -> None:

@@ -259,6 +259,7 @@ async def test_the_node_reads_no_further_than_its_bound() -> None:
         assert sorted(answered) == list(range(MAX_IN_FLIGHT + 5))
 
 
+@pytest.mark.slow
 async def test_a_caller_that_takes_no_answers_stops_its_own_stream_alone(start_node: StartNode) -> None:
     channel = await start_node(max_memory=64 * MiB)
     cache = CacheServiceStub(channel)

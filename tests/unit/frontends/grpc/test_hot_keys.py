@@ -78,6 +78,7 @@ async def test_the_keys_that_were_read_most_in_an_hour_are_listed(start_node: St
     assert error.metadata == {"field": "hour", "bound": "at most 25"}
 
 
+@pytest.mark.slow
 async def test_twenty_are_listed_by_default_and_a_thousand_at_most(start_node: StartNode) -> None:
     channel = await start_node()
     keys = [f"k{number}" for number in range(100)]
@@ -107,6 +108,7 @@ async def test_answers_tell_which_keys_are_hot(start_node: StartNode) -> None:
     assert [result.response.hot_ms for result in found.results] == [0, HOT_MS]
 
 
+@pytest.mark.slow
 async def test_a_node_passes_on_that_a_key_is_hot_at_another_one(stack: AsyncExitStack) -> None:
     first, second = [await channel_to(stack, server) for server in await two_settled(stack)]
     await exchange(first, writes(1, {OF_N1: b"1", OF_N2: b"2"}))

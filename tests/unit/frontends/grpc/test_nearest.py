@@ -76,6 +76,7 @@ async def test_a_replica_in_the_zone_is_asked_and_the_primary_is_not(channels: C
     assert await asked(channels["n1"]) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"read_preference": pb.READ_PREFERENCE_OWNER}])
 async def test_the_primary_is_asked_by_default(channels: Channels, options: dict[str, Any]) -> None:
     for via, hops in (("n1", 0), ("n2", 1), ("n3", 1)):
@@ -94,6 +95,7 @@ async def test_a_miss_is_the_primaries(channels: Channels) -> None:
         assert not found.from_replica
 
 
+@pytest.mark.slow
 async def test_batches_say_of_each_key_whether_it_is_from_a_replica(channels: Channels) -> None:
     await CacheServiceStub(channels["n1"]).Set(pb.SetRequest(key=OWN, value=b"own"))
     before = await asked(channels["n1"])

@@ -64,6 +64,7 @@ async def page(channel: grpc.aio.Channel, token: str, seen: Counter[str], size: 
     return answer
 
 
+@pytest.mark.slow
 async def test_a_node_that_comes_during_a_scan_changes_nothing(
     start_node: StartNode, two: tuple[list[grpc.aio.Channel], str]
 ) -> None:
@@ -88,6 +89,7 @@ async def test_a_node_that_comes_during_a_scan_changes_nothing(
     await until(is_whole)
 
 
+@pytest.mark.slow
 async def test_who_has_given_entries_away_during_a_scan_is_named(
     start_node: StartNode, two: tuple[list[grpc.aio.Channel], str]
 ) -> None:

@@ -118,6 +118,7 @@ async def test_who_comes_back_is_told_of_a_gap_only_if_there_was_one(nodes: Call
     assert (response.gap.lost, response.position.sequence - seen.sequence) == (2, 2)
 
 
+@pytest.mark.slow
 async def test_subscriptions_last(nodes: Callers, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their nodes renew them at the owners."""
     monkeypatch.setattr(subscriptions, "RENEW_MS", 10)

@@ -133,6 +133,7 @@ async def test_they_are_forwarded_and_replicated_in_one_message(
     assert between_nodes == [(message, CALLS) for message in messages]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fields", "code"), [(15 * FIELDS_PER_STEP, 0), (MAX_MESSAGE_FIELDS + 1, 3)])
 async def test_they_do_not_wait_while_the_fields_of_a_large_one_are_counted(fields: int, code: int) -> None:
     unknown_field = b"\x78\x01"

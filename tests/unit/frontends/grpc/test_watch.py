@@ -131,6 +131,7 @@ async def test_a_stream_begins_with_a_heartbeat_and_has_all_that_follows(nodes: 
     assert moments == sorted(moments)
 
 
+@pytest.mark.slow
 async def test_an_invalidation_is_told_when_nothing_old_can_be_read_any_longer(nodes: Nodes) -> None:
     await nodes.start("n1")
     keys = [f"user:{number}" for number in range(5_000)]
@@ -212,6 +213,7 @@ async def test_a_node_that_is_gone_but_in_the_ring_has_a_gap(nodes: Nodes) -> No
     assert {message.node for message in watch.seen[start:]} == {"n1"}
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_is_told_how_much_it_has_missed(nodes: Nodes) -> None:
     await nodes.start("n1")
     watch = nodes.watch("n1", "k")

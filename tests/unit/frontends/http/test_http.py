@@ -51,6 +51,7 @@ async def exchanged(port: int, sent: bytes) -> bytes:
         return await reader.read()
 
 
+@pytest.mark.slow
 async def test_pages_are_found_by_their_path(port: int) -> None:
     assert await fetch(port, "/small?query") == (200, "text/plain; charset=utf-8", "small\n")
     assert (await fetch(port, "/large")).text == LARGE.decode()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -67,6 +68,7 @@ def test_histograms_count_what_is_at_most_as_long(measured: list[tuple[float, in
     assert samples.of("took_seconds_count") == longest(10)
 
 
+@pytest.mark.slow
 def test_the_node_is_described() -> None:
     """Also if the user adds attributes whose names are the same for Prometheus, or none."""
     added = {"service_name": "cacheservice", "1st": "a", "": "b"}

@@ -125,6 +125,7 @@ class HashMachine(RuleBasedStateMachine):
             assert anew == self.value
 
 
+@pytest.mark.slow
 def test_beside_a_dict() -> None:
     run_state_machine_as_test(
         HashMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)

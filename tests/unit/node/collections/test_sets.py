@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
@@ -96,6 +97,7 @@ class SetMachine(RuleBasedStateMachine):
         self.value = made(edit, self.value, len(HEAD))
 
 
+@pytest.mark.slow
 def test_beside_a_set() -> None:
     run_state_machine_as_test(
         SetMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)

@@ -129,6 +129,7 @@ class SortedSetMachine(RuleBasedStateMachine):
         self.write(edit)
 
 
+@pytest.mark.slow
 def test_beside_a_dict() -> None:
     run_state_machine_as_test(
         SortedSetMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import pytest
+
 from cacheservice.node.operations import Set
 from cacheservice.node.rebalancing.spare_replicas import MAX_SEGMENTS, SCANNED_PER_ENTRY, SpareReplicas
 from cacheservice.node.shard.namespaces import Namespaces
@@ -68,6 +70,7 @@ def test_a_namespace_with_memory_of_its_own_makes_its_own_room() -> None:
     assert [key for key in store if not key.startswith("a:")] == others
 
 
+@pytest.mark.slow
 def test_where_spare_replicas_are_rare_few_entries_are_looked_at() -> None:
     """Each entry that needs room takes some, as those do that are handed over to a full node."""
     shard = full(Store(20_000_000), "")

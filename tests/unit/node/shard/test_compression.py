@@ -159,6 +159,7 @@ def test_similar_values_take_less_memory_and_others_as_much(at: Fixture) -> None
     assert not at.is_held_compressed("plain:99")
 
 
+@pytest.mark.slow
 def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
     """Twice the memory would hold all of these values, but only if they are compressed."""
     monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 0.999)

@@ -62,6 +62,7 @@ def node() -> Served:
     return Served()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_rates_are_estimated_and_the_hottest_come_first(seed: int) -> None:
     node = Served(seed)
@@ -74,6 +75,7 @@ def test_rates_are_estimated_and_the_hottest_come_first(seed: int) -> None:
     assert node.hot.among(["hot", "cold", "hottest", "hot"], node.now) == {"hot", "hottest"}
 
 
+@pytest.mark.slow
 def test_a_key_is_hot_soon_and_no_longer_when_others_are_served_instead(node: Served) -> None:
     node.serve({}, others=20_000)
     assert node.hot.keys == frozenset()
@@ -103,6 +105,7 @@ def test_nothing_is_hot_where_nothing_has_been_served_for_a_while(node: Served) 
     assert node.hot.keys == frozenset()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "others"),
     [(MIN_RATE * 0.5, 0), (20_000 * MIN_SHARE * 0.5, 20_000)],
@@ -186,6 +189,7 @@ def test_a_key_whose_other_owners_are_told_later_is_not_told_to_be_hot() -> None
     assert at.shard.hot_keys(1)[0][0] == "later:a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [Get("a"), Set("a", b"v"), Delete("a"), Touch("a")])
 def test_operations_of_all_kinds_count(at: HotShard, operation: Operation) -> None:
     for _ in range(20_000):
@@ -195,6 +199,7 @@ def test_operations_of_all_kinds_count(at: HotShard, operation: Operation) -> No
     assert rate == pytest.approx(20_000 * 1_000 / DECAY_MS, rel=0.3)
 
 
+@pytest.mark.slow
 def test_batches_of_all_kinds_count(at: HotShard) -> None:
     at.shard.set_many([("set", b"v", 0, 0)] * 20_000, with_changes=False)
     at.shard.get_many(["get"] * 20_000)

@@ -20,6 +20,7 @@ from tests.waiting import until
 LEASES = 10_000
 
 
+@pytest.mark.slow
 def test_a_lease_takes_little_memory() -> None:
     keys = [f"product:{number}" for number in range(LEASES)]
     leases = Leases(ManualClock(), Random(1))

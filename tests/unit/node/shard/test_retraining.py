@@ -58,6 +58,7 @@ def test_a_larger_store_is_searched_more_rarely() -> None:
     assert calls_until_search(at) == pytest.approx(MIN_SWEEP_PAUSE + 10, abs=1)
 
 
+@pytest.mark.slow
 def test_entries_give_up_earlier_dictionaries_when_numbers_run_short() -> None:
     at = Fixture()
     for name in NAMES:

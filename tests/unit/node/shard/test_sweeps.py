@@ -35,6 +35,7 @@ def fill(store: Store, count: int, size: int = 0) -> None:
         store.set(f"key:{number}", pack(Entry(bytes(size), 1, 0, tags=(f"t{number % 3}",))))
 
 
+@pytest.mark.slow
 async def test_others_have_their_turn_meanwhile(store: Store, sweeps: Sweeps) -> None:
     fill(store, 30_000)
     turns = 0
@@ -107,6 +108,7 @@ async def test_usage_is_exact_in_a_small_store(store: Store, sweeps: Sweeps) -> 
     assert sum(each.size for each in usage.values()) == store.bytes
 
 
+@pytest.mark.slow
 async def test_usage_of_a_large_store_is_counted_in_a_sample(
     store: Store, sweeps: Sweeps, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,12 +66,14 @@ def test_floods_end(server: Victim, part: bytes) -> None:
     floods(server, repeat(part, MAX_IDLE_FRAMES + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [frames.reset, lambda _, __: b""], ids=["rapid reset", "refused"])
 def test_floods_of_streams_end(server: Victim, end: Callable[[int, ErrorCode], bytes]) -> None:
     numbers = range(3, 2 * MAX_IDLE_FRAMES + 5, 2)
     floods(server, (server.headers(number) + end(number, ErrorCode.CANCEL) for number in numbers))
 
 
+@pytest.mark.slow
 def test_streams_that_are_reset_after_a_message_end_too(server: Victim) -> None:
     def parts() -> Iterator[bytes]:
         for number in range(3, 2 * MAX_IDLE_FRAMES + 5, 2):
@@ -81,6 +83,7 @@ def test_streams_that_are_reset_after_a_message_end_too(server: Victim) -> None:
     floods(server, parts())
 
 
+@pytest.mark.slow
 def test_who_asks_how_long_answers_take_may_ask_with_each(server: Victim) -> None:
     """As grpc-go does, which so finds out how large its windows have to be."""
     [stream] = server.connection.streams
@@ -94,6 +97,7 @@ def test_a_flood_of_headers_without_content_ends(server: Victim) -> None:
     floods(server, repeat(frame(FrameKind.CONTINUATION, 0, 3), MAX_IDLE_FRAMES))
 
 
+@pytest.mark.slow
 def test_what_is_needed_now_and_then_is_no_flood(server: Victim) -> None:
     for _ in range(10):
         for _ in range(MAX_IDLE_FRAMES // 2):
@@ -162,6 +166,7 @@ def test_a_number_that_does_not_end(server: Victim) -> None:
     server.refuses(frame(FrameKind.HEADERS, END_HEADERS, 3, endless), ErrorCode.COMPRESSION_ERROR)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("padding", [False, True])
 def test_many_small_parts_of_a_message_take_little_more_than_the_message(
     server: Victim, padding: bool

@@ -276,6 +276,7 @@ async def test_grpcio_calls_what_there_is_not(channel: grpc.aio.Channel) -> None
     assert await call.details() == "there is no method /test.Test/Other"
 
 
+@pytest.mark.slow
 async def test_messages_that_grpcio_compresses(echoes: Echoes) -> None:
     target = f"127.0.0.1:{echoes.listen()}"
     async with grpc.aio.insecure_channel(target, OPTIONS, compression=grpc.Compression.Gzip) as channel:
@@ -335,6 +336,7 @@ def opener(tls: Tls) -> Connector:
     return Connector(MAX_MESSAGE_BYTES, certificates.client_context, certificates.server_name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_name", ["", NAME])
 async def test_our_client_over_tls(encrypted: str, open_to: OpenTo, tls: Tls, server_name: str) -> None:
     stream, messages = await open_to(encrypted, opener(replace(tls, server_name=server_name)))
@@ -344,6 +346,7 @@ async def test_our_client_over_tls(encrypted: str, open_to: OpenTo, tls: Tls, se
         assert await messages.next() == contents(size)
 
 
+@pytest.mark.slow
 async def test_grpcio_s_client_over_tls(stack: AsyncExitStack, tls: Tls) -> None:
     certificates = Certificates(tls)
     made = Echoes(lambda: certificates.server_context(ssl.CERT_REQUIRED))

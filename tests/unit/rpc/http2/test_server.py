@@ -273,6 +273,7 @@ async def test_it_closes_soon_whoever_is_connected(
         await asyncio.open_connection("127.0.0.1", port)
 
 
+@pytest.mark.slow
 async def test_whoever_is_being_accepted_when_it_closes_is_closed() -> None:
     async def close_after(turns: int) -> None:
         made = Echoes()

@@ -91,6 +91,7 @@ async def test_who_comes_without_tls_is_closed(encrypted: Any, stack: AsyncExitS
     assert not made._open
 
 
+@pytest.mark.slow
 async def test_who_hangs_up_amid_the_handshake_leaves_nothing(encrypted: Any, tls: Tls) -> None:
     made, port = encrypted
     context = Certificates(tls).client_context()

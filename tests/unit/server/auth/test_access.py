@@ -111,6 +111,7 @@ def identity(authority: Authority, tmp_path: Path, transport: str) -> Callable[[
     return made
 
 
+@pytest.mark.slow
 async def test_batches_are_refused_by_key(start: Start, identity: Callable[[str], Tls]) -> None:
     server = await start()
     async with Client(address_of(server), tls=identity("anna.test"), timeout=20) as anna:
@@ -182,6 +183,7 @@ async def test_one_application_leaves_places_for_other_watchers(
             watch.cancel()
 
 
+@pytest.mark.slow
 async def test_a_watch_of_all_nodes_is_charged_to_its_caller_on_each(
     start: Start, identity: Callable[[str], Tls]
 ) -> None:
@@ -301,6 +303,7 @@ async def test_batches_that_are_too_large_are_not_judged_by_key(
     assert not server._access.refused
 
 
+@pytest.mark.slow
 async def test_forged_page_tokens_do_not_keep_the_node_busy(
     start: Start, identity: Callable[[str], Tls]
 ) -> None:
@@ -312,6 +315,7 @@ async def test_forged_page_tokens_do_not_keep_the_node_busy(
                 await web.nodes.at(address_of(server)).cache.Scan(request, timeout=20)
 
 
+@pytest.mark.slow
 async def test_new_rules_and_new_tokens_cost_no_calls(
     start: Start, identity: Callable[[str], Tls], rules: Path
 ) -> None:
@@ -377,6 +381,7 @@ async def test_counters_of_callers_begin_at_zero(start: Start) -> None:
             assert samples[f"cacheservice_caller_{name}_total", labels] == 0
 
 
+@pytest.mark.slow
 async def test_an_application_has_its_memory(
     start: Start, identity: Callable[[str], Tls], rules: Path
 ) -> None:
@@ -422,6 +427,7 @@ async def test_refused_calls_are_logged_without_keys(
     assert server._access.refused == {"shop": 3}
 
 
+@pytest.mark.slow
 async def test_nodes_work_together_if_the_file_names_them(
     start: Start, identity: Callable[[str], Tls], authority: Authority, tmp_path: Path, stack: AsyncExitStack
 ) -> None:
@@ -450,6 +456,7 @@ async def test_nodes_do_not_call_applications_at_the_address_of_a_node(
     assert len(impostor._gossip.members) == 1
 
 
+@pytest.mark.slow
 async def test_a_mistake_under_nodes_does_not_split_the_cluster(
     start: Start, identity: Callable[[str], Tls], rules: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -462,6 +469,7 @@ async def test_a_mistake_under_nodes_does_not_split_the_cluster(
             assert (await shop.set(f"cart:{number}", b"")).replicas == 2
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_none_any_longer_gets_no_entries(
     start: Start, authority: Authority, tmp_path: Path, rules: Path
 ) -> None:

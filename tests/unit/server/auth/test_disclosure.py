@@ -233,6 +233,7 @@ def test_every_rpc_and_every_operation_is_classified() -> None:
     assert of_collections == set(typed.CollectionOperation.DESCRIPTOR.fields_by_name)
 
 
+@pytest.mark.slow
 async def test_calls_are_refused_exactly_where_a_right_is_missing(callers: Callers) -> None:
     closed = [Probe(rpc, {}, {"operate"}) for rpc in METHODS if rpc.startswith(CLOSED)]
     for caller, rights in (("writer", WRITE), ("reader", READ), ("both", BOTH)):
@@ -242,10 +243,12 @@ async def test_calls_are_refused_exactly_where_a_right_is_missing(callers: Calle
             assert bool(callers.server._access.refused) == (not probe.needs <= rights), (caller, probe)
 
 
+@pytest.mark.slow
 async def test_a_writer_gets_the_same_responses_whatever_the_value(callers: Callers) -> None:
     assert [probe for probe in PROBES if await callers.can_tell_apart("writer", probe)] == []
 
 
+@pytest.mark.slow
 async def test_the_probes_find_the_value_with_the_right_to_read(callers: Callers) -> None:
     """So the test above can fail, and no operation asks for that right without need."""
     needless = [
@@ -257,6 +260,7 @@ async def test_the_probes_find_the_value_with_the_right_to_read(callers: Callers
     assert needless == [EXCHANGE, "CacheService/RenewLeases", "CacheService/Watch", "TopicService/Subscribe"]
 
 
+@pytest.mark.slow
 async def test_a_reader_changes_nothing_and_makes_nobody_wait(callers: Callers) -> None:
     shard = callers.shard
     for secret in (None, *WORLDS[0]):

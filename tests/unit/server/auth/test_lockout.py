@@ -61,6 +61,7 @@ async def get(channel: Channel) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("greedy", "account"),
     [("shop.test", "shop"), ("nobody.test", "unknown callers"), ("", "unknown callers")],
@@ -86,6 +87,7 @@ async def test_open_calls_are_limited_without_an_access_file(stack: AsyncExitSta
     assert await hold_calls(connect(node, ""), TOO_MANY)
 
 
+@pytest.mark.slow
 @only_builtin
 @pytest.mark.parametrize("greedy", ["shop.test", "nobody.test"])
 async def test_a_caller_with_all_connections_loses_one_to_another(

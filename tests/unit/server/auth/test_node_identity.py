@@ -123,6 +123,7 @@ async def test_a_node_cannot_ask_as_another(
     call.cancel()
 
 
+@pytest.mark.slow
 async def test_certificates_and_rights_change_without_failed_calls(
     start: Start, files_of: FilesOf, identity: Callable[[str], Tls], rules: Path
 ) -> None:

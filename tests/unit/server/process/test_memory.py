@@ -101,6 +101,7 @@ def test_nothing_changes_while_nothing_is_written(filled: Filled) -> None:
     assert filled.keeper.share == share
 
 
+@pytest.mark.slow
 def test_the_share_never_goes_below_its_bound_and_comes_back(filled: Filled) -> None:
     for _ in range(50):
         filled.check(0.5)
@@ -110,6 +111,7 @@ def test_the_share_never_goes_below_its_bound_and_comes_back(filled: Filled) -> 
     assert filled.keeper.share == 1.0
 
 
+@pytest.mark.slow
 def test_a_process_whose_memory_follows_its_entries_comes_to_rest(filled: Filled) -> None:
     """Where every accounted byte costs 1.4, and some noise, the process comes down to its bound and stays."""
     random = Random(1)
@@ -124,6 +126,7 @@ def test_a_process_whose_memory_follows_its_entries_comes_to_rest(filled: Filled
     assert min(grown[20:]) > 0.95
 
 
+@pytest.mark.slow
 def test_an_entry_larger_than_the_present_limit_is_still_stored(filled: Filled) -> None:
     for _ in range(50):
         filled.check(0.5)
@@ -196,6 +199,7 @@ print(taken, resident_bytes() - before - 255 * 200_000)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have no such heap")
 @pytest.mark.skipif(KERNEL < [5, 14], reason="earlier kernels provide no pages on request")
 def test_a_growing_heap_is_provided_with_pages_ahead_but_not_far() -> None:

@@ -43,6 +43,7 @@ print("ended")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_it_ends_in_order_whenever_it_is_told_again(runner: str, number: signal.Signals) -> None:
@@ -55,6 +56,7 @@ def test_it_ends_in_order_whenever_it_is_told_again(runner: str, number: signal.
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_child_that_is_started_after_the_signal_can_be_stopped() -> None:
     program = """
 import asyncio, os, signal, subprocess

@@ -121,6 +121,7 @@ async def test_snapshots_have_an_interval_only_with_a_folder(
     assert await metric(server, "cacheservice_snapshot_interval_seconds") == (120 if has_folder else 0)
 
 
+@pytest.mark.slow
 async def test_logged_errors_are_counted(tmp_path: Path) -> None:
     file, port = tmp_path / "access.toml", free_port()
     put(file, RULES)

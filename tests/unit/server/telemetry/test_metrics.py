@@ -152,6 +152,7 @@ async def test_a_port_that_is_taken_is_named(stack: AsyncExitStack) -> None:
         await started(stack, node_id="n2", http_listen=taken)
 
 
+@pytest.mark.slow
 async def test_reads_are_counted_by_calling_service(
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

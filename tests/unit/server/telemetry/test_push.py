@@ -44,6 +44,7 @@ async def test_they_arrive_at_the_interval_that_is_asked_for(
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_a_collector_that_hangs_does_not_keep_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

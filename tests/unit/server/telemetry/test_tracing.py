@@ -62,6 +62,7 @@ def only(spans: list[Span], name: str, trace: int) -> Span:
     return span
 
 
+@pytest.mark.slow
 async def test_a_forwarded_write_is_one_trace_from_the_caller_to_the_replica(collector: Collector) -> None:
     async with AsyncExitStack() as stack:
         addresses = await three_nodes(stack)
@@ -84,6 +85,7 @@ async def test_a_forwarded_write_is_one_trace_from_the_caller_to_the_replica(col
         assert copy.parent_span_id == forward.span_id
 
 
+@pytest.mark.slow
 async def test_a_forwarded_write_of_the_python_client_is_one_trace_too(
     collector: Collector, application: Application
 ) -> None:
@@ -130,6 +132,7 @@ async def test_what_a_batch_logs_has_its_first_trace(caplog: pytest.LogCaptureFi
     assert second.endswith("at work")
 
 
+@pytest.mark.slow
 async def test_batches_belong_to_the_calls_in_them(
     collector: Collector,
     application: Application,

@@ -75,6 +75,7 @@ def open_loop(server: Server, clock: VirtualClock, callers: int, interval: float
     )
 
 
+@pytest.mark.slow
 def test_a_pause_of_the_server_is_seen_in_the_open_loop_alone() -> None:
     """10 s of 1,000 operations a second, in which the server stands still for a second: so a tenth of them
     waits, evenly spread from a second down to nothing."""
@@ -148,6 +149,7 @@ def test_a_loop_ends_when_what_it_has_begun_completes() -> None:
     run(story())
 
 
+@pytest.mark.slow
 def test_a_closed_loop_has_as_many_in_flight_as_callers() -> None:
     async def story() -> None:
         clock = VirtualClock()

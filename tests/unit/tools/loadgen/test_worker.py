@@ -33,6 +33,7 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
     assert made.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(fcntl, "F_SETPIPE_SZ"), reason="pipes have no size here")
 def test_what_is_not_read_for_a_while_is_not_lost(node: NodeProcess) -> None:
     """Here the results of filling, in a pipe that has no room for all of them."""

@@ -149,6 +149,7 @@ def test_a_foreign_file_is_refused_with_the_formats(tmp_path: Path, content: str
     assert all(f"{each.name} ({each.written_by})" in str(refused.value) for each in FORMATS.values())
 
 
+@pytest.mark.slow
 def test_numbers_that_turn_out_to_be_other_keys_are_no_silent_mistake(tmp_path: Path) -> None:
     path = write(tmp_path / "log", "1\n2\nuser:3\n")
     assert [request.key for request in read_trace(path)] == ["1", "2", "user:3"]

@@ -40,6 +40,7 @@ def test_reads_several_frames(tmp_path: Path) -> None:
     assert [request.key for request in read_trace(path)] == ["a", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["t.csv.gz", "t.csv.zst"])
 @pytest.mark.parametrize(
     "damage", [lambda packed: packed[: len(packed) // 2], lambda packed: b"junk" + packed]
