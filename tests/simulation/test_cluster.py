@@ -171,6 +171,7 @@ def test_an_invalidation_does_not_wait_for_a_node_that_stands_still(seed: int) -
     simulate(seed, 4, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_node_that_comes_back_empty_serves_what_its_replicas_hold(seed: int) -> None:
     async def scenario(world: World) -> None:

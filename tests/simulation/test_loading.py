@@ -275,6 +275,7 @@ def test_a_thousand_callers_on_three_nodes_cost_one_load() -> None:
     run(work())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_when_the_owner_dies_during_the_load_there_are_two_at_most(seed: int) -> None:
     async def work() -> None:

@@ -391,6 +391,7 @@ def test_a_node_that_starts_empty_waits_for_the_one_that_knows_better(seed: int)
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("seconds", "found"), [(0, b"old"), (35, None)])
 def test_snapshots_count_until_those_who_stayed_have_written_theirs(

@@ -41,6 +41,7 @@ async def test_concurrent_pops_that_exceed_a_message_all_get_their_elements(rout
         assert [each.elements for each in popped] == [[element] for element in ELEMENTS.values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tag", ["", "{a}", "{b}", "{c}"])
 async def test_a_batch_leaves_the_elements_that_do_not_fit_into_its_response(tag: str) -> None:
     """With a hash tag, one node owns all keys: the called one, or the other."""
@@ -112,6 +113,7 @@ async def default_channel(stack: AsyncExitStack, route: str) -> tuple[grpc.aio.C
     return channel, await stack.enter_async_context(Client(address, timeout=30))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["local", "forwarded"])
 async def test_a_default_stub_pops_only_the_elements_that_it_can_receive(route: str) -> None:
     async with AsyncExitStack() as stack:
@@ -126,6 +128,7 @@ async def test_a_default_stub_pops_only_the_elements_that_it_can_receive(route: 
             assert (len(rest.elements), rest.has_more) == (2, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["local", "forwarded"])
 async def test_an_element_too_large_for_a_default_stub_stays_in_the_list(route: str) -> None:
     async with AsyncExitStack() as stack:
@@ -136,6 +139,7 @@ async def test_an_element_too_large_for_a_default_stub_stays_in_the_list(route: 
         assert list(map(len, (await cache.list("{a}").pop()).elements)) == [5 * MEGABYTE]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["local", "forwarded"])
 @pytest.mark.parametrize("others", ["pops", "value", "member values"])
 async def test_a_default_stub_can_receive_a_batch_with_popped_elements(route: str, others: str) -> None:

@@ -134,6 +134,7 @@ async def test_where_no_owner_is_in_the_zone_the_first_one_is_asked(
     assert after[0] == before[0] + 2 * len(OF_N1)
 
 
+@pytest.mark.slow
 async def test_a_miss_and_a_node_that_stops_are_made_up_for(
     servers: dict[str, NodeServer], connect: Connect
 ) -> None:

@@ -169,6 +169,7 @@ async def test_a_set_may_have_more_members_than_an_answer(clients: Clients) -> N
     assert await some.intersection("{s}:others") == set(range(15_000, 16_000))
 
 
+@pytest.mark.slow
 async def test_writes_have_conditions_and_times(make: Callable[..., Any]) -> None:
     group = make("unsorted_set", "group")
     first = await group.add("a", if_version=0, ttl=60, tags=["t"])
@@ -228,6 +229,7 @@ async def test_mistakes_are_told(make: Callable[..., Any]) -> None:
         await make("get", "l")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
 async def test_concurrent_writes_are_made_once_each(clients: Clients, routing: str) -> None:
     make = await clients.open(routing=routing)

@@ -134,6 +134,7 @@ async def test_a_condition_that_held_is_not_taken_for_a_conflict(lossy: Lossy) -
     assert await lossy.losing_the_answer(call, is_done)
 
 
+@pytest.mark.slow
 async def test_elements_that_were_lost_on_their_way_are_told(lossy: Lossy) -> None:
     """And no others are taken in their place."""
     make = await lossy.clients.open(routing="proxy", codec=None)

@@ -61,6 +61,7 @@ async def call(request: pytest.FixtureRequest, kind: str, threads: ThreadPoolExe
         yield begin
 
 
+@pytest.mark.slow
 async def test_an_increment_if_present_creates_no_counter(call: Call) -> None:
     for key in map(str, range(10)):
         assert await call("incr", key, if_present=True) is None
@@ -72,6 +73,7 @@ async def test_an_increment_if_present_creates_no_counter(call: Call) -> None:
         await call("incr", "0", if_present=True, ttl=1)
 
 
+@pytest.mark.slow
 async def test_a_delete_of_one_version_leaves_the_next(call: Call) -> None:
     for key in map(str, range(10)):
         first, second = await call("set", key, b"1"), await call("set", key, b"2")
@@ -103,6 +105,7 @@ async def test_each_has_its_result(call: Call) -> None:
     assert (await call("invalidate_tag", "t")).removed == 20
 
 
+@pytest.mark.slow
 async def test_concurrent_ones_are_done_once_each(call: Call) -> None:
     counts = await asyncio.gather(*(call("incr", f"n{number % 3}") for number in range(3 * CALLERS)))
     assert sorted(counts) == sorted(3 * list(range(1, CALLERS + 1)))

@@ -40,6 +40,7 @@ def test_clear_leaves_what_belongs_to_others(node: str) -> None:
         assert client.get("shop:1:a") == b"not Django's"
 
 
+@pytest.mark.slow
 def test_keys_can_be_read_by_people(node: str) -> None:
     cache_at(node, "readable").set("user:7", "Ada")
     with SyncClient(node, timeout=10) as client:

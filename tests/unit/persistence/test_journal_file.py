@@ -169,6 +169,7 @@ def test_a_file_that_cannot_be_begun_is_not_kept(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None:
     """As after months of restarts without the time for a snapshot."""
     count = 300

@@ -176,6 +176,7 @@ def test_what_waits_to_be_regrouped_is_a_small_part_of_the_store_however_large_t
     assert sum(len(block.rows) for block in regrouping.flush()) == waiting
 
 
+@pytest.mark.slow
 async def test_the_hottest_come_first_and_every_entry_once() -> None:
     clock = ManualClock(NOW)
     node = node_with(clock)
@@ -189,6 +190,7 @@ async def test_the_hottest_come_first_and_every_entry_once() -> None:
     assert len(set(found[:1_100]) & set(keys[:1_000])) > 900
 
 
+@pytest.mark.slow
 async def test_what_is_written_and_removed_meanwhile_does_no_harm() -> None:
     clock = ManualClock(NOW)
     node = node_with(clock)

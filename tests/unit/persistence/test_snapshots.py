@@ -138,6 +138,7 @@ async def most_read(server: NodeServer, hour: int) -> dict[str, int]:
         return {hot.key: hot.reads for hot in answer.keys}
 
 
+@pytest.mark.slow
 async def test_the_keys_that_were_read_most_are_known_after_a_restart(tmp_path: Path) -> None:
     """And after another one, in which nothing was read."""
 
@@ -316,6 +317,7 @@ async def test_two_nodes_do_not_share_a_folder(tmp_path: Path) -> None:
     assert await use(tmp_path) == VALUES
 
 
+@pytest.mark.slow
 async def test_a_change_of_the_cluster_does_not_cost_a_stopping_node_its_last_snapshot(
     tmp_path: Path,
 ) -> None:

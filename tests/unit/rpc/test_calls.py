@@ -45,6 +45,7 @@ async def test_answers_of_all_sizes(channel: grpc.aio.Channel, size: int) -> Non
     assert await one(channel, b"x" * size) == b"X" * size
 
 
+@pytest.mark.slow
 async def test_many_calls_at_a_time_over_one_connection(
     channel: grpc.aio.Channel, methods: Methods, servicer: Servicer
 ) -> None:

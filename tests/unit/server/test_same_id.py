@@ -30,6 +30,7 @@ async def stack() -> AsyncIterator[AsyncExitStack]:
         yield stack
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [0, 1])
 async def test_a_second_process_gives_way_each_time_and_changes_nothing(
     stack: AsyncExitStack, caplog: pytest.LogCaptureFixture, others: int
@@ -75,6 +76,7 @@ async def test_a_second_process_that_has_served_hands_over_first(stack: AsyncExi
         assert await cache.get_many([*ENTRIES, "removed"]) == ENTRIES
 
 
+@pytest.mark.slow
 async def test_a_node_without_seeds_gets_its_id_and_entries_back(stack: AsyncExitStack) -> None:
     """It serves before it hears of its predecessor."""
     async with AsyncExitStack() as earlier:

@@ -266,6 +266,7 @@ def machine_of(name: str) -> type[StoreAgainstDict]:
     return Machine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 def test_the_store_beside_a_dict(policy: str) -> None:
     run_state_machine_as_test(

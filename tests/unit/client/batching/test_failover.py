@@ -408,6 +408,7 @@ async def test_a_connection_that_swallows_everything_is_replaced(
         await cache.close()
 
 
+@pytest.mark.slow
 async def test_idle_connections_are_checked_when_another_one_is_silent(
     stack: AsyncExitStack, address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -320,6 +320,7 @@ async def test_a_replica_that_lacks_the_entry_asks_the_primary(
     assert [await cache.get(missing) for _ in range(20)] == [None] * 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "lot"), [("n0", 0.0), ("n1", 0.9)])
 async def test_the_other_owner_responds_when_one_stops(
     servers: dict[str, NodeServer], connect: Connect, name: str, lot: float

@@ -135,6 +135,7 @@ async def test_write_behind(cache: Client) -> None:
         await behind.set("g", b"7")
 
 
+@pytest.mark.slow
 async def test_write_behind_from_threads(address: str, way: Way) -> None:
     written: dict[str, bytes] = {}
     threads: set[int] = set()

@@ -320,6 +320,7 @@ async def test_a_collection_that_is_written_whole_has_the_same_bound(cluster: Cl
     assert isinstance(await error_of(cluster.cache.Set(request)), CollectionTooLarge)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 2, 3])
 async def test_a_response_tells_whether_its_limit_has_cut_it(collections: Any, limit: int) -> None:
     await collections.SortedSetAdd(pb.SortedSetAddRequest(key="board", members=scored(a=1, b=2, c=3)))

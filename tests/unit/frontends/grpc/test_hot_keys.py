@@ -52,6 +52,7 @@ async def topology(channel: grpc.aio.Channel) -> cluster_pb2.Topology:
     return (await ClusterServiceStub(channel).Describe(cluster_pb2.DescribeRequest())).topology
 
 
+@pytest.mark.slow
 async def test_the_keys_that_are_served_most_are_listed(start_node: StartNode) -> None:
     channel = await start_node()
     assert await hot_keys(channel) == []
@@ -92,6 +93,7 @@ async def test_twenty_are_listed_by_default_and_a_thousand_at_most(start_node: S
     assert error.metadata == {"field": "limit", "bound": "at most 1000"}
 
 
+@pytest.mark.slow
 async def test_answers_tell_which_keys_are_hot(start_node: StartNode) -> None:
     channel = await start_node()
     await exchange(channel, writes(1, {"a": b"1", "b": b"2"}))

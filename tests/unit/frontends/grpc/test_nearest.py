@@ -67,6 +67,7 @@ async def asked(channel: grpc.aio.Channel) -> int:
     return stats.hits + stats.misses
 
 
+@pytest.mark.slow
 async def test_a_replica_in_the_zone_is_asked_and_the_primary_is_not(channels: Channels) -> None:
     before = await asked(channels["n1"])
     for via, hops in (("n2", 0), ("n3", 1)):
@@ -87,6 +88,7 @@ async def test_the_primary_is_asked_by_default(channels: Channels, options: dict
     assert list(columns.get.from_replica) == []
 
 
+@pytest.mark.slow
 async def test_a_miss_is_the_primaries(channels: Channels) -> None:
     missing = next(key for key in map(str, range(1_000)) if key != KEY and RING.owners(key, 1) == ("n1",))
     for via in ("n2", "n3"):

@@ -162,6 +162,7 @@ async def test_flush_empties_all_nodes_if_the_cluster_is_named(several: list[grp
         assert stats.entries == 0
 
 
+@pytest.mark.slow
 async def test_a_drained_node_leaves_its_entries_with_the_others(several: list[grpc.aio.Channel]) -> None:
     caches: list[Any] = list(map(CacheServiceStub, several))
     await fill(caches[0], 300)

@@ -89,6 +89,7 @@ async def nodes(stack: AsyncExitStack) -> Callers:
     return await callers(stack, await cluster(stack, 3))
 
 
+@pytest.mark.slow
 async def test_what_is_published_anywhere_reaches_subscribers_everywhere(nodes: Callers) -> None:
     for topic in ("a", "b", "c", "d", "e"):  # Of different owners.
         subscriptions = [await node.subscribe(topic) for node in nodes for _ in range(2)]

@@ -93,6 +93,7 @@ async def test_who_sends_slowly_is_cut_off(port: int, monkeypatch: pytest.Monkey
     assert not await answered(port, b"GET /small HT")
 
 
+@pytest.mark.slow
 async def test_who_reads_slowly_is_cut_off_and_disturbs_nobody(
     server: HttpServer, port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 numbers = st.integers(0, 2**63) | st.floats(allow_nan=False)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(texts, numbers, min_size=1))
 def test_labels_and_numbers_survive(values: dict[str, float]) -> None:
     series = Series(1, 2)

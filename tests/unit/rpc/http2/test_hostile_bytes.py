@@ -63,6 +63,7 @@ TRUNCATED = st.builds(lambda data, cut: Sent(data[: len(data) - cut]), FRAMES, s
 BYTES = st.lists(st.one_of(FRAMES, FRAMES, FRAMES, TRUNCATED, st.binary(max_size=30)), max_size=12)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(300))
 @given(data=BYTES, is_server=st.booleans(), size=st.integers(1, 200))
 def test_nothing_but_a_protocol_error_comes_of_it(data: list[bytes], is_server: bool, size: int) -> None:

@@ -114,6 +114,7 @@ async def failure(stream: ClientCall) -> CallStatus:
     return caught.value.status
 
 
+@pytest.mark.slow
 async def test_messages_of_all_sizes_come_back_from_grpcio(serve: Serve, open_to: OpenTo) -> None:
     _, target = await serve(GrpcEcho())
     stream, messages = await open_to(target)

@@ -240,6 +240,7 @@ async def test_a_watcher_does_not_learn_names_of_tags_that_it_may_not_read(
         assert tags == ["", "product:1"]
 
 
+@pytest.mark.slow
 async def test_streams_end_with_the_rights_to_them(
     start: Start, identity: Callable[[str], Tls], rules: Path
 ) -> None:

@@ -24,6 +24,7 @@ from tests.unit.server.auth.test_access import (
 from tests.unit.server.serving import address_of
 
 
+@pytest.mark.slow
 async def test_topics_have_the_rights_of_keys(
     start: Start,  # noqa: F811
     identity: Callable[[str], Tls],  # noqa: F811

@@ -72,6 +72,7 @@ async def introduce(channel: grpc.aio.Channel, listener: Listener) -> None:
     assert [message.ack.sequence for message in response.messages] == [7]
 
 
+@pytest.mark.slow
 async def test_a_member_that_gossips_is_taken_in_and_probed(
     start_node: StartNode, listener: Listener
 ) -> None:

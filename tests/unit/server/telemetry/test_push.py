@@ -18,6 +18,7 @@ from tests.unit.server.serving import started
 from tests.unit.server.telemetry.collector import Collector, collector_fixture  # noqa: F401
 
 
+@pytest.mark.slow
 async def test_the_last_metrics_arrive_when_a_node_stops(
     collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:

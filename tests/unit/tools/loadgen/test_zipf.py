@@ -16,6 +16,7 @@ CHI_SQUARE_PER_DEGREE = 1.3
 """With 30 degrees of freedom or more a fit is as bad as that in one of ten seeds; the seed is fixed."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.2, 0.99, 1.0, 1.000001, 1.5, 3.0])
 @pytest.mark.parametrize("count", [40, 1_000])
 def test_ranks_are_as_frequent_as_the_law_says(count: int, alpha: float) -> None:
