@@ -159,6 +159,6 @@ async def test_a_snapshot_that_was_begun_before_the_first_journal_is_not_acknowl
             writing = asyncio.create_task(node.snapshot())
             await until(lambda: any(tmp_path.rglob("*.unfinished")))
             await journal._open(None)
-        with pytest.raises(ResourceExhausted, match="only after the snapshot"):
+        with pytest.raises(ResourceExhausted, match="started after the snapshot"):
             await writing
         await node.snapshot()
