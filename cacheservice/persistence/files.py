@@ -615,6 +615,11 @@ class DataFolder:
             found.append(reader)
         return found
 
+    def journal_size(self) -> int:
+        """Returns the bytes of the node's journals since its latest snapshot, superseded ones included."""
+        since = max(map(number_of, self._snapshots()), default=0)
+        return _size_of(path for path in self.inventory.removable(JOURNAL) if number_of(path) >= since)
+
     def add(self, writer: SnapshotWriter, block: SnapshotBlock) -> None:
         """Appends a block to a snapshot. Raises OSError, also if snapshots exceed their share of the
         volume."""

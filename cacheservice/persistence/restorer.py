@@ -84,11 +84,6 @@ class RecoveryFiles:
         return None if self.snapshot is None else self.snapshot.footer.taken
 
     @property
-    def journal_size(self) -> int:
-        """Size of all journals in bytes. Raises OSError."""
-        return sum(journal.path.stat().st_size for journal in self.journals)
-
-    @property
     def paths(self) -> list[Path]:
         return [file.path for file in (self.snapshot, *self.journals) if file is not None]
 
@@ -178,8 +173,6 @@ class RestoreStats:
     """Counts of the data that this process restored at startup, for metrics."""
 
     entries: int = 0
-    journal_size: int = 0
-    """Size of the journals in bytes."""
     left_out: SkippedEntries = field(default_factory=SkippedEntries)
 
 
@@ -304,7 +297,6 @@ class Restorer:
 
         began = self._clock.now_ms()
         background, left_out = None, self.stats.left_out
-        journal_size = await in_thread(lambda: found.journal_size)
         if not superseder():
             if not await in_thread(found.verify):
                 raise _FileSkipped
@@ -328,7 +320,6 @@ class Restorer:
             _log.warning("starting without %s, because %s has newer data", found, member_id)
             return False
         self.stats.entries = len(node.shard.store)
-        self.stats.journal_size = journal_size
         self._background = background
         await in_thread(found.keep_if_partly_restored, left_out.by_reason, has_unread=background is not None)
         if background is None:

@@ -180,12 +180,12 @@ class Snapshots:
             }
             others = await in_thread(warn_of_other_folders, self._data_dir, in_use)
             self.stats.passed_over = others + len(self._folder.inventory.passed_over)
+            self.stats.journal.size = await in_thread(self._folder.journal_size)
         if self._folder is not None and not self._seconds:
             try:
                 await in_thread(self._folder.clear)
             except OSError as error:
                 _log.error("the snapshot cannot be removed, and will be out of date after a crash: %s", error)
-        self.stats.journal.size = self.restorer.stats.journal_size
         self._tracker, self._members = PeerTracker(node, self._clock, self._peers), members
         self._is_member = True
         namespaces = node.shard.namespaces

@@ -27,6 +27,7 @@ from cacheservice.server.config import Settings
 from cacheservice.server.from_settings import persistence_config
 from cacheservice.testing.local import TEST_SETTINGS
 from tests.resource_limits import limited
+from tests.unit.persistence.lives import life
 from tests.unit.persistence.test_snapshots import snapshot
 from tests.unit.server.serving import address_of, started
 from tests.waiting import until
@@ -155,6 +156,15 @@ async def test_journals_of_earlier_processes_count_as_grown(folder: Path) -> Non
                 shutil.copytree(copy, copies[number + 1])
             else:
                 await until(partial(snapshots_in, copy))
+
+
+async def test_superseded_journals_count_as_grown(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a live cluster, a restarted node ignores its files, and journals all its entries again."""
+    monkeypatch.setattr("cacheservice.persistence.restorer.superseded_by", lambda *_: "n2")
+    for restarts in range(3):
+        async with life(folder) as node:
+            assert node.snapshots.stats.journal.size >= restarts * 50_000
+            await node.set("cart:1", 50_000)
 
 
 async def test_all_restarts_since_the_last_snapshot_count(folder: Path) -> None:
