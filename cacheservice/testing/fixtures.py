@@ -8,6 +8,7 @@ every project that merely uses the client.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -19,7 +20,7 @@ from cacheservice.testing.local import LocalCluster
 try:
     from pytest_asyncio import fixture as asyncio_fixture
 except ModuleNotFoundError:
-    from pytest import fixture as asyncio_fixture  # type: ignore[assignment]  # noqa: PT013
+    from pytest import fixture as asyncio_fixture  # type: ignore[no-redef]  # noqa: PT013
 
 _TIMEOUT_SECONDS = 30
 
@@ -55,8 +56,13 @@ def async_cache(request: pytest.FixtureRequest, cacheservice_cluster: LocalClust
 
 @asyncio_fixture
 async def _cacheservice_asyncio_client(cacheservice_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with Client(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS) as client:
-        yield client
+    client = Client(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS)
+    yield client
+    loop = client._loop
+    if loop is None or loop.is_running() or loop.is_closed():
+        await client.close()
+    else:  # The test had a `loop_scope` of its own, and its loop is idle now.
+        await asyncio.to_thread(loop.run_until_complete, client.close())
 
 
 @pytest.fixture

@@ -260,7 +260,7 @@ class ProcessCluster:
         self,
         nodes: int = 3,
         *flags: str,
-        folder: Path | None = None,
+        folder: Path | str | None = None,
         tls: Tls | None = None,
         source: Path | None = None,
         module: str = "cacheservice",
@@ -268,6 +268,10 @@ class ProcessCluster:
     ) -> None:
         if unknown := settings.keys() - Settings.model_fields.keys():
             raise ValueError(f"unknown settings: {', '.join(sorted(unknown))}")
+        if settings.get("workers", 1) != 1:
+            raise ValueError(
+                "workers must be 1: each node of a ProcessCluster is one process; use more nodes"
+            )
         self.nodes: list[NodeProcess] = []
         """All nodes in the order in which they were added, including those that have exited."""
         self._listen: dict[NodeProcess, str] = {}
@@ -276,7 +280,7 @@ class ProcessCluster:
         self._module = module
         self._variables = {variable_of(name): _format_setting(value) for name, value in settings.items()}
         self._owns_folder = folder is None
-        self._folder = folder or Path(tempfile.mkdtemp(prefix="cacheservice-"))
+        self._folder = Path(folder or tempfile.mkdtemp(prefix="cacheservice-"))
         try:
             seeds = [f"127.0.0.1:{free_port()}" for _ in range(nodes)]
             for number, address in enumerate(seeds, 1):

@@ -22,6 +22,10 @@ async def test_both_clients_share_a_cache(async_cache, sync_cache):
     assert await async_cache.incr("visits") == 1
     assert sync_cache.incr("visits") == 2
 
+@pytest.mark.asyncio(loop_scope="module")
+async def test_on_a_shared_loop(async_cache):
+    assert await async_cache.incr("visits") == 1
+
 @pytest.mark.anyio
 async def test_anyio(async_cache):
     assert await async_cache.incr("visits") == 1
@@ -43,4 +47,4 @@ def test_each_test_gets_an_empty_cache(tmp_path: Path) -> None:
         text=True,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "4 passed" in done.stdout
+    assert "5 passed" in done.stdout
