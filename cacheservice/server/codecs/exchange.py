@@ -37,11 +37,14 @@ def pending_response(
 
 
 def operation_results(batch: Decoded, results: Sequence[Result]) -> pb.ExchangeResponse:
-    """Encodes a batch's results. Drops reads that would make popped elements exceed the caller's limit."""
+    """Encodes a batch's results. Popped elements displace reads, and then error texts, if space is short."""
     response = columns.results(batch.with_refusals(results))
     limit = pop_limit(batch.operations)
     if limit and response.ByteSize() > limit and _has_popped(response):
-        return columns.results(batch.with_refusals(without_reads(results)))
+        response = columns.results(batch.with_refusals(without_reads(results)))
+        if response.ByteSize() > limit:
+            for error in response.errors:
+                error.status.message = "the message was omitted to leave room for popped elements"
     return response
 
 

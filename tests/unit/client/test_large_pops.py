@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from cacheservice import Client
-from cacheservice.errors import AnswerTooLarge
+from cacheservice.errors import AnswerTooLarge, TooFewReplicas
 from cacheservice.rpc.http2 import connection
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
@@ -179,3 +179,20 @@ async def test_cancelled_pops_leave_the_list_in_order(at_front: bool, cancel_ord
             pops[index].cancel()
         await asyncio.wait(pops)
         assert await queue.range() == [b"a", b"b", b"c", b"d"]
+
+
+async def test_long_errors_leave_room_for_popped_elements() -> None:
+    async with AsyncExitStack() as stack:
+        server = await started(stack)
+        cache = await stack.enter_async_context(Client(address_of(server), timeout=30))
+        channel = await stack.enter_async_context(grpc.aio.insecure_channel(address_of(server)))
+        request = pb.ExchangeRequest()
+        add = request.operations.operations.add
+        for key in "abcd":
+            await cache.list(key).push(bytes(850_000))
+            add().collection.list_pop.key = key
+        for _ in range(996):  # Error messages escape each of these characters with ten.
+            add().set.CopyFrom(pb.SetRequest(key="\U000e0001" * 70, min_replicas=2))
+        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        assert sum(len(each.collection.list_pop.elements) for each in response.operations.results) == 4
+        assert {type(from_status(error.status)) for error in response.errors} == {TooFewReplicas}
