@@ -54,6 +54,9 @@ from cacheservice.wire_format import parse_request
 
 MAX_IN_FLIGHT = 64
 """Maximum number of a pipelined stream's requests that wait for their responses."""
+MAX_PENDING_CALLS = 30_000
+"""Calls that may wait inside grpcio for the event loop. By default it cancels calls at random from 1,000 on,
+whoever makes them. This is well above the limit on open calls, which refuses the greedy caller alone."""
 CLOSE_SECONDS = 1.0
 """Time for the final statuses to reach their callers when the server stops."""
 
@@ -410,6 +413,8 @@ def _channel_arguments(max_message_bytes: int) -> list[tuple[str, int]]:
         ("grpc.max_metadata_size", MAX_HEADER_BYTES),
         ("grpc.absolute_max_metadata_size", MAX_HEADER_BYTES),
         ("grpc.max_concurrent_streams", MAX_STREAMS),
+        ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
+        ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING_CALLS),
         ("grpc.max_connection_age_ms", round(MAX_AGE_SECONDS * 1_000)),
         ("grpc.keepalive_time_ms", round(KEEPALIVE_SECONDS * 1_000)),
         ("grpc.keepalive_timeout_ms", round(PING_TIMEOUT_SECONDS * 1_000)),

@@ -173,12 +173,13 @@ class ConnectionBudget:
         shared_budget.used += self.held
         self.shared_budget.call_bytes -= max(0, self._call_bytes)
         shared_budget.call_bytes += max(0, self._call_bytes)
-        self._charge(-self.held - self.parked)
-        self.shared_budget, self._share = shared_budget, None
+        self.charge_to("")
+        self.shared_budget = shared_budget
 
     def charge_to(self, account: str) -> None:
-        """Charges the connection's memory to an application. Call it once, when the caller is known."""
-        self._share = self.shared_budget.shares.setdefault(account, CallerShare())
+        """Charges the connection's memory to an application, or to none if `account` is empty."""
+        self._charge(-self.held - self.parked)
+        self._share = self.shared_budget.shares.setdefault(account, CallerShare()) if account else None
         self._charge(self.held + self.parked)
 
     def _charge(self, size: int) -> None:

@@ -71,6 +71,7 @@ class Server:
         self._account_of = account_of
         self._accounts: dict[Http2Protocol, str] = {}
         """The account of each open connection: that of its first call with valid credentials."""
+        self._identified_by: dict[Http2Protocol, Stream] = {}
         self._by_account: defaultdict[str, dict[Http2Protocol, None]] = defaultdict(dict)
         """The connections within the limit by account, the oldest first."""
         self._accept = CallDispatcher(handlers, limit, refusal).accept
@@ -131,7 +132,9 @@ class Server:
             protocol.connection.go_away()
 
     def end_calls(self, refusal: CallCheck) -> None:
-        """Ends each open call for which `refusal` returns trailers."""
+        """Ends each open call for which `refusal` returns trailers, and reassigns revoked connections."""
+        for protocol, stream in list(self._identified_by.items()):
+            self._assign(protocol, stream)
         for protocol in list(self._open):
             for stream in protocol.connection.streams:
                 if reason := refusal(stream, stream.headers.get(":path", "")):
@@ -176,22 +179,26 @@ class Server:
 
     def _identify(self, protocol: Http2Protocol, stream: Stream) -> None:
         """Assigns a connection to its caller's account. One beyond the limit may then displace another."""
-        assert self._account_of is not None
         if self._accounts[protocol] == UNKNOWN_CALLERS:
-            account = self._account_of(stream)
-            if account == UNKNOWN_CALLERS:
+            self._assign(protocol, stream)
+            if self._accounts[protocol] == UNKNOWN_CALLERS:
                 return
-            was_admitted = self._vacate(protocol)
-            self._accounts[protocol] = account
-            if account:
-                stream.budget.charge_to(account)
-            if was_admitted:
-                self._admit(protocol)
         if protocol in self._over_limit:
             own = self._by_account[self._accounts[protocol]]
             largest = max((held for account, held in self._by_account.items() if account), key=len)
             if len(largest) > len(own) + 1:
                 self._reject(next(iter(largest)))
+                self._admit(protocol)
+
+    def _assign(self, protocol: Http2Protocol, stream: Stream) -> None:
+        """Moves a connection to the account that the credentials of one of its calls have now."""
+        assert self._account_of is not None
+        account = self._account_of(stream)
+        if account != self._accounts[protocol]:
+            was_admitted = self._vacate(protocol)
+            self._accounts[protocol], self._identified_by[protocol] = account, stream
+            stream.budget.charge_to("" if account == UNKNOWN_CALLERS else account)
+            if was_admitted:
                 self._admit(protocol)
 
     def _admit(self, protocol: Http2Protocol) -> None:
@@ -242,6 +249,7 @@ class Server:
         if self._vacate(protocol) and self._over_limit:
             self._admit(next(iter(self._over_limit)))
         self._accounts.pop(protocol, None)
+        self._identified_by.pop(protocol, None)
 
     def _warn(self, message: str, detail: object) -> None:
         """Logs a warning, at most once per LOG_SECONDS."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
@@ -36,6 +37,8 @@ MAX_NAME_LENGTH = 256
 """Number of characters of a user agent that are kept as the name of its application."""
 RELOAD_SECONDS = 1.0
 """Interval at which the file is checked for changes."""
+REVOCATION_GRACE_SECONDS = 5.0
+"""Time for which an Exchange stream with revoked credentials stays open, while its batches are refused."""
 LOG_SECONDS = 60.0
 """Interval at which refused calls are logged."""
 
@@ -163,6 +166,7 @@ class Access:
         `end_calls` ends the calls that a check refuses. `end_refused` closes the connections to peers whose
         certificates no longer belong to a node.
         """
+        grace_ends = math.inf
         while True:
             await asyncio.sleep(RELOAD_SECONDS)
             if self._file is not None and self._file.reload_if_changed():
@@ -171,6 +175,10 @@ class Access:
                 self.budgets.accounts = self._file.rules.accounts
                 end_calls(self._check_open_call)
                 end_refused()
+                grace_ends = time.monotonic() + REVOCATION_GRACE_SECONDS
+            if time.monotonic() >= grace_ends:
+                end_calls(self.check_call)
+                grace_ends = math.inf
             self._log()
 
     def is_node(self, names: tuple[str, ...], node_id: str | None = None) -> bool:
@@ -201,7 +209,7 @@ class Access:
             raise self._wrong_role(caller, "operators")
 
     def _check_open_call(self, call: Identity, path: str) -> None:
-        """Checks an open call again, except Exchange: each batch is checked, and clients can retry it."""
+        """Like `check_call`, but spares Exchange: its client can retry a refused batch with a new token."""
         if path != EXCHANGE:
             self.check_call(call, path)
 

@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
 from grpc_health.v1 import health_pb2
 
 from cacheservice.certificates import Certificates, Tls
+from cacheservice.client import Client
+from cacheservice.errors import Overloaded
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector, stub
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import MiB
 from cacheservice.v1 import cache_pb2
 from cacheservice.wire import from_call
 from tests.unit.rpc.handlers import only_builtin
-from tests.unit.server.auth.test_access import Start, authority, identity, rules, start
+from tests.unit.server.auth.test_access import RULES, Start, authority, hashed, identity, rules, start, write
 from tests.unit.server.serving import address_of, started
 from tests.waiting import until
 
@@ -148,3 +151,30 @@ async def test_requests_in_flight_are_charged_to_their_caller(
     assert len(refused) == 2
     assert "shop has 3 requests in flight" in refused[0]
     await shop.Scan(request, timeout=60)
+
+
+@only_builtin
+async def test_a_revoked_token_loses_its_streams_and_its_applications_connections(
+    start: Start,
+    connect: Connect,
+    identity: Callable[[str], Tls],
+    rules: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("cacheservice.server.auth.access.REVOCATION_GRACE_SECONDS", 0)
+    node = await start(max_connections=6)
+    server: Any = node._server
+    async with Client(address_of(node), tls=identity("token of web"), timeout=60) as stolen:
+        await stolen.get("product:1")
+        while len(server._http2._admitted) < 6:
+            await get(connect(node, "token of web"))
+        write(rules, RULES.replace(hashed("of web"), hashed("newer")))
+        await until(lambda: not len(server._pipelines._open))
+        await get(connect(node, "token newer"))
+
+
+@pytest.mark.slow
+async def test_a_burst_of_calls_is_not_cancelled_at_random(stack: AsyncExitStack, connect: Connect) -> None:
+    node = await started(stack, health_listen="127.0.0.1:0")
+    refused = await asyncio.gather(*(hold_calls(connect(node, ""), 900) for _ in range(4)))
+    assert {type(from_call(*error.status)) for errors in refused for error in errors} == {Overloaded}
