@@ -313,7 +313,7 @@ async def test_a_dictionary_is_only_for_those_who_may_read_all_that_it_was_learn
     token.write_text("secret")
     shop = f'[applications.shop]\ntokens = ["{hashed("secret")}"]\nread = ["{read}", "own:"]'
     rules.write_text(f'[nodes]\ncertificates = ["{NAME}"]\n{shop}')
-    settings = {"access_file": rules, "tls_client_auth": "optional", **settings_of(tls)}
+    settings: dict[str, Any] = {"access_file": rules, "tls_client_auth": "optional", **settings_of(tls)}
     node = Compressing(await started(stack, compression="dictionary", **settings))
     own = node.fill("own:", "place")
     if prefix == "other:":

@@ -6,6 +6,7 @@ import asyncio
 import json
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -36,7 +37,10 @@ VALUES = {f"order:{number}": record(number) for number in range(18_000)}
 
 
 async def node(stack: AsyncExitStack, folder: Path) -> tuple[NodeServer, Client]:
-    settings = {"max_memory": MAX_MEMORY, "namespaces": {"order": {"compression": "dictionary"}}}
+    settings: dict[str, Any] = {
+        "max_memory": MAX_MEMORY,
+        "namespaces": {"order": {"compression": "dictionary"}},
+    }
     server = await started(stack, data_dir=folder, **settings)
     return server, await stack.enter_async_context(Client(address_of(server), timeout=20))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trustme
@@ -22,7 +23,7 @@ EXPIRY = "cacheservice_certificate_expiry_time_seconds"
 RULES = f'nodes.certificates = ["{NAME}"]'.encode()
 
 
-async def node(stack: AsyncExitStack, **settings: object) -> NodeServer:
+async def node(stack: AsyncExitStack, **settings: Any) -> NodeServer:
     return await started(stack, http_listen="127.0.0.1:0", **settings)
 
 

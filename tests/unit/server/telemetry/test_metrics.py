@@ -6,6 +6,7 @@ import asyncio
 import re
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -28,7 +29,7 @@ LARGEST = "cacheservice_namespace_largest_value_bytes"
 CACHE = "cacheservice.v1.CacheService"
 
 
-async def node(stack: AsyncExitStack, **settings: object) -> NodeServer:
+async def node(stack: AsyncExitStack, **settings: Any) -> NodeServer:
     return await started(stack, http_listen="127.0.0.1:0", **settings)
 
 
