@@ -466,8 +466,8 @@ def test_even_when_most_die_at_once_the_others_find_it_out(seed: int, dead: int)
     world.until(world.is_whole, 2 * MINUTE)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("period_ms", [5_000, *in_simulation([1_000, 20_000])])
+@pytest.mark.simulation
+@pytest.mark.parametrize("period_ms", [1_000, 5_000, 20_000])
 def test_an_hour_of_a_starved_node(period_ms: int) -> None:
     world = GossipWorld(1)
     nodes = start_cluster(world, 20)

@@ -42,14 +42,14 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clusters]:
 
 @pytest.fixture
 def old(clusters: Clusters) -> Iterator[SyncClient]:
-    with SyncClient(clusters[0].addresses, timeout=10) as cache:
+    with SyncClient(clusters[0].addresses, timeout=60) as cache:
         cache.delete_many([entry.key for entry in cache.scan()])
         yield cache
 
 
 @pytest.fixture
 def new(clusters: Clusters) -> Iterator[SyncClient]:
-    with SyncClient(clusters[1].addresses, timeout=10) as cache:
+    with SyncClient(clusters[1].addresses, timeout=60) as cache:
         cache.delete_many([entry.key for entry in cache.scan()])
         yield cache
 

@@ -38,11 +38,16 @@ HOUR_MS = 3_600_000
 CARTS_ONLY = {"cart": {"journal": "write"}}
 
 
+def copy_live(folder: Path, copy: Path) -> None:
+    """Copies the folder of a running node, without the temporary files that it may rename meanwhile."""
+    shutil.copytree(folder, copy, ignore=shutil.ignore_patterns("*.json.unfinished"))
+
+
 async def left_by(folder: Path, keys: list[str] = KEYS, **settings: Any) -> dict[str, bytes]:
     """What a node finds that starts from a copy of the folder as it is now, as after a power cut."""
     copy = folder.with_name(f"{folder.name}-copy")
     shutil.rmtree(copy, ignore_errors=True)
-    shutil.copytree(folder, copy)
+    copy_live(folder, copy)
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, copy, **settings)
         found = await client.get_many(keys)
@@ -153,7 +158,7 @@ async def test_journals_of_earlier_processes_count_as_grown(folder: Path) -> Non
                 await client.set("cart:1", random.randbytes(50_000))
             if copy != copies[-1]:
                 assert not snapshots_in(copy)
-                shutil.copytree(copy, copies[number + 1])
+                copy_live(copy, copies[number + 1])
             else:
                 await until(partial(snapshots_in, copy))
 
@@ -174,7 +179,7 @@ async def test_all_restarts_since_the_last_snapshot_count(folder: Path) -> None:
         async with AsyncExitStack() as stack:
             _, client = await serving(stack, copy)
             await client.set(f"cart:{number}", b"v")
-            shutil.copytree(copy, copies[number + 1])
+            copy_live(copy, copies[number + 1])
     assert await left_by(copies[-1]) == {f"cart:{number}": b"v" for number in range(3)}
 
 
@@ -201,7 +206,7 @@ async def test_whoever_has_mistyped_the_cluster_only_has_to_correct_it(folder: P
         await snapshot(server, client)
         await client.set("cart:1", b"2")
         copy = folder.with_name("copy")
-        shutil.copytree(folder, copy)
+        copy_live(folder, copy)
     async with AsyncExitStack() as stack:
         with pytest.raises(UnusableFiles, match="to cluster 'cacheservice', but cluster_id is 'typo'"):
             await serving(stack, copy, cluster_id="typo")
