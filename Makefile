@@ -24,13 +24,13 @@ help: ## Show this list
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
-test-all: test test-rest ## Run all checks and tests (40 minutes on two cores; SOAK=1 for longer runs)
+test-all: test test-rest ## Run all checks and tests (45 minutes on two cores; SOAK=1 for longer runs)
 # In the first two stages, tests that mostly wait run beside work that keeps a core busy.
 test-rest: $(VENV)/dev .venv-proto/done .tools/done
 	@$(call stage,network $(BUILD)/made types newest); $(call stage,slow compiled); $(call stage,alone); exit $${failed:-0}
 
 unit: $(VENV)/test ## Run the fast tests
-	$(PYTEST) 2 -m "not slow and not simulation" tests/unit tests/simulation tests/fuzz
+	$(PYTEST) 3 -m "not slow and not simulation" tests/unit tests/simulation tests/fuzz
 newest: ## Run the fast tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
 	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python
