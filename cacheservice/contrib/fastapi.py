@@ -32,6 +32,7 @@ from cacheservice.contrib.response_cache.hooks import Installer, current_exchang
 from cacheservice.contrib.response_cache.inputs import CLIENT
 from cacheservice.contrib.response_cache.policy import (
     CREDENTIALS,
+    INCIDENTAL_HEADERS,
     Policy,
     header_names,
     path_tag,
@@ -43,6 +44,8 @@ try:
     import fastapi
 except ModuleNotFoundError:
     fastapi = None  # type: ignore[assignment]
+
+__all__ = ["INCIDENTAL_HEADERS", "ResponseCache"]
 
 Arguments = ParamSpec("Arguments")
 
@@ -68,8 +71,9 @@ class ResponseCache:
     cache is down, routes respond as if they were not cached.
 
     `ignore_headers` are request headers on which no response depends, although they differ between callers
-    and may be read, for instance for a log. "X-Forwarded-For" includes the client's address. Raises
-    ValueError for Authorization and Cookie: see `shared` of `cached`.
+    and may be read, for instance for a log. "X-Forwarded-For" includes the client's address. Pass
+    INCIDENTAL_HEADERS to share responses between browsers. Raises ValueError for Authorization and Cookie:
+    see `shared` of `cached`.
     """
 
     middleware = Installer
@@ -111,9 +115,8 @@ class ResponseCache:
         `stale` seconds more they get the old one meanwhile, and for `stale_if_error` seconds if the route
         fails with an exception or a status from 500 on. Middleware and dependencies run for every request.
 
-        Requests get the same response only if they agree in URL and headers. Headers such as User-Agent,
-        which browsers and proxies add, count only if the application reads them. Requests with Authorization
-        or Cookie bypass the cache.
+        Requests get the same response only if they agree in URL, headers and client address, except for
+        `ignore_headers`. Requests with Authorization, Cookie or a request id bypass the cache.
 
         - `tags` may contain the route's parameters, as in "product:{product_id}".
         - `vary`: request headers that always count. With Authorization or Cookie, each value gets a response

@@ -21,10 +21,10 @@ from starlette.responses import Response
 from starlette.types import Message, Scope, Send
 
 from cacheservice.client.loading.load import CachingOptions, Load
-from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, Inputs
+from cacheservice.contrib.response_cache.inputs import CLIENT, Inputs
 from cacheservice.contrib.response_cache.policy import (
+    CACHE_HEADERS,
     CREDENTIALS,
-    INCIDENTAL,
     REQUEST_IDS,
     Policy,
     RequestSnapshot,
@@ -66,8 +66,6 @@ class _Lookup:
     policy: Policy
     endpoint: str
     requests: tuple[RequestSnapshot, ...]
-    incidental: frozenset[bytes]
-    """The INCIDENTAL request headers that are part of the cache key."""
     options: CachingOptions
     state: StateSnapshot
     dependencies: Response
@@ -197,13 +195,13 @@ class Exchange:
 
         function = self.scope["endpoint"]
         endpoint = f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', '')}"
-        incidental = self._incidental(policy, headers) | policy.late_reads.get(endpoint, frozenset())
-        present = frozenset(name for request in requests for name, _ in request.headers)
-        if present & incidental & REQUEST_IDS:
-            _warn_of_reads(endpoint, present & incidental - {CLIENT, SERVER})
-            return f"the application reads {min(present & incidental & REQUEST_IDS).decode()}"
-        if self._inputs.everything and (names := present & incidental - {CLIENT, SERVER}):
-            _warn_of_reads(endpoint, names)
+        if ids := sorted(filter(policy.is_in_key, _header_names(requests) & REQUEST_IDS - policy.vary)):
+            warn_once(
+                f"{endpoint} is not cached for requests with an id of their own. If no response depends on"
+                f" it, pass ignore_headers={[name.decode() for name in ids]} or INCIDENTAL_HEADERS to"
+                " ResponseCache"
+            )
+            return f"the request has the header {ids[0].decode()}"
         try:
             options = policy.options_for(self.scope, arguments, requests[0].path)
         except (LookupError, AttributeError, TypeError, ValueError) as error:
@@ -213,19 +211,12 @@ class Exchange:
             )
             return "its tags do not fit the route's parameters"
         state = StateSnapshot(self.scope.get("state", {}), self._lifespan_state)
-        return _Lookup(policy, endpoint, requests, incidental, options, state, dependencies, headers)
-
-    def _incidental(self, policy: Policy, response_headers: Headers) -> frozenset[bytes]:
-        """Returns the INCIDENTAL headers that belong in the key, by the reads so far and by Vary."""
-        if policy.is_shared:
-            return frozenset()
-        varies = INCIDENTAL.intersection(values_of(response_headers, b"vary"))
-        return (self._inputs.among(INCIDENTAL) | varies) - policy.ignored - policy.vary
+        return _Lookup(policy, endpoint, requests, options, state, dependencies, headers)
 
     async def _find(self, lookup: _Lookup) -> bool:
         """Gets the cached response or the lease. Waits while another request makes the response."""
         policy = lookup.policy
-        key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests, lookup.incidental)
+        key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests)
         try:
             claim = await policy.cache.claim(key)
         except _RouteFailed as failure:
@@ -326,15 +317,13 @@ class Exchange:
         return own.without(b"set-cookie")
 
     def _unkeyed_input(self, lookup: _Lookup, response_headers: Headers) -> str:
-        """Returns a reason if the route has used an input that the key lacks. Later keys then include it."""
+        """Returns a reason if the route has used an input that the key lacks."""
         policy = lookup.policy
-        if late := self._incidental(policy, response_headers) - lookup.incidental:
-            policy.late_reads[lookup.endpoint] = (
-                lookup.incidental | late | policy.late_reads.get(lookup.endpoint, frozenset())
-            )
-            return f"the route reads {min(late).decode()}, which is part of its keys from now on"
+        unkeyed = _header_names(lookup.requests) & CACHE_HEADERS - policy.ignored - policy.vary
+        if not policy.is_shared and (read := self._inputs.among(unkeyed)):
+            return f"the application reads {min(read).decode()}, which is not part of the key"
         for name in values_of(response_headers, b"vary"):
-            if name == b"*" or not policy.is_in_key(name, lookup.incidental):
+            if name == b"*" or not policy.is_in_key(name):
                 return f"the response varies by {name.decode('latin-1')}, which is not part of the key"
         return "the route reads the request's body" if lookup.has_read_body else ""
 
@@ -438,8 +427,8 @@ class Exchange:
             earlier = max((int(age) for age in values_of(headers, b"age") if age.isdigit()), default=0)
             added.append((b"age", b"%d" % (earlier + response.age())))
 
-        present = {name for name, _ in lookup.requests[0].headers}
-        vary = {name for name in present if policy.is_in_key(name, lookup.incidental)} | policy.vary
+        present = {name for name, _ in lookup.requests[0].headers if name != CLIENT}
+        vary = {name for name in present if policy.is_in_key(name)} | policy.vary
         vary |= frozenset() if policy.is_shared else CREDENTIALS
         vary |= {*self._inputs.as_vary(), *response.reads} - policy.ignored
         vary.update(values_of(headers, b"vary"))
@@ -476,12 +465,8 @@ def _with_detail(status: str, detail: str) -> str:
     return f'{status}; detail="{printable}"'
 
 
-def _warn_of_reads(endpoint: str, names: frozenset[bytes]) -> None:
-    headers = sorted(name.decode() for name in names)
-    warn_once(
-        f"{endpoint} gets few hits or none, because the application reads headers that differ between"
-        f" requests. If no response depends on them, pass ignore_headers={headers} to ResponseCache"
-    )
+def _header_names(requests: tuple[RequestSnapshot, ...]) -> frozenset[bytes]:
+    return frozenset(name for request in requests for name, _ in request.headers)
 
 
 @lru_cache(1_000)

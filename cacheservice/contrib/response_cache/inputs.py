@@ -6,6 +6,8 @@ lacks the header. Any other use, such as decoding all names or building a dict, 
 
 Functions written in C, such as `str(name, "latin-1")`, read bytes without calling a method. So a name that is
 taken out of its header and then not compared also counts as reading everything.
+
+The record can still miss a read, so cache keys do not depend on it. It extends the response's Vary header.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ class Inputs:
 
     def __init__(self) -> None:
         self.names: set[bytes] = set()
-        """Headers that were looked up by name, present or not, and possibly CLIENT and SERVER."""
+        """Headers that were looked up by name, present or not, and possibly CLIENT."""
         self.has_read_all = False
         """Whether a header was used in another way than a lookup by name."""
         self.uncompared: set[int] = set()
@@ -43,10 +45,9 @@ class Inputs:
         headers = list(scope["headers"])
         self.has_read_all |= not headers
         scope["headers"] = [self._observed(name, value) for name, value in map(_unobserved, headers)]
-        for key, name in (("client", CLIENT), ("server", SERVER)):
-            if scope.get(key) is not None and not isinstance(scope[key], _Address):
-                scope[key] = address = _Address(scope[key])
-                address.inputs, address.name = self, name
+        if scope.get("client") is not None and not isinstance(scope["client"], _Address):
+            scope["client"] = address = _Address(scope["client"])
+            address.inputs = self
 
     def among(self, names: frozenset[bytes]) -> frozenset[bytes]:
         """Returns the given names that may have been read."""
@@ -165,10 +166,9 @@ class _Header(tuple[Any, ...]):
 
 class _Address(tuple[Any, ...]):
     inputs: Inputs
-    name: bytes
 
     def __iter__(self) -> Iterator[Any]:
-        self.inputs.names.add(self.name)
+        self.inputs.names.add(CLIENT)
         return super().__iter__()
 
     def __getitem__(self, index: Any) -> Any:

@@ -1,8 +1,7 @@
 """Decides which requests get the same response, and which tags find that response again.
 
-Every request header is part of the cache key, with one exception: the INCIDENTAL headers, which differ from
-caller to caller, are left out while the application does not read them. So a header that the cache knows
-nothing about, such as an API key, always separates responses.
+The request's headers and addresses are part of the cache key unless the user excludes them, because no
+observation can prove that an application does not read one. The only exception is CACHE_HEADERS.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -38,14 +37,18 @@ REQUEST_IDS: Final = frozenset(
 )
 """Headers that are new in each request. A response that depends on one is of no use to anybody else."""
 
-INCIDENTAL: Final = REQUEST_IDS | frozenset(
-    b""":client :server accept-encoding cache-control cdn-loop cf-connecting-ip connection dnt forwarded
-    if-modified-since if-none-match keep-alive pragma priority referer sec-ch-ua sec-ch-ua-mobile
-    sec-ch-ua-platform sec-fetch-dest sec-fetch-mode sec-fetch-site sec-fetch-user sec-gpc te true-client-ip
-    upgrade-insecure-requests user-agent via x-envoy-attempt-count x-envoy-expected-rq-timeout-ms
-    x-envoy-external-address x-forwarded-for x-original-forwarded-for x-real-ip""".split()
+CACHE_HEADERS: Final = frozenset((b"cache-control", b"if-modified-since", b"if-none-match", b"pragma"))
+"""Headers that address a cache (RFC 9111, sections 4.3 and 5), and so do not select a response."""
+
+INCIDENTAL_HEADERS: Final = frozenset(name.decode() for name in REQUEST_IDS | CACHE_HEADERS) | frozenset(
+    name.decode()
+    for name in b"""cdn-loop cf-connecting-ip connection dnt forwarded keep-alive priority referer sec-ch-ua
+    sec-ch-ua-mobile sec-ch-ua-platform sec-fetch-dest sec-fetch-mode sec-fetch-site sec-fetch-user sec-gpc te
+    true-client-ip upgrade-insecure-requests user-agent via x-envoy-attempt-count
+    x-envoy-expected-rq-timeout-ms x-envoy-external-address x-forwarded-for x-original-forwarded-for
+    x-real-ip""".split()
 )
-"""Headers that browsers, proxies and tracers add by themselves, and the connection's addresses."""
+"""Headers that browsers, proxies and tracers add by themselves, in lower case, for `ignore_headers`."""
 
 _SCALARS: Final = (str, int, float, Decimal, UUID, Enum, date, time, timedelta, PurePath, NoneType)
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9_.-]+")
@@ -100,8 +103,6 @@ class Policy:
     """Whether only the URL and `vary` are part of the key."""
     max_age: int
     """Age in seconds up to which a browser may use a response without asking."""
-    late_reads: dict[str, frozenset[bytes]] = field(default_factory=dict)
-    """By endpoint: the INCIDENTAL headers that it was seen to read after the key had been computed."""
 
     def bypass_reason(self, requests: Iterable[RequestSnapshot]) -> str:
         """Returns why the request cannot use the cache, or "" if it can."""
@@ -115,25 +116,20 @@ class Policy:
                 return "the request has a body"
         return ""
 
-    def is_in_key(self, name: bytes, incidental: frozenset[bytes]) -> bool:
-        """Whether the header is part of a key that includes the given INCIDENTAL headers."""
+    def is_in_key(self, name: bytes) -> bool:
+        """Whether the request header is part of the key."""
         if name in self.vary or name == b"host":
             return True
-        return (
-            not self.is_shared and name not in self.ignored and (name in incidental or name not in INCIDENTAL)
-        )
+        return not (self.is_shared or name in self.ignored or name in CACHE_HEADERS)
 
-    def key(
-        self, path: str, endpoint: str, requests: Iterable[RequestSnapshot], incidental: frozenset[bytes]
-    ) -> str:
+    def key(self, path: str, endpoint: str, requests: Iterable[RequestSnapshot]) -> str:
         """Returns the path in plain text, and a hash of everything on which the response may depend.
 
-        The hash includes the choice of headers. So a response is found only by requests that agree in all
-        headers that were read to make it, even if processes have seen different `late_reads`.
+        The hash includes the choice of headers, so processes with different policies share no responses.
         """
-        parts: list[object] = [endpoint, self.is_shared, *map(sorted, (self.vary, self.ignored, incidental))]
+        parts: list[object] = [endpoint, self.is_shared, sorted(self.vary), sorted(self.ignored)]
         for request in requests:
-            headers = [header for header in request.headers if self.is_in_key(header[0], incidental)]
+            headers = [header for header in request.headers if self.is_in_key(header[0])]
             headers.sort(key=lambda header: header[0])  # Stable: repeated headers keep their order.
             parts += request.target, headers, None if self.is_shared else request.certificates
         digest = sha256(ascii(parts).encode()).hexdigest()[:32]

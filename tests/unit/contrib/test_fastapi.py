@@ -38,7 +38,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse, PlainTextResponse
 from starlette.routing import Route
 
-from cacheservice.contrib.fastapi import ResponseCache
+from cacheservice.contrib.fastapi import INCIDENTAL_HEADERS, ResponseCache
 from tests.unit.contrib.conftest import NOBODY
 
 REFUSED = "refused"
@@ -434,7 +434,10 @@ async def statuses(app: Any, path: str, *headers: dict[str, str]) -> list[str]:
 STORED = "fwd=miss; stored"
 
 
-async def test_headers_of_browsers_and_proxies_do_not_prevent_hits(shop: Shop) -> None:
+async def test_ignored_headers_of_browsers_and_proxies_do_not_prevent_hits(node: str) -> None:
+    shop = Shop(
+        ResponseCache(node, namespace=next(_namespaces), ignore_headers=INCIDENTAL_HEADERS, timeout=10)
+    )
     first = {"user-agent": "a", "x-request-id": "1", "x-forwarded-for": "10.0.0.1"}
     second = {"user-agent": "b", "x-request-id": "2", "referer": "http://elsewhere"}
     assert await statuses(shop.app, "/products/7", first, second, {"x-tenant": "a"}) == [
@@ -444,7 +447,7 @@ async def test_headers_of_browsers_and_proxies_do_not_prevent_hits(shop: Shop) -
     ]
 
 
-async def test_a_request_id_that_is_read_keeps_the_cache_out_until_it_is_ignored(
+async def test_a_request_id_keeps_the_cache_out_until_it_is_ignored(
     node: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     found = []
@@ -458,7 +461,7 @@ async def test_a_request_id_that_is_read_keeps_the_cache_out_until_it_is_ignored
         async def logged(x_request_id: str = Header()) -> None: ...
 
         found.append(await statuses(app, "/logged", {"x-request-id": "1"}, {"x-request-id": "2"}))
-    assert found == [['fwd=bypass; detail="the application reads x-request-id"'] * 2, [STORED, "hit"]]
+    assert found == [['fwd=bypass; detail="the request has the header x-request-id"'] * 2, [STORED, "hit"]]
     assert caplog.text.count("ignore_headers=['x-request-id']") == 1
 
 
@@ -848,10 +851,11 @@ async def test_a_shared_route_may_read_objects_of_the_lifespan(responses: Respon
         lambda headers: [(str(name, "latin-1"), str(value, "latin-1")) for name, value in headers],
         lambda headers: [str(header[1], "latin-1") for header in headers],
         lambda headers: [b": ".join(header).decode() for header in headers],
+        lambda headers: [str(value, "latin-1") for name, value in headers if name != b"host"],
     ],
-    ids=["unpacked", "indexed", "joined"],
+    ids=["unpacked", "indexed", "joined", "filtered"],
 )
-async def test_headers_that_are_decoded_without_their_methods_count_as_read(
+async def test_headers_that_are_decoded_without_their_methods_separate_responses(
     app: FastAPI, responses: ResponseCache, decode: Callable[[Any], object]
 ) -> None:
     @app.get("/page")
@@ -864,6 +868,35 @@ async def test_headers_that_are_decoded_without_their_methods_count_as_read(
             response = await client.get("/page", headers={"user-agent": agent})
             assert agent in response.text
     assert status_of(response) == "hit"
+
+
+@pytest.mark.parametrize("source", ["user-agent", "x-forwarded-for", "x-request-id", "address"])
+async def test_an_input_of_a_wrapper_around_the_application_separates_responses(
+    app: FastAPI, responses: ResponseCache, source: str
+) -> None:
+    async def wrapper(scope: Any, receive: Any, send: Any) -> None:
+        await app({**scope, "caller": Request(scope).headers.get(source, scope["client"][0])}, receive, send)
+
+    @app.get("/page")
+    @responses.cached(ttl=60)
+    async def page(request: Request) -> Any:
+        return request.scope["caller"]
+
+    for caller in ("10.0.0.1", "10.0.0.2"):
+        host, headers = (caller, {}) if source == "address" else ("::1", {source: caller})
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(wrapper, client=(host, 1))) as client:
+            assert (await client.get("http://shop/page", headers=headers)).json() == caller
+
+
+async def test_a_response_made_from_a_validator_is_not_shared(app: FastAPI, responses: ResponseCache) -> None:
+    @app.get("/changes")
+    @responses.cached(ttl=60)
+    async def changes(request: Request) -> str:
+        return request.headers.get("if-modified-since", "all")
+
+    async with client_of(app) as client:
+        assert (await client.get("/changes", headers={"if-modified-since": "noon"})).json() == "noon"
+        assert (await client.get("/changes")).json() == "all"
 
 
 async def test_the_etag_is_that_of_the_body_after_middleware(responses: ResponseCache) -> None:
