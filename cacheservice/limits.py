@@ -12,7 +12,9 @@ MAX_MEMBER_BYTES: Final = 1024
 """Maximum size of a member of a set, and of a field of a hash."""
 MAX_COLLECTION_BYTES: Final = 8 * 1024 * 1024
 """Upper bound of the setting max_collection_bytes."""
-DEFAULT_POP_BYTES: Final = (4096 - 512) * 1024
+POP_HEADROOM_BYTES: Final = 512 * 1024
+"""By how much a caller's receive limit must exceed the `max_bytes` of its pops."""
+DEFAULT_POP_BYTES: Final = 4 * 1024 * 1024 - POP_HEADROOM_BYTES
 """Default `max_bytes` of a pop: gRPC's default receive limit, less room for the rest of a batch."""
 MAX_COLLECTION_ELEMENTS: Final = 100_000
 """Maximum number of members, fields or elements of a collection. Some operations look at each of them."""

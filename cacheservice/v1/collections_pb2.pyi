@@ -1295,6 +1295,8 @@ class ListPopRequest(_message.Message):
     list; if the first one is too large, the error is INVALID_ARGUMENT.
     In an Exchange batch, the highest max_bytes (at least the default) also limits all results together. Operations
     that may not fit fail with reason ANSWER_TOO_LARGE, and remove nothing: retry them.
+    With 512 KiB added, it limits all later responses on the stream too. If an earlier one was larger, the batch is
+    refused with INVALID_ARGUMENT.
     """
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:

@@ -20,14 +20,16 @@ from cacheservice.rpc.server import (
     PipelineContext,
     internal_error,
     no_room,
+    response_too_large,
     too_late,
 )
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs.decode import Bounds, Decoded, batch_size, is_nearest, lease_wait_ms
 from cacheservice.server.codecs.exchange import (
+    ReceiveLimit,
     SentDictionaries,
-    operation_results,
     pending_response,
+    shortened_results,
     without_values,
 )
 from cacheservice.server.codecs.peer import operation_from_proto
@@ -61,6 +63,7 @@ class Session:
         self.has_room_for = has_room_for
         self.caller = caller
         self.dictionaries = dictionaries
+        self.limit = ReceiveLimit()
 
 
 class Exchange:
@@ -156,6 +159,7 @@ class Exchange:
                 items = request.operations.operations
                 batch_size("operations", items, MAX_COMBINED)
                 batch = Decoded(items, lambda item: operation_from_proto(item, self._bounds))
+                session.limit.admit(batch.operations)
                 results = gateway.execute(caller, batch.operations, timeout_ms)
                 return results, partial(self._encode_operations, batch_id, session, batch)
             case _:
@@ -168,34 +172,41 @@ class Exchange:
         if session.dictionaries is not None and (compressed := session.dictionaries.make_readable(reads)):
             response.get.compressed.extend(compressed)
         message = codec.with_reads(self._serialize(batch_id, response), reads.outcomes, reads.values)
-        return self._if_memory(batch_id, session, message)
+        return self._if_it_fits(batch_id, session, message)
 
     def _encode_writes(self, batch_id: int, session: Session, invalid: Errors, writes: Writes) -> bytes:
         message = self._serialize(batch_id, codec.writes(writes.with_refused(invalid) if invalid else writes))
-        return self._if_memory(batch_id, session, message)
+        return self._if_it_fits(batch_id, session, message)
 
     def _encode_deletions(
         self, batch_id: int, session: Session, invalid: Errors, results: list[Result]
     ) -> bytes:
-        return self._if_memory(
+        return self._if_it_fits(
             batch_id, session, self._serialize(batch_id, codec.deletions(results, invalid))
         )
 
     def _encode_operations(
         self, batch_id: int, session: Session, batch: Decoded, results: list[Result]
     ) -> bytes:
-        message = self._serialize(batch_id, operation_results(batch, results))
-        if session.has_room_for(len(message)):
-            return message
+        message = self._serialize(batch_id, codec.results(batch.with_refusals(results)))
         # The writes have been applied and may not be idempotent, so only the reads can still be refused.
-        return self._serialize(batch_id, operation_results(batch, without_values(results)))
+        if not session.has_room_for(len(message)):
+            results = without_values(results)
+            message = self._serialize(batch_id, codec.results(batch.with_refusals(results)))
+        if not session.limit.allows(len(message)):
+            message = self._serialize(batch_id, shortened_results(batch, results, session.limit))
+        return session.limit.record(message)
 
     def _encode_error(self, batch_id: int, error: CacheServiceError) -> bytes:
         return self._serialize(batch_id, pb.ExchangeResponse(refused=to_status(error)))
 
-    def _if_memory(self, batch_id: int, session: Session, message: bytes) -> bytes:
-        """Returns the response to an idempotent batch, or Overloaded if there is no memory to send it."""
-        return message if session.has_room_for(len(message)) else self._encode_error(batch_id, no_room())
+    def _if_it_fits(self, batch_id: int, session: Session, message: bytes) -> bytes:
+        """Returns the response to an idempotent batch, or an error if the caller or the node lacks room."""
+        if not session.limit.allows(len(message)):
+            return self._encode_error(batch_id, response_too_large())
+        if not session.has_room_for(len(message)):
+            return self._encode_error(batch_id, no_room())
+        return session.limit.record(message)
 
     def _serialize(self, batch_id: int, response: pb.ExchangeResponse) -> bytes:
         response.batch_id = batch_id

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.limits import POP_HEADROOM_BYTES
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.operations import GetResult, ReleaseResult, Result
+from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.compression import prefix_of
-from cacheservice.node.shard.response_size import pop_limit, without_reads
+from cacheservice.node.shard.response_size import ROW_BYTES, pop_limit, without_reads
 from cacheservice.rpc.server import PendingResponse, internal_error, no_room
 from cacheservice.server.codecs import columns
 from cacheservice.server.codecs.decode import Decoded
@@ -36,20 +37,45 @@ def pending_response(
     return PendingResponse(deferred.future, build)
 
 
-def operation_results(batch: Decoded, results: Sequence[Result]) -> pb.ExchangeResponse:
-    """Encodes a batch's results. Popped elements displace reads, and then error texts, if space is short."""
-    response = columns.results(batch.with_refusals(results))
-    limit = pop_limit(batch.operations)
-    if limit and response.ByteSize() > limit and _has_popped(response):
-        response = columns.results(batch.with_refusals(without_reads(results)))
-        if response.ByteSize() > limit:
-            for error in response.errors:
-                error.status.message = "the message was omitted to leave room for popped elements"
+class ReceiveLimit:
+    """Keeps a stream from carrying both pops and a response that its caller cannot receive.
+
+    Such a response ends the stream, and popped elements in flight are lost. gRPC does not announce a caller's
+    receive limit, but the `max_bytes` of a pop implies it. A stream without pops has no limit.
+    """
+
+    def __init__(self) -> None:
+        self._max_bytes = 0
+        """The highest `max_bytes` of the stream's pops; 0 before the first pop."""
+        self._largest_sent = 0
+
+    def admit(self, operations: Sequence[Operation]) -> None:
+        """Adopts the limit of a batch's pops. Raises InvalidArgument if a response has exceeded it."""
+        max_bytes = pop_limit(operations)
+        if max_bytes > self._max_bytes:
+            needed = self._largest_sent - POP_HEADROOM_BYTES
+            if max_bytes < needed:
+                bound = f"at least {needed} on a stream that had a response of {self._largest_sent} bytes"
+                raise InvalidArgument.of("max_bytes", bound, str(max_bytes))
+            self._max_bytes = max_bytes
+
+    def allows(self, size: int) -> bool:
+        """Whether a response of `size` bytes may be sent."""
+        return not self._max_bytes or size <= self._max_bytes + POP_HEADROOM_BYTES
+
+    def record(self, message: bytes) -> bytes:
+        """Notes the size of a response that is about to be sent, and returns the response."""
+        self._largest_sent = max(self._largest_sent, len(message))
+        return message
+
+
+def shortened_results(batch: Decoded, results: Sequence[Result], limit: ReceiveLimit) -> pb.ExchangeResponse:
+    """Encodes a batch's results without its reads, and if they still exceed `limit`, without error texts."""
+    response = columns.results(batch.with_refusals(without_reads(results)))
+    if not limit.allows(response.ByteSize() + ROW_BYTES):  # The batch id and ring epoch are added later.
+        for error in response.errors:
+            error.status.message = "the message was omitted to leave room for popped elements"
     return response
-
-
-def _has_popped(response: pb.ExchangeResponse) -> bool:
-    return any(result.collection.list_pop.elements for result in response.operations.results)
 
 
 def without_values(results: Sequence[Result]) -> list[Result]:

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from cacheservice import Client
-from cacheservice.errors import AnswerTooLarge, TooFewReplicas
+from cacheservice.errors import AnswerTooLarge, InvalidArgument, TooFewReplicas
 from cacheservice.rpc.http2 import connection
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
@@ -196,3 +196,44 @@ async def test_long_errors_leave_room_for_popped_elements() -> None:
         [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
         assert sum(len(each.collection.list_pop.elements) for each in response.operations.results) == 4
         assert {type(from_status(error.status)) for error in response.errors} == {TooFewReplicas}
+
+
+def pop_batch(max_bytes: int = 0) -> pb.ExchangeRequest:
+    request = pb.ExchangeRequest(batch_id=1)
+    pop = typed.ListPopRequest(key="{a}", max_bytes=max_bytes)
+    request.operations.operations.add().collection.list_pop.CopyFrom(pop)
+    return request
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["local", "forwarded"])
+async def test_other_batches_do_not_break_a_default_stubs_stream_with_pops(route: str) -> None:
+    async with AsyncExitStack() as stack:
+        channel, cache = await default_channel(stack, route)
+        await cache.list("{a}").push(b"job")
+        await cache.set("{a}large", bytes(5 * MEGABYTE))
+        request = pop_batch()
+        request.more.add(batch_id=2).get.keys.append("{a}large")
+        request.more.add(batch_id=3).operations.operations.add().get.key = "{a}large"
+        found = {each.batch_id: each async for each in CacheServiceStub(channel).Exchange(iter([request]))}
+
+        assert found[1].operations.results[0].collection.list_pop.elements == [b"job"]
+        assert isinstance(from_status(found[2].refused), AnswerTooLarge)
+        assert isinstance(from_status(found[3].errors[0].status), AnswerTooLarge)
+
+
+async def test_a_pop_is_refused_after_a_response_that_may_have_broken_its_stream() -> None:
+    async with AsyncExitStack() as stack:
+        server = await started(stack)
+        cache = await stack.enter_async_context(Client(address_of(server), timeout=30))
+        await cache.list("{a}").push(b"job")
+        await cache.set("large", bytes(MEGABYTE))
+        channel = grpc.aio.insecure_channel(address_of(server), [("grpc.max_receive_message_length", -1)])
+        stub = CacheServiceStub(await stack.enter_async_context(channel))
+        read = pb.ExchangeRequest(get=pb.GetColumns(keys=["large"] * 5))
+        batches = [read, pop_batch(), pop_batch(5 * MEGABYTE), read]
+        before, refused, popped, after = [each async for each in stub.Exchange(iter(batches))]
+
+        assert isinstance(from_status(refused.refused), InvalidArgument)
+        assert popped.operations.results[0].collection.list_pop.elements == [b"job"]
+        assert [sum(map(len, each.get.values)) for each in (before, after)] == [5 * MEGABYTE] * 2
