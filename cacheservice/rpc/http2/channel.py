@@ -149,6 +149,8 @@ def _describe(error: Exception) -> str:
 
 CONNECT_SECONDS = 1.0
 """Maximum duration of one attempt to connect."""
+RECONNECT_PAUSE_SECONDS = 0.1
+"""Pause after a new connection that accepted no calls, as at a server that has too many connections."""
 MAX_WAITING = 100
 """Number of messages that a stream keeps for its reader. Beyond it, the server has to wait."""
 
@@ -173,6 +175,8 @@ class Channel:
         self._current: Http2Protocol | None = None
         """The connection for new calls, as long as it accepts them."""
         self._connecting: asyncio.Task[Http2Protocol] | None = None
+        self._retry_at = 0.0
+        """The event loop's time before which no connection is opened."""
         self._open: set[Http2Protocol] = set()
         self._calls: set[asyncio.Future[Any]] = set()
         """One future for each call in flight."""
@@ -218,9 +222,18 @@ class Channel:
         return self._current
 
     def _start_connecting(self) -> asyncio.Task[Http2Protocol]:
-        self._connecting = asyncio.create_task(self._connector.connect(self._target, CONNECT_SECONDS))
+        self._connecting = asyncio.create_task(self._open_connection())
         self._connecting.add_done_callback(self._connected)
         return self._connecting
+
+    async def _open_connection(self) -> Http2Protocol:
+        loop = asyncio.get_running_loop()
+        if (pause := self._retry_at - loop.time()) > 0:
+            await asyncio.sleep(pause)
+        protocol = await self._connector.connect(self._target, CONNECT_SECONDS)
+        if not protocol.accepts_calls:
+            self._retry_at = loop.time() + RECONNECT_PAUSE_SECONDS
+        return protocol
 
     def unary_unary(
         self,

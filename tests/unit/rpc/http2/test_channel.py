@@ -314,3 +314,27 @@ async def test_closing_ends_calls(server: Answering, channel: Channel) -> None:
     for ended in (call, reading):
         with pytest.raises(CallFailed, match="the client was closed"):
             await ended
+
+
+async def test_a_full_server_is_not_called_again_before_a_pause(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.rpc.http2.channel.RECONNECT_PAUSE_SECONDS", 1_000.0)
+    attempts: list[float] = []
+
+    class FullOnce(Answering):
+        def _opened(self, opened: protocol.Http2Protocol) -> None:
+            super()._opened(opened)
+            attempts.append(asyncio.get_running_loop().time())
+            if len(attempts) == 1:
+                self._reject(opened)
+
+    server = FullOnce()
+    stack.push_async_callback(server.close)
+    channel = channel_to(server.port)
+    stack.push_async_callback(channel.close)
+    connecting = asyncio.create_task(channel.connect(10_000))
+    await until(lambda: channel._retry_at or connecting.done())
+    await let_pass(1_000)
+    assert (await connecting).accepts_calls
+    assert attempts[1] - attempts[0] >= 1_000
