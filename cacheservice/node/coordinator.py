@@ -82,7 +82,7 @@ class Coordinator:
         if not joins:
             return results
         join = partial(self._join, joins, self._router.new_budget(timeout_ms, MAX_HOPS))
-        return self._spawn(chain(results, join)) if isinstance(results, Deferred) else join(results)
+        return self.spawn(chain(results, join)) if isinstance(results, Deferred) else join(results)
 
     def route(
         self,
@@ -103,7 +103,7 @@ class Coordinator:
             node_id = self._router.next_node(budget, operations[0], NOWHERE)
             if node_id is not None and node_id != self._router.node_id:
                 return self._forward(operations[0], node_id, budget, timeout_ms)
-        return self._spawn(
+        return self.spawn(
             self._forwarder.execute(
                 operations, timeout_ms=timeout_ms, hops_left=hops_left, unreachable=unreachable
             )
@@ -133,23 +133,24 @@ class Coordinator:
             if reads is not None:
                 return reads
         if not (nearest or lease):
-            return self._spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
+            return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
         if not lease and self._router.can_read_locally(keys):
             reads = self._shard.get_many(keys, values_only=values_only, keep_compressed=keep_compressed)
             if not values_only:
                 reads.from_replica = [not self._router.is_primary(key) for key in keys]
             return reads
         operations = [Get(key, nearest=nearest, lease=lease) for key in keys]
-        return self._spawn(
+        return self.spawn(
             self._forwarder.get_each(operations, timeout_ms, values_only=values_only, wait_ms=wait_ms)
         )
 
     def set_many(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes]:
         """Writes the rows like unconditional `Set` operations, but without an object per key."""
         writes = self._primary.set_many(rows, timeout_ms)
-        return self._spawn(self._forwarder.set_many(rows, timeout_ms)) if writes is None else writes
+        return self.spawn(self._forwarder.set_many(rows, timeout_ms)) if writes is None else writes
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
+    def spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
+        """Runs a request as a task, which stays in `tasks` until it ends."""
         task = asyncio.create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -197,7 +198,7 @@ class Coordinator:
         unreachable = frozenset((attempt.node_id,)) if result is None else NOWHERE
         left_ms = max(1, attempt.budget.deadline - attempt.budget.clock.now_ms())
         work = self._forwarder.execute((attempt.operation,), timeout_ms=left_ms, unreachable=unreachable)
-        retry = self._spawn(work).future
+        retry = self.spawn(work).future
         retry.add_done_callback(partial(_copy_outcome, attempt.results))
         attempt.results.add_done_callback(lambda _: retry.cancel())
 

@@ -77,10 +77,10 @@ class Context(Identity, Protocol):
         """
 
 
-def time_left_ms(context: Context, default_ms: int) -> int:
-    """Returns the milliseconds until the caller's deadline, or `default_ms` if the call has none."""
+def time_left_ms(context: Context) -> int | None:
+    """Returns the milliseconds until the caller's deadline, or None if the call has none."""
     remaining = context.time_remaining()
-    return default_ms if remaining is None else int(remaining * 1_000 + 0.5)
+    return None if remaining is None else int(remaining * 1_000 + 0.5)
 
 
 class PendingResponse:

@@ -7,8 +7,7 @@ also exports the types in the gateway's signatures, so that a front end imports 
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -117,7 +116,9 @@ class Gateway:
         allowed = without_rows(list(operations), denied) if denied else operations
         results = self._in_flight(caller, self._coordinator.execute(allowed, timeout))
         if wait_ms:
-            results = _spawn(self._node.lease_waits.wait_for_loads(allowed, results, wait_ms, timeout))
+            results = self._coordinator.spawn(
+                self._node.lease_waits.wait_for_loads(allowed, results, wait_ms, timeout)
+            )
         if not self.may_read(caller, ""):
             results = then(results, _hide_compressed_sizes)
         return then(results, partial(with_errors, denied)) if denied else results
@@ -170,7 +171,7 @@ class Gateway:
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "read", prefix)
         page: MaybeDeferred[ScanResponse] = self._in_flight(
-            caller, _spawn(self._scans.page(request, timeout))
+            caller, self._coordinator.spawn(self._scans.page(request, timeout))
         )
         return then(page, partial(self._finish_scan, caller))
 
@@ -180,13 +181,17 @@ class Gateway:
         """Removes the entries with a tag or a key prefix from all nodes. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "invalidate", pattern)
-        return self._in_flight(caller, _spawn(self._node.invalidations.invalidate(kind, pattern, timeout)))
+        return self._in_flight(
+            caller, self._coordinator.spawn(self._node.invalidations.invalidate(kind, pattern, timeout))
+        )
 
     def publish(self, caller: Caller, topic: str, value: bytes, timeout_ms: int | None) -> MaybeDeferred[int]:
         """Publishes a message, and returns the number of subscribers. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "write", topic)
-        return self._in_flight(caller, _spawn(self._pubsub.topics.publish(topic, value, timeout)))
+        return self._in_flight(
+            caller, self._coordinator.spawn(self._pubsub.topics.publish(topic, value, timeout))
+        )
 
     def subscribe(
         self, caller: Caller, request: SubscribeRequest, send: Callable[[SubscribeResponse], Awaitable[None]]
@@ -268,10 +273,6 @@ class Gateway:
         if event.invalidation.HasField("tag") and not event.invalidation.tag.startswith(readable):
             event.invalidation.tag = ""
         return send(event)
-
-
-def _spawn(work: Coroutine[Any, Any, T]) -> Deferred[T]:
-    return Deferred(asyncio.create_task(work))
 
 
 def _with_denied(denied: Errors, columns: Reads | Writes) -> Any:

@@ -8,8 +8,8 @@ from typing import Any, TypeAlias
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import Exchange
-from cacheservice.frontends.grpc.unary import caller_of, execute_one, timeout_of
-from cacheservice.rpc.server import Context, Pipeline, PipelineContext
+from cacheservice.frontends.grpc.unary import caller_of, execute_one
+from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_left_ms
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.gateway import (
     Delete,
@@ -112,7 +112,7 @@ class CacheServicer:
     ) -> pb.InvalidateTagResponse:
         caller = caller_of(self._gateway, context)
         done = await resolve(
-            self._gateway.invalidate(caller, FenceKind.TAG, decode.tag(request.tag), timeout_of(context))
+            self._gateway.invalidate(caller, FenceKind.TAG, decode.tag(request.tag), time_left_ms(context))
         )
         return pb.InvalidateTagResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
@@ -124,7 +124,7 @@ class CacheServicer:
         caller = caller_of(self._gateway, context)
         done = await resolve(
             self._gateway.invalidate(
-                caller, FenceKind.PREFIX, decode.prefix(request.prefix), timeout_of(context)
+                caller, FenceKind.PREFIX, decode.prefix(request.prefix), time_left_ms(context)
             )
         )
         return pb.InvalidatePrefixResponse(
@@ -133,7 +133,7 @@ class CacheServicer:
 
     async def Scan(self, request: pb.ScanRequest, context: Context) -> pb.ScanResponse:
         caller = caller_of(self._gateway, context)
-        return await resolve(self._gateway.scan(caller, request, timeout_of(context)))
+        return await resolve(self._gateway.scan(caller, request, time_left_ms(context)))
 
     async def _encode_batch(
         self, response: BatchResponse, results: Sequence[Result], fill: Callable[[Any, Any], None]
@@ -175,5 +175,7 @@ class CacheServicer:
         decode.batch_size(field, items)
         batch = decode.Decoded(items, to_operation, field)
         caller = caller_of(self._gateway, context)
-        results = await resolve(self._gateway.execute(caller, batch.operations, timeout_of(context), wait_ms))
+        results = await resolve(
+            self._gateway.execute(caller, batch.operations, time_left_ms(context), wait_ms)
+        )
         return batch.with_refusals(results)

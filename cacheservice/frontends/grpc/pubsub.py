@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cacheservice.frontends.grpc.unary import caller_of, timeout_of
-from cacheservice.rpc.server import Context
+from cacheservice.frontends.grpc.unary import caller_of
+from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.gateway import (
     Gateway,
@@ -21,7 +21,7 @@ class TopicServicer:
     async def Publish(self, request: pb.PublishRequest, context: Context) -> pb.PublishResponse:
         topic, value = codec.message(request)
         caller = caller_of(self._gateway, context)
-        subscribers = await resolve(self._gateway.publish(caller, topic, value, timeout_of(context)))
+        subscribers = await resolve(self._gateway.publish(caller, topic, value, time_left_ms(context)))
         return pb.PublishResponse(subscribers=subscribers, ring_epoch=self._gateway.ring_epoch())
 
     async def Subscribe(self, request: pb.SubscribeRequest, context: Context) -> None:

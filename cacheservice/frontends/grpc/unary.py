@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.rpc.server import Context, Identity, PendingResponse
+from cacheservice.rpc.server import Context, Identity, PendingResponse, time_left_ms
 from cacheservice.server.gateway import (
     Caller,
     Deferred,
@@ -29,17 +29,11 @@ def caller_of(gateway: Gateway, call: Identity) -> Caller:
     )
 
 
-def timeout_of(context: Context) -> int | None:
-    """Returns the milliseconds until the call's deadline, or None if it has no deadline."""
-    remaining = context.time_remaining()
-    return None if remaining is None else int(remaining * 1_000 + 0.5)
-
-
 def execute_one(
     gateway: Gateway, context: Context, operation: Operation, encode: Encode, wait_ms: int = 0
 ) -> Any:
     """Executes one operation; returns its response or a `PendingResponse`, or raises its error."""
-    results = gateway.execute(caller_of(gateway, context), (operation,), timeout_of(context), wait_ms)
+    results = gateway.execute(caller_of(gateway, context), (operation,), time_left_ms(context), wait_ms)
     if isinstance(results, Deferred):
         return PendingResponse(results.future, partial(_response, gateway, results, encode))
     return _response(gateway, results, encode)

@@ -120,7 +120,7 @@ class AdminServicer:
         if request.cluster_id != self._settings.cluster_id:
             raise ClusterIdMismatch.of(self._settings.cluster_id, request.cluster_id)
         caller = self._gateway.authenticate(context.peer_names, context.headers.get("authorization", ""), "")
-        timeout_ms = time_left_ms(context, self._gateway.default_timeout_ms)
+        timeout_ms = time_left_ms(context)
         done = await resolve(self._gateway.invalidate(caller, FenceKind.PREFIX, "", timeout_ms))
         return pb.FlushResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._node.ring_epoch()
@@ -159,7 +159,9 @@ class AdminServicer:
         )
 
     async def Relay(self, request: pb.RelayRequest, context: Context) -> pb.RelayResponse:
-        timeout_ms = time_left_ms(context, self._gateway.default_timeout_ms)
+        timeout_ms = time_left_ms(context)
+        if timeout_ms is None:
+            timeout_ms = self._gateway.default_timeout_ms
         response = await self._relay(request, timeout_ms / 1_000)
         response.ring_epoch = self._node.ring_epoch()
         return response
