@@ -22,6 +22,7 @@ from cacheservice.client import SyncClient
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.importers import conftest as of_importers
+from tests.e2e.importers.contents import assert_same_ttls
 from tests.e2e.importers.servers import COLLECTIONS, EXPIRES_MS, STRINGS, MemcachedProcess, RedisProcess, fill
 from tests.e2e.processes import short_leases
 
@@ -57,10 +58,7 @@ def test_every_entry_of_redis(node: NodeProcess, cache: SyncClient, server: Redi
     assert json.loads(done.stdout)["imported"] == len(values)
     entries = {entry.key: entry for entry in cache.scan(values=True)}
     assert {key: entry.value for key, entry in entries.items()} == values
-    for key, ttl in ttls.items():
-        left = server.client.pttl(key)
-        # Both have gone on since; the one that is asked later is ahead.
-        assert entries[key].ttl == (0 if left == -1 else pytest.approx(left / 1_000, abs=30)), ttl
+    assert_same_ttls(cache, server.client)
 
 
 def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:

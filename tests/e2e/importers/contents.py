@@ -16,6 +16,8 @@ from cacheservice.tools.importers.source import SourceValue
 from cacheservice.v1 import cache_pb2 as pb
 
 Contents = bytes | list[bytes] | set[bytes] | dict[bytes, bytes] | dict[bytes, float]
+TRANSIT_SECONDS = 10
+"""A time to live is relative, so it shifts while its request is in transit: at most the client's timeout."""
 
 
 def unpacked(value: bytes) -> Contents:
@@ -73,3 +75,21 @@ def in_server(client: Any) -> dict[bytes, Contents]:
         reads[kind](key)
     found = zip(kinds, pipeline.execute(), strict=True)
     return {key: dict(each) if kinds[key] == b"zset" else each for key, each in found if each is not None}
+
+
+def assert_same_ttls(cache: SyncClient, client: Any) -> None:
+    """Compares each entry's time to live with the server's, read before and after because both count down."""
+    keys = client.keys()
+    before = _ttls_in_server(client, keys)
+    entries = packed_in(cache)
+    after = _ttls_in_server(client, keys)
+    for key, entry in entries.items():
+        transit = TRANSIT_SECONDS if before[key] else 0
+        assert after[key] - transit <= entry.ttl_seconds <= before[key] + transit, key
+
+
+def _ttls_in_server(client: Any, keys: list[bytes]) -> dict[bytes, float]:
+    pipeline = client.pipeline(transaction=False)
+    for key in keys:
+        pipeline.pttl(key)
+    return {key: max(0, ttl_ms) / 1_000 for key, ttl_ms in zip(keys, pipeline.execute(), strict=True)}

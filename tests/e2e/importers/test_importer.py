@@ -208,12 +208,12 @@ def test_times_to_live_keep_running_during_the_import(node: NodeProcess, cache: 
     clock = ManualClock()
     now = clock.now_ms()
     values = {
-        b"short": SourceValue(b"v", now + 100_000),
+        b"short": SourceValue(b"v", now + 1_000_000),
         b"never": SourceValue(b"v", 0),
         b"longer than ten years": SourceValue(b"v", now + 2 * 315_360_000_000),
     }
-    assert imported(node, Pairs(values, 3, lambda: clock.advance(40_000)), clock=clock).imported == 3
-    assert 50 < cache.lookup("short").ttl <= 60
+    assert imported(node, Pairs(values, 3, lambda: clock.advance(400_000)), clock=clock).imported == 3
+    assert 500 < cache.lookup("short").ttl <= 600
     assert cache.lookup("never").ttl == 0
     assert 315_359_000 < cache.lookup("longer than ten years").ttl <= 315_360_000
 

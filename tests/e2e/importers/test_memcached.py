@@ -54,6 +54,7 @@ def read(
 
 def test_everything_that_a_server_has(servers: list[MemcachedProcess]) -> None:
     server = servers[0]
+    now = SystemClock().now_ms()
     server.send(
         b"set plain 0 0 3\r\na\r\n\r\n"
         b"set flagged 5 0 1\r\nv\r\n"
@@ -62,7 +63,6 @@ def test_everything_that_a_server_has(servers: list[MemcachedProcess]) -> None:
         b"set per%41cent 0 0 1\r\nv\r\n"
         b"ms YSBi 1 b\r\nv\r\n" + "set ключ 0 0 1\r\nv\r\n".encode()
     )
-    now = SystemClock().now_ms()
     found, tally, _ = read(opened(server))
     later = found.pop(b"later")
     assert later.value == b"v"

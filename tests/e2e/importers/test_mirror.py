@@ -21,7 +21,7 @@ from cacheservice.tools.importers.mirror import Mirror
 from cacheservice.tools.importers.redis_connection import redis_client
 from cacheservice.tools.importers.redis_stream import KeyChanges, RedisCommands, ReplicationStream
 from cacheservice.tools.importers.source import SourceFailed, SourceRefused
-from tests.e2e.importers.contents import field_times, in_cluster, in_server, packed_in
+from tests.e2e.importers.contents import assert_same_ttls, field_times, in_cluster, in_server, packed_in
 from tests.e2e.importers.servers import RedisProcess
 from tests.waiting import until
 
@@ -73,12 +73,8 @@ async def following(node: NodeProcess, server: RedisProcess, *match: str) -> Asy
 
 
 def assert_same(cache: SyncClient, server: RedisProcess) -> None:
-    expected = in_server(server.client)
-    ttls = {key: max(0, server.client.pttl(key)) / 1_000 for key in expected}
-    entries = {entry.key: entry.ttl for entry in cache.scan()}
-    assert in_cluster(cache) == expected
-    for key, ttl in ttls.items():
-        assert entries[key.decode()] == pytest.approx(ttl, abs=5), key
+    assert in_cluster(cache) == in_server(server.client)
+    assert_same_ttls(cache, server.client)
 
 
 class Writer:

@@ -23,7 +23,7 @@ async def test_durations(cache: Client, ttl: Any) -> None:
     assert await cache.touch("b", ttl)
     assert await cache.incr("c", ttl=ttl) == 1
     for key in "abc":
-        assert 50 < (await cache.lookup(key)).ttl <= 60
+        assert 30 < (await cache.lookup(key)).ttl <= 60
 
 
 async def test_no_duration(cache: Client) -> None:

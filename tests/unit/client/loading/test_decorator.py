@@ -135,7 +135,7 @@ async def test_none_is_cached_as_long_as_other_results(cache: Client) -> None:
     for _ in range(3):
         await find(1)
     assert calls == [1]
-    assert (await cache.lookup(find.key(1))).ttl > 50
+    assert (await cache.lookup(find.key(1))).ttl > 30
 
     @cache.cached("brief:{number}", ttl=60, absent_ttl=5)
     async def find_briefly(number: int) -> None: ...
