@@ -8,9 +8,11 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tomllib
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -37,24 +39,29 @@ SUITES = (
     "sessions_tests.tests.CacheDBSessionTests",
     "sessions_tests.tests.CacheDBSessionWithTimeZoneTests",
 )
+NEEDED_FILES = re.compile(r"[^/]+/tests/([^/]+\.py|(cache|sessions_tests|templates)/.+)")
 NOT_FOR_US = {"Culling isn't implemented."}
 """Why some are skipped: they are for caches that count entries in the application's process."""
 
 
-def pip(python: str, *arguments: str) -> None:
-    subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "pip",
-            "--python",
-            python,
-            "--quiet",
-            "--disable-pip-version-check",
-            *arguments,
-        ],
-        check=True,
-    )
+def uv(*arguments: str, stdin: str = "") -> str:
+    return subprocess.check_output([sys.executable, "-m", "uv", *arguments], input=stdin, text=True)
+
+
+def download_tests(python: str, folder: Path) -> Path:
+    """Unpacks the tests of the installed Django. `pip download` would first build its metadata, slowly."""
+    [pinned] = re.findall(r"(?m)^django==.*", uv("pip", "freeze", "--python", python))
+    lock = uv("pip", "compile", "--python", python, "--no-deps", "--format=pylock.toml", "-", stdin=pinned)
+    [package] = tomllib.loads(lock)["packages"]
+    with (
+        urlopen(package["sdist"]["url"], timeout=300) as response,
+        tarfile.open(fileobj=response, mode="r|gz") as archive,
+    ):
+        archive.extractall(
+            folder, (file for file in archive if NEEDED_FILES.fullmatch(file.name)), filter="data"
+        )
+    [tests] = folder.glob("*/tests")
+    return tests
 
 
 def python_for(version: str, folder: Path) -> str:
@@ -67,7 +74,7 @@ def python_for(version: str, folder: Path) -> str:
             pytest.skip(f"there is no python3.12, which Django {version} needs")
     subprocess.run([found, "-m", "venv", "--without-pip", str(folder)], check=True)
     python = str(folder / "bin" / "python")
-    pip(python, "install", "--no-compile", "--editable", str(ROOT), f"django=={version}.*")
+    uv("pip", "install", "--python", python, "--editable", str(ROOT), f"django=={version}.*")
     return python
 
 
@@ -77,20 +84,7 @@ def test_djangos_own_tests_pass(
     version: str, node: str, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     python = python_for(version, tmp_path / "environment")
-    pip(
-        python,
-        "download",
-        "--no-deps",
-        "--no-binary",
-        ":all:",
-        "--dest",
-        str(tmp_path),
-        f"django=={version}.*",
-    )
-    [archive] = tmp_path.glob("*.tar.gz")
-    with tarfile.open(archive) as files:
-        files.extractall(tmp_path, filter="data")
-    [theirs] = tmp_path.glob("*/tests")
+    theirs = download_tests(python, tmp_path)
     shutil.copy(Path(__file__).parent / "django_tests.py", theirs / "cache" / "tests_of_ours.py")
     (theirs / "settings_of_ours.py").write_text(SETTINGS)
     done = subprocess.run(
@@ -109,6 +103,4 @@ def test_djangos_own_tests_pass(
     assert set(skipped) == NOT_FOR_US
     passed = int(ran[1]) - skipped.total()
     reasons = ", ".join(f"{count} skipped: {reason}" for reason, count in skipped.items())
-    record_property(
-        archive.name.removesuffix(".tar.gz"), f"{ran[1]} own tests run, {passed} passed, {reasons}"
-    )
+    record_property(theirs.parent.name, f"{ran[1]} own tests run, {passed} passed, {reasons}")
