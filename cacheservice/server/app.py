@@ -43,6 +43,7 @@ from cacheservice.server.control.peer import PeerServicer
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
     access_of,
+    log_strict_requirements,
     namespaces_of,
     node_config,
     persistence_config,
@@ -135,6 +136,7 @@ class NodeServer:
         settings = self._settings
         clock = self._clock
         address = await self._bind()
+        log_strict_requirements(settings)
         local = Member(
             settings.node_id,
             address,

@@ -41,6 +41,8 @@ MiB = 1024 * KiB
 MIN_SHARE = 0.01
 MAX_SHARES = 0.95
 """Maximum sum of the namespaces' shares of max_memory."""
+DEFAULT_SHARE = 0.1
+"""Share of a namespace that sets none, but needs one because its consistency is not the node's."""
 MAX_NAME_LENGTH = 253
 _MAX_HOST_LENGTH = 240
 """Maximum length of the host in a generated node_id, which also contains the port and a worker's number."""
@@ -92,6 +94,7 @@ Policy = Literal["lru", "lfu", "fifo", "s3fifo", "adaptive"]
 Jitter = Annotated[float, Field(ge=0, le=0.9, allow_inf_nan=False)]
 
 
+Consistency = Literal["default", "strict"]
 Replication = Literal["all", "async"]
 Journaling = Literal["none", "second", "write"]
 Compressing = Literal["off", "dictionary"]
@@ -136,10 +139,13 @@ class NamespaceSettings(LoadSettings):
     ttl_jitter: Jitter = 0
     """Maximum fraction by which an entry's time to live is shortened at random."""
     share: Annotated[float, Field(ge=0, le=MAX_SHARES, allow_inf_nan=False)] = 0
-    """Fraction of max_memory that is reserved for the namespace, and is also its limit; 0 for none."""
+    """Fraction of max_memory that is reserved for the namespace, and is also its limit; 0 for none. A
+    namespace whose consistency is not the node's always has a share, by default 0.1."""
     policy: Policy | None = None
     """Eviction policy for the namespace's share; by default that of the node."""
 
+    consistency: Consistency | None = None
+    """Whether the namespace is linearizable and never evicts; by default as for the rest of the node."""
     replication: Replication | None = None
     """When writes are acknowledged; by default as for the rest of the node."""
     journal: Journaling | None = None
@@ -243,6 +249,10 @@ class Settings(LoadSettings, BaseSettings):
     compression: Compressing = "off"
     """In-memory compression. With dictionary, values of 64 bytes to 16 KiB are compressed with a dictionary
     trained for each namespace, if that saves at least a quarter. Reads and writes then take more CPU time."""
+    consistency: Consistency = "default"
+    """With strict, all operations on a key are linearizable, nodes without a majority refuse them, and writes
+    are refused instead of evicting entries. Needs three failure domains. Implies replication all and, with a
+    data_dir, journal write. Must be the same on all nodes."""
     replication_factor: Annotated[int, Field(ge=1, le=5)] = 2
     """Number of nodes that hold each entry. While nodes have different values, as during a rolling update,
     the highest one applies."""
@@ -326,7 +336,7 @@ class Settings(LoadSettings, BaseSettings):
     namespaces: dict[str, NamespaceSettings] = {}
     """Settings of individual namespaces: [namespaces.NAME] in the TOML file, JSON in the environment.
     Settings that a namespace leaves out have their defaults, not the node's values, except for policy,
-    replication, journal and compression."""
+    consistency, replication, journal and compression."""
     config: FilePath | None = None
     """Path of a TOML file with settings, by their names in this table in lower case, without the prefix."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
@@ -356,10 +366,14 @@ class Settings(LoadSettings, BaseSettings):
             _check_workers(self)
         if any(not name or ":" in name for name in self.namespaces):
             raise ValueError("the name of a namespace must not be empty, nor have a ':' in it")
+        _check_strict(self)
         _check_journal(self)
         _check_transport(self)
-        if sum(namespace.share for namespace in self.namespaces.values()) > MAX_SHARES:
-            raise ValueError(f"the shares of the namespaces must be at most {MAX_SHARES:g} together")
+        if sum(self.shares.values()) > MAX_SHARES:
+            shares = ", ".join(f"{name} {share:g}" for name, share in self.shares.items())
+            raise ValueError(
+                f"the shares of the namespaces must be at most {MAX_SHARES:g} together, got {shares}"
+            )
         if self.max_value_bytes + ENTRY_SLACK > self.max_message_bytes:
             raise ValueError(
                 f"max_message_bytes ({self.max_message_bytes}) must be at least max_value_bytes "
@@ -381,6 +395,25 @@ class Settings(LoadSettings, BaseSettings):
         if self.certificates() is None:
             _check_plaintext(self)
         return self
+
+    def is_strict(self, namespace: str = "") -> bool:
+        """Whether the namespace has strict consistency; "" stands for all without settings of their own."""
+        own = self.namespaces[namespace].consistency if namespace in self.namespaces else None
+        return (own or self.consistency) == "strict"
+
+    @property
+    def strict_namespaces(self) -> list[str]:
+        """Names of the strict namespaces; "" stands for all without settings of their own."""
+        return [name for name in ("", *self.namespaces) if self.is_strict(name)]
+
+    @property
+    def shares(self) -> dict[str, float]:
+        """Fractions of max_memory by namespace. Strict and evictable entries never share memory."""
+        return {
+            name: namespace.share or DEFAULT_SHARE
+            for name, namespace in self.namespaces.items()
+            if namespace.share or self.is_strict(name) != self.is_strict()
+        }
 
     @property
     def buffer_bytes(self) -> int:
@@ -440,6 +473,21 @@ def _check_plaintext(settings: Settings) -> None:
         raise ValueError(f"{' and '.join(given)} without {' and '.join(missing)}: {rule}")
 
 
+def _check_strict(settings: Settings) -> None:
+    """Refuses settings that contradict strict consistency. It overrides those that a namespace inherits."""
+    for name in settings.strict_namespaces:
+        own = settings.namespaces[name] if name else settings
+        prefix = f"namespaces.{name}." if name else ""
+        conflict = "contradicts consistency = 'strict', which"
+        if own.replication == "async":
+            raise ValueError(f"{prefix}replication = 'async' {conflict} waits for the replicas")
+        # For the node as a whole, "none" is the default.
+        if settings.data_dir and own.journal not in ("write", None if name else "none"):
+            raise ValueError(f"{prefix}journal = {own.journal!r} {conflict} journals every write")
+        if name and own.policy:
+            raise ValueError(f"{prefix}policy = {own.policy!r} {conflict} never evicts")
+
+
 def _check_journal(settings: Settings) -> None:
     """Checks that a journal has a data_dir, and that snapshots compact it before tombstones expire."""
     by_namespace = {
@@ -447,6 +495,8 @@ def _check_journal(settings: Settings) -> None:
     }
     modes = {"journal": settings.journal, **by_namespace}
     name = next((name for name, mode in modes.items() if mode not in (None, "none")), None)
+    if name is None and settings.data_dir and settings.strict_namespaces:
+        name = "consistency = 'strict' with a data_dir"
     if name is None:
         return
     if settings.data_dir is None:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import ssl
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile
-from cacheservice.server.config import Compressing, Journaling, NamespaceSettings, Replication, Settings
+from cacheservice.server.config import NamespaceSettings, Settings
 from cacheservice.server.services import FOR_NODES, FOR_OPERATORS, OPEN_TO_ALL
 from cacheservice.store import PartitionedStore, Store
+
+_log = logging.getLogger(__name__)
 
 CLIENT_CERTIFICATES = {
     "require": ssl.CERT_REQUIRED,
@@ -43,9 +45,9 @@ def node_config(settings: Settings) -> NodeConfig:
 
 def persistence_config(settings: Settings) -> PersistenceConfig:
     namespaces = sorted(
-        (name, namespace.share, namespace.policy, namespace.compression)
+        (name, settings.shares.get(name, namespace.share), namespace.policy, namespace.compression)
         for name, namespace in settings.namespaces.items()
-        if namespace.share or namespace.compression
+        if name in settings.shares or namespace.compression
     )
     return PersistenceConfig(
         cluster_id=settings.cluster_id,
@@ -65,9 +67,8 @@ def persistence_config(settings: Settings) -> PersistenceConfig:
 
 def store_of(settings: Settings) -> Store | PartitionedStore:
     by_namespace = {
-        name: Store(int(settings.max_memory * namespace.share), namespace.policy or settings.policy)
-        for name, namespace in settings.namespaces.items()
-        if namespace.share
+        name: Store(int(settings.max_memory * share), settings.namespaces[name].policy or settings.policy)
+        for name, share in settings.shares.items()
     }
     shared = settings.max_memory - sum(store.max_bytes for store in by_namespace.values())
     default = Store(shared, settings.policy)
@@ -77,20 +78,27 @@ def store_of(settings: Settings) -> Store | PartitionedStore:
 def namespaces_of(settings: Settings) -> Namespaces:
     names = NamespaceSettings.model_fields.keys() & Settings.model_fields.keys() - {"policy"}
     default = NamespaceSettings.model_construct(**{name: getattr(settings, name) for name in names})
-    policy = partial(
-        _policy,
-        replication=settings.replication,
-        journal=settings.journal,
-        compression=settings.compression,
-    )
     return Namespaces(
-        policy(default), {name: policy(namespace) for name, namespace in settings.namespaces.items()}
+        _policy(default, settings),
+        {name: _policy(namespace, settings) for name, namespace in settings.namespaces.items()},
     )
 
 
-def _policy(
-    settings: NamespaceSettings, replication: Replication, journal: Journaling, compression: Compressing
-) -> NamespacePolicy:
+def log_strict_requirements(settings: Settings) -> None:
+    """Tells the operator what the strict namespaces need, if there are any."""
+    names = ", ".join(name or "all namespaces by default" for name in settings.strict_namespaces)
+    if not names:
+        return
+    _log.info(
+        "strict consistency (%s) needs nodes in three failure domains, and serves only with a majority", names
+    )
+    if settings.data_dir is None:
+        _log.warning("strict consistency (%s) needs a data_dir to survive the loss of a majority", names)
+
+
+def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
+    is_strict = (settings.consistency or node.consistency) == "strict"
+    journal = "write" if is_strict and node.data_dir else settings.journal or node.journal
     return NamespacePolicy(
         default_ttl_ms=_milliseconds(settings.default_ttl_seconds),
         max_ttl_ms=_milliseconds(settings.max_ttl_seconds),
@@ -102,9 +110,10 @@ def _policy(
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),
         max_loads_per_second=settings.max_loads_per_second,
-        is_async=(settings.replication or replication) == "async",
-        journal=JournalMode[(settings.journal or journal).upper()],
-        is_compressed=(settings.compression or compression) == "dictionary",
+        is_async=not is_strict and (settings.replication or node.replication) == "async",
+        journal=JournalMode[journal.upper()],
+        is_compressed=(settings.compression or node.compression) == "dictionary",
+        is_strict=is_strict,
     )
 
 

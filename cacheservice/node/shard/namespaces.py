@@ -47,6 +47,8 @@ class NamespacePolicy:
     journal: JournalMode = JournalMode.NONE
     is_compressed: bool = False
     """Whether values are compressed with a dictionary if that saves enough."""
+    is_strict: bool = False
+    """Whether all operations on a key are linearizable, and entries are never evicted."""
 
     def ttl_ms(self, asked_ms: int, draw: float) -> int:
         """Returns the time to live for a write with `asked_ms` (0: none); `draw` is random, 0 to 1."""
@@ -68,6 +70,11 @@ class Namespaces:
     def any_async(self) -> bool:
         """Whether any namespace acknowledges writes before the replicas have them."""
         return self.default.is_async or any(policy.is_async for policy in self.by_name.values())
+
+    @property
+    def any_strict(self) -> bool:
+        """Whether any namespace has strict consistency."""
+        return self.default.is_strict or any(policy.is_strict for policy in self.by_name.values())
 
     @property
     def any_compressed(self) -> bool:
