@@ -14,7 +14,15 @@ from cacheservice.client.sync.collections import SyncHash, SyncSortedSet, SyncUn
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.topics import Subscription, TopicGap, TopicMessage
 from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec
-from cacheservice.client.values.results import EntryInfo, Invalidated, Lookup, Outcome, SetResult, Warmed
+from cacheservice.client.values.results import (
+    EntryInfo,
+    Invalidated,
+    Lookup,
+    Outcome,
+    RateLimitResult,
+    SetResult,
+    Warmed,
+)
 
 __all__ = [
     "Client",
@@ -32,6 +40,7 @@ __all__ = [
     "Outcome",
     "PickleCodec",
     "Popped",
+    "RateLimitResult",
     "Scan",
     "SetResult",
     "SortedSet",

@@ -66,7 +66,14 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.keys import checked_key, checked_keys, valid_keys
-from cacheservice.client.values.results import Invalidated, Lookup, Outcome, SetResult, Warmed
+from cacheservice.client.values.results import (
+    Invalidated,
+    Lookup,
+    Outcome,
+    RateLimitResult,
+    SetResult,
+    Warmed,
+)
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
@@ -475,6 +482,36 @@ class Client(Generic[Value]):
             with self._writing((key,)):
                 response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(increment=request))
             return None if response.not_found else int(response.value)
+
+    # Rate limits and locks
+
+    async def rate_limit(
+        self, key: str, limit: int, period: Duration, *, burst: int | None = None, cost: int = 1
+    ) -> RateLimitResult:
+        """Allows `limit` requests per `period` seconds on average, and `burst` at once (by default `limit`).
+
+            if not await cache.rate_limit("rate:ada", 100, 60): ...
+
+        The key is a token bucket that refills evenly (GCRA). An allowed request takes `cost` tokens, from 0
+        to `burst`; a denied one takes none. `limit` and `burst` are 1 to 2**32 - 1, and `period` is at least
+        0.001. Raises WrongKind if the key holds anything else. See docs/recipes.md.
+        """
+        with self._telemetry.span("rate_limit"):
+            request = pb.RateLimitRequest(
+                key=checked_key(key),
+                limit=checked_uint32("limit", limit),
+                period_seconds=checked_seconds("period", period),
+                burst=None if burst is None else checked_uint32("burst", burst),
+                cost=checked_uint32("cost", cost),
+            )
+            with self._writing((key,)):
+                response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(rate_limit=request))
+            return RateLimitResult(
+                response.allowed,
+                response.remaining,
+                response.retry_after_seconds,
+                response.reset_after_seconds,
+            )
 
     # Many keys
 

@@ -142,6 +142,17 @@ class Increment(Record):
         self.if_present = if_present
 
 
+class RateLimit(Record):
+    """Takes `cost` tokens from a bucket that holds `burst`, and gains `limit` in each period."""
+
+    def __init__(self, key: str, limit: int, period_ms: int, burst: int, cost: int = 1) -> None:
+        self.key = key
+        self.limit = limit
+        self.period_ms = period_ms
+        self.burst = burst
+        self.cost = cost
+
+
 @dataclass(frozen=True, slots=True)
 class Release:
     """Gives up a lease."""
@@ -235,7 +246,7 @@ class WriteCollection(Record):
 
 
 Operation: TypeAlias = (
-    Get | Set | Delete | Touch | Increment | Release | Renew | ReadCollection | WriteCollection
+    Get | Set | Delete | Touch | Increment | RateLimit | Release | Renew | ReadCollection | WriteCollection
 )
 NO_WRITES: Final = (Get, Release, Renew, ReadCollection)
 """Operations that change no entry."""
@@ -310,6 +321,18 @@ class IncrementResult(Record):
         """0 if `if_present` found no counter."""
 
 
+class RateLimitResult(Record):
+    def __init__(
+        self, allowed: bool, remaining: int, retry_after_ms: int, reset_after_ms: int, version: int = 0
+    ) -> None:
+        self.allowed = allowed
+        self.remaining = remaining
+        self.retry_after_ms = retry_after_ms
+        self.reset_after_ms = reset_after_ms
+        self.version = version
+        """0 if nothing was written."""
+
+
 @dataclass(frozen=True, slots=True)
 class ReleaseResult:
     released: bool
@@ -368,6 +391,7 @@ Success: TypeAlias = (
     | DeleteResult
     | TouchResult
     | IncrementResult
+    | RateLimitResult
     | ReleaseResult
     | RenewResult
     | CollectionRead
@@ -464,7 +488,7 @@ def is_idempotent(operation: Operation) -> bool:
     Other operations must not be tried on a second node if the first one may have executed them.
     """
     match operation:
-        case Increment():
+        case Increment() | RateLimit():
             return False
         case Set():
             return not (

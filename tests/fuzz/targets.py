@@ -219,6 +219,7 @@ _MESSAGES: tuple[Message, ...] = (
             peer_pb2.Operation(set=pb.SetRequest(key="a", value=b"1", ttl_seconds=1.5, tags=["t"])),
             peer_pb2.Operation(increment=pb.IncrementRequest(key="a", delta=2, initial=3)),
             peer_pb2.Operation(get=pb.GetRequest(key="a", known_version=1)),
+            peer_pb2.Operation(rate_limit=pb.RateLimitRequest(key="r", limit=3, period_seconds=2)),
             peer_pb2.Operation(touch=pb.TouchRequest(key="a", ttl_seconds=2)),
             peer_pb2.Operation(delete=pb.DeleteRequest(key="a", if_version=1)),
             peer_pb2.Operation(release=pb.ReleaseLeaseRequest(key="a", lease_token=b"token", error="e")),

@@ -483,6 +483,7 @@ _RPCS: Final = {
     "delete": "Delete",
     "touch": "Touch",
     "increment": "Increment",
+    "rate_limit": "RateLimit",
     "release": "ReleaseLease",
 }
 """Names of the unary rpcs, by field of KeyOperation. Collection rpcs are named after their fields."""

@@ -48,7 +48,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.keys import checked_key, checked_keys, distinct
-from cacheservice.client.values.results import Invalidated, Lookup, SetResult, Warmed
+from cacheservice.client.values.results import Invalidated, Lookup, RateLimitResult, SetResult, Warmed
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded
 from cacheservice.otel import sdk
@@ -445,6 +445,12 @@ class SyncClient(Generic[Value]):
     def unsorted_set(self, key: str, member: type[Member] = str) -> SyncUnsortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the set at `key`, whose members have the type `member`."""
         return SyncUnsortedSet(UnsortedSet(BlockingCalls(self), key, member))
+
+    def rate_limit(
+        self, key: str, limit: int, period: Duration, *, burst: int | None = None, cost: int = 1
+    ) -> RateLimitResult:
+        """Allows `limit` requests per `period` seconds, and `burst` at once; see `Client.rate_limit`."""
+        return self._run(lambda cache: cache.rate_limit(key, limit, period, burst=burst, cost=cost))
 
     def publish(self, topic: str, value: Value) -> int:
         """Sends a message to the topic's subscribers, and returns their number."""

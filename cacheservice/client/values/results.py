@@ -68,6 +68,21 @@ class SetResult(NamedTuple):
         return self.stored
 
 
+class RateLimitResult(NamedTuple):
+    """The decision of a rate limit. It is true if the request is allowed. Times are rounded up to 1 ms."""
+
+    allowed: bool
+    remaining: int
+    """Number of tokens left."""
+    retry_after: float
+    """Seconds until the same request is allowed, unless others take tokens first; 0 if it was allowed."""
+    reset_after: float
+    """Seconds until the whole burst is available again."""
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+
 class Invalidated(NamedTuple):
     """The result of an invalidation."""
 

@@ -62,6 +62,9 @@ class CacheServicer:
     def Increment(self, request: pb.IncrementRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.increment(request), encode.increment)
 
+    def RateLimit(self, request: pb.RateLimitRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.rate_limit(request), encode.rate_limit)
+
     async def BatchGet(self, request: pb.BatchGetRequest, context: Context) -> Any:
         nearest = decode.is_nearest(request.read_preference)
         lease, wait_ms = decode.wanted_lease(request), decode.lease_wait_ms(request)

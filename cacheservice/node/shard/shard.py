@@ -8,6 +8,7 @@ from typing import Final, cast
 
 from cacheservice.clock import Clock, HybridLogicalClock
 from cacheservice.errors import InvalidArgument, ResourceExhausted, WrongKind
+from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Edit, Part, Patch
 from cacheservice.node.collections.encoding import (
@@ -47,6 +48,8 @@ from cacheservice.node.operations import (
     LoadFailure,
     NotStored,
     Operation,
+    RateLimit,
+    RateLimitResult,
     ReadCollection,
     Release,
     ReleaseResult,
@@ -60,6 +63,7 @@ from cacheservice.node.operations import (
     Value,
     WriteCollection,
 )
+from cacheservice.node.rate_limits import Bucket, refill_ms, take_tokens
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.compression import Compression
@@ -333,6 +337,8 @@ class Shard:
                 return self._touch(operation)
             case Increment():
                 return self._increment(operation)
+            case RateLimit():
+                return self._rate_limit(operation)
             case Release():
                 return self._release(operation), None
             case Renew(key, token):
@@ -485,13 +491,33 @@ class Shard:
             expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, self._clock.wall_ms())
         return TouchResult(True, entry.version), self._write(operation.key, entry)
 
-    def _increment(self, operation: Increment) -> tuple[IncrementResult, Change | None]:
-        now = self._clock.now_ms()
-        packed = self.store.peek(operation.key, now)
+    def _fresh_entry(self, key: str, now: int) -> Entry | None:
+        """Returns the key's entry if it has an unexpired value. Raises WrongKind for a collection."""
+        packed = self.store.peek(key, now)
         if packed and is_collection(packed) and (error := self._collections.wrong_kind_error(packed)):
             raise error
         stored = unpack(self.compression.decompress(packed)) if packed else None
-        current = stored if stored is not None and stored.is_fresh(now) and not stored.absent else None
+        return stored if stored is not None and stored.is_fresh(now) and not stored.absent else None
+
+    def _rate_limit(self, operation: RateLimit) -> tuple[RateLimitResult, Change | None]:
+        key, now = operation.key, self._clock.now_ms()
+        # The expiry is the bucket's state, so the namespace's policy must not shorten it.
+        max_ttl_ms = self.namespaces.of(key).max_ttl_ms or int(MAX_TTL_SECONDS * 1_000)
+        if refill_ms(operation) > max_ttl_ms:
+            bound = f"refilled within the maximum time to live, {max_ttl_ms / 1_000:.15g} s"
+            raise InvalidArgument.of("burst", bound, f"{refill_ms(operation) / 1_000:.15g} s")
+        current = self._fresh_entry(key, now)
+        result, bucket = take_tokens(
+            operation, None if current is None else Bucket(current.value, current.expires - now)
+        )
+        if bucket is None:
+            return result, None
+        result.version = self._versions.next()
+        return result, self._write(key, Entry(bucket.value, result.version, now, now + bucket.ttl_ms))
+
+    def _increment(self, operation: Increment) -> tuple[IncrementResult, Change | None]:
+        now = self._clock.now_ms()
+        current = self._fresh_entry(operation.key, now)
         if current is None and operation.if_present:
             return IncrementResult(0, 0), None
         value = None if current is None else current.value

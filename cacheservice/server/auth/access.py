@@ -77,7 +77,7 @@ def required_rights(operation: Operation) -> Sequence[tuple[Action, str]]:
             return (("write", key),)
         case ops.WriteCollection() if isinstance(operation.request, ListPushRequest):
             return (("write", key),)
-        case ops.Increment() | ops.Release() | ops.Renew() | ops.WriteCollection():
+        case ops.Increment() | ops.RateLimit() | ops.Release() | ops.Renew() | ops.WriteCollection():
             # Leaving the counts out of a response would not do for collections: the version, the removal of
             # the last member, and the error of a full collection also tell whether a member was there.
             return (("write", key), ("read", key))

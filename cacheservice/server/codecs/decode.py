@@ -19,6 +19,7 @@ from cacheservice.node.operations import (
     Get,
     Increment,
     Operation,
+    RateLimit,
     Release,
     Renew,
     Result,
@@ -35,6 +36,7 @@ from cacheservice.wire_format import ViewedMessage
 
 MAX_TAGS = 16
 MAX_LEASE_WAIT_MS = 60_000
+MIN_PERIOD_SECONDS = 0.001
 MAX_VERSION = 2**63
 MAX_AGE_MS = 2**48
 MAX_TOKEN_BYTES = 64
@@ -148,6 +150,21 @@ def touch(request: pb.TouchRequest) -> Touch:
 def increment(request: pb.IncrementRequest) -> Increment:
     ttl_ms = milliseconds("ttl_seconds", request.ttl_seconds)
     return Increment(key_(request.key), request.delta, request.initial, ttl_ms, request.if_present)
+
+
+def rate_limit(request: pb.RateLimitRequest) -> RateLimit:
+    key = key_(request.key)
+    burst = request.burst if request.HasField("burst") else request.limit
+    cost = request.cost if request.HasField("cost") else 1
+    if not request.limit or not burst:
+        raise InvalidArgument.of("burst" if request.limit else "limit", "at least 1", "0")
+    if cost > burst:
+        raise InvalidArgument.of("cost", f"at most the burst, {burst}", str(cost))
+    period = request.period_seconds
+    if not MIN_PERIOD_SECONDS <= period <= MAX_TTL_SECONDS:
+        bound = f"a number from {MIN_PERIOD_SECONDS} to {MAX_TTL_SECONDS:.0f}"
+        raise InvalidArgument.of("period_seconds", bound, f"{period:.15g}")
+    return RateLimit(key, request.limit, round(period * 1_000), burst, cost)
 
 
 def tag(tag: str) -> str:

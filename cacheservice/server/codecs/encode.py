@@ -13,6 +13,7 @@ from cacheservice.node.operations import (
     GetResult,
     IncrementResult,
     LoadFailure,
+    RateLimitResult,
     ReleaseResult,
     RenewResult,
     SetResult,
@@ -147,6 +148,17 @@ def increment(result: IncrementResult, ring_epoch: int = 0) -> pb.IncrementRespo
     )
 
 
+def rate_limit(result: RateLimitResult, ring_epoch: int = 0) -> pb.RateLimitResponse:
+    return pb.RateLimitResponse(
+        allowed=result.allowed,
+        remaining=result.remaining,
+        retry_after_seconds=result.retry_after_ms / 1_000,
+        reset_after_seconds=result.reset_after_ms / 1_000,
+        version=result.version,
+        ring_epoch=ring_epoch,
+    )
+
+
 def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, result: Success) -> None:
     """Encodes the result of any successful operation into an empty batch result, in place."""
     if isinstance(result, (CollectionRead, CollectionWritten)):
@@ -163,6 +175,8 @@ def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, resu
             message.touch.CopyFrom(touch(result))
         case IncrementResult():
             message.increment.CopyFrom(increment(result))
+        case RateLimitResult():
+            message.rate_limit.CopyFrom(rate_limit(result))
         case ReleaseResult():
             message.release.CopyFrom(release(result))
         case RenewResult(renewed):

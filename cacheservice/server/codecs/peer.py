@@ -19,6 +19,8 @@ from cacheservice.node.operations import (
     LoadFailure,
     NotStored,
     Operation,
+    RateLimit,
+    RateLimitResult,
     ReadCollection,
     Release,
     ReleaseResult,
@@ -85,6 +87,12 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                     key=key, delta=delta, initial=initial, ttl_seconds=ttl_ms / 1_000, if_present=if_present
                 )
             )
+        case RateLimit(key=key, limit=limit, period_ms=period_ms, burst=burst, cost=cost):
+            message.rate_limit.CopyFrom(
+                cache_pb2.RateLimitRequest(
+                    key=key, limit=limit, period_seconds=period_ms / 1_000, burst=burst, cost=cost
+                )
+            )
         case Release(key, lease_token, error):
             message.release.CopyFrom(
                 cache_pb2.ReleaseLeaseRequest(key=key, lease_token=lease_token, error=error)
@@ -110,6 +118,15 @@ def result_from_proto(result: peer_pb2.OperationResult) -> Result:
             return TouchResult(touched, result.touch.version)
         case "increment":
             return IncrementResult(result.increment.value, result.increment.version)
+        case "rate_limit":
+            decision = result.rate_limit
+            return RateLimitResult(
+                decision.allowed,
+                decision.remaining,
+                round(decision.retry_after_seconds * 1_000),
+                round(decision.reset_after_seconds * 1_000),
+                decision.version,
+            )
         case "release":
             released = result.release.outcome == cache_pb2.RELEASE_LEASE_OUTCOME_RELEASED
             has_fallback = result.release.HasField("fallback")
@@ -169,6 +186,8 @@ def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, b
             return decode.touch(request.touch)
         case "increment":
             return decode.increment(request.increment)
+        case "rate_limit":
+            return decode.rate_limit(request.rate_limit)
         case "release":
             return decode.release(request.release)
         case "renew":
