@@ -923,6 +923,98 @@ class IncrementResponse(_message.Message):
 Global___IncrementResponse: _TypeAlias = IncrementResponse  # noqa: Y015
 
 @_typing.final
+class RateLimitRequest(_message.Message):
+    """A request for tokens. The bucket starts full, and refills evenly at `limit` tokens per period. It is an entry
+    that expires when the bucket is full again; Delete resets it. If the parameters change, used tokens stay used, up
+    to the new burst.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    PERIOD_SECONDS_FIELD_NUMBER: _builtins.int
+    BURST_FIELD_NUMBER: _builtins.int
+    COST_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key, 1 to 1,024 bytes."""
+    limit: _builtins.int
+    """Tokens per period, at least 1."""
+    period_seconds: _builtins.float
+    """The period, 0.001 seconds to ten years; rounded to milliseconds."""
+    burst: _builtins.int
+    """The size of the bucket, at least 1; by default `limit`. An empty bucket must refill within ten years, and
+    within the namespace's max_ttl_seconds.
+    """
+    cost: _builtins.int
+    """Tokens to take, at most `burst`; by default 1. 0 only reads the bucket."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        limit: _builtins.int = ...,
+        period_seconds: _builtins.float = ...,
+        burst: _builtins.int | None = ...,
+        cost: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_cost", b"_cost", "burst", b"burst", "cost", b"cost"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_cost", b"_cost", "burst", b"burst", "cost", b"cost", "key", b"key", "limit", b"limit", "period_seconds", b"period_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__burst: _TypeAlias = _typing.Literal["burst"]  # noqa: Y015
+    _WhichOneofArgType__burst: _TypeAlias = _typing.Literal["_burst", b"_burst"]  # noqa: Y015
+    _WhichOneofReturnType__cost: _TypeAlias = _typing.Literal["cost"]  # noqa: Y015
+    _WhichOneofArgType__cost: _TypeAlias = _typing.Literal["_cost", b"_cost"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__burst) -> _WhichOneofReturnType__burst | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cost) -> _WhichOneofReturnType__cost | None: ...
+
+Global___RateLimitRequest: _TypeAlias = RateLimitRequest  # noqa: Y015
+
+@_typing.final
+class RateLimitResponse(_message.Message):
+    """The decision. Times are rounded up to milliseconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOWED_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
+    RESET_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
+    allowed: _builtins.bool
+    """Whether the tokens were taken. A denied request takes none."""
+    remaining: _builtins.int
+    """Whole tokens left in the bucket."""
+    retry_after_seconds: _builtins.float
+    """Seconds until the same request is allowed, unless others take tokens first; 0 if it was allowed."""
+    reset_after_seconds: _builtins.float
+    """Seconds until the bucket is full."""
+    version: _builtins.int
+    """The entry's new version; 0 if nothing was written."""
+    ring_epoch: _builtins.int
+    """The called node's ring epoch."""
+    def __init__(
+        self,
+        *,
+        allowed: _builtins.bool = ...,
+        remaining: _builtins.int = ...,
+        retry_after_seconds: _builtins.float = ...,
+        reset_after_seconds: _builtins.float = ...,
+        version: _builtins.int = ...,
+        ring_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "remaining", b"remaining", "reset_after_seconds", b"reset_after_seconds", "retry_after_seconds", b"retry_after_seconds", "ring_epoch", b"ring_epoch", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RateLimitResponse: _TypeAlias = RateLimitResponse  # noqa: Y015
+
+@_typing.final
 class BatchGetRequest(_message.Message):
     """Several keys to read."""
 
@@ -1338,6 +1430,7 @@ class KeyOperation(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    RATE_LIMIT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetRequest:
         """As Get, but `lease.wait_ms` must be 0: others of the batch would wait, too."""
@@ -1370,6 +1463,10 @@ class KeyOperation(_message.Message):
     def collection(self) -> _collections_pb2.CollectionOperation:
         """As the rpc of CollectionService."""
 
+    @_builtins.property
+    def rate_limit(self) -> Global___RateLimitRequest:
+        """As RateLimit."""
+
     def __init__(
         self,
         *,
@@ -1381,12 +1478,13 @@ class KeyOperation(_message.Message):
         release: Global___ReleaseLeaseRequest | None = ...,
         renew: Global___HeldLease | None = ...,
         collection: _collections_pb2.CollectionOperation | None = ...,
+        rate_limit: Global___RateLimitRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection", "rate_limit"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -1741,6 +1839,7 @@ class KeyResult(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     RENEWED_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    RATE_LIMIT_FIELD_NUMBER: _builtins.int
     renewed: _builtins.bool
     """Whether a lease was renewed."""
     @_builtins.property
@@ -1771,6 +1870,10 @@ class KeyResult(_message.Message):
     def collection(self) -> _collections_pb2.CollectionResult:
         """The result of a collection operation."""
 
+    @_builtins.property
+    def rate_limit(self) -> Global___RateLimitResponse:
+        """The response to `rate_limit`."""
+
     def __init__(
         self,
         *,
@@ -1782,12 +1885,13 @@ class KeyResult(_message.Message):
         release: Global___ReleaseLeaseResponse | None = ...,
         renewed: _builtins.bool = ...,
         collection: _collections_pb2.CollectionResult | None = ...,
+        rate_limit: Global___RateLimitResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection", "rate_limit"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

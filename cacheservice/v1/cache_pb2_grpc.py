@@ -60,6 +60,11 @@ class CacheServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.IncrementRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.IncrementResponse.FromString,
                 _registered_method=True)
+        self.RateLimit = channel.unary_unary(
+                '/cacheservice.v1.CacheService/RateLimit',
+                request_serializer=cacheservice_dot_v1_dot_cache__pb2.RateLimitRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.RateLimitResponse.FromString,
+                _registered_method=True)
         self.BatchGet = channel.unary_unary(
                 '/cacheservice.v1.CacheService/BatchGet',
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.BatchGetRequest.SerializeToString,
@@ -149,6 +154,14 @@ class CacheServiceServicer(object):
         """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
         UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
         happened.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RateLimit(self, request, context):
+        """Takes tokens from a token bucket if it has enough, atomically (GCRA). Not idempotent, as Increment. Needs the
+        rights `read` and `write`. A key that holds anything else is FAILED_PRECONDITION with reason WRONG_KIND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -269,6 +282,11 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     servicer.Increment,
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.IncrementRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.IncrementResponse.SerializeToString,
+            ),
+            'RateLimit': grpc.unary_unary_rpc_method_handler(
+                    servicer.RateLimit,
+                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.RateLimitRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.RateLimitResponse.SerializeToString,
             ),
             'BatchGet': grpc.unary_unary_rpc_method_handler(
                     servicer.BatchGet,
@@ -457,6 +475,33 @@ class CacheService(object):
             '/cacheservice.v1.CacheService/Increment',
             cacheservice_dot_v1_dot_cache__pb2.IncrementRequest.SerializeToString,
             cacheservice_dot_v1_dot_cache__pb2.IncrementResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RateLimit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.CacheService/RateLimit',
+            cacheservice_dot_v1_dot_cache__pb2.RateLimitRequest.SerializeToString,
+            cacheservice_dot_v1_dot_cache__pb2.RateLimitResponse.FromString,
             options,
             channel_credentials,
             insecure,

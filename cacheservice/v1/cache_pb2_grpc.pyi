@@ -72,6 +72,10 @@ class CacheServiceStub:
     UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
     happened.
     """
+    RateLimit: _grpc.UnaryUnaryMultiCallable[_cache_pb2.RateLimitRequest, _cache_pb2.RateLimitResponse]
+    """Takes tokens from a token bucket if it has enough, atomically (GCRA). Not idempotent, as Increment. Needs the
+    rights `read` and `write`. A key that holds anything else is FAILED_PRECONDITION with reason WRONG_KIND.
+    """
     BatchGet: _grpc.UnaryUnaryMultiCallable[_cache_pb2.BatchGetRequest, _cache_pb2.BatchGetResponse]
     """Reads up to 10,000 keys, each with its own result. Not atomic across keys. Idempotent."""
     BatchSet: _grpc.UnaryUnaryMultiCallable[_cache_pb2.BatchSetRequest, _cache_pb2.BatchSetResponse]
@@ -135,6 +139,10 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
     UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
     happened.
+    """
+    RateLimit: _aio.UnaryUnaryMultiCallable[_cache_pb2.RateLimitRequest, _cache_pb2.RateLimitResponse]  # type: ignore[assignment]
+    """Takes tokens from a token bucket if it has enough, atomically (GCRA). Not idempotent, as Increment. Needs the
+    rights `read` and `write`. A key that holds anything else is FAILED_PRECONDITION with reason WRONG_KIND.
     """
     BatchGet: _aio.UnaryUnaryMultiCallable[_cache_pb2.BatchGetRequest, _cache_pb2.BatchGetResponse]  # type: ignore[assignment]
     """Reads up to 10,000 keys, each with its own result. Not atomic across keys. Idempotent."""
@@ -226,6 +234,16 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
         UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
         happened.
+        """
+
+    @_abc_1.abstractmethod
+    def RateLimit(
+        self,
+        request: _cache_pb2.RateLimitRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cache_pb2.RateLimitResponse, _abc.Awaitable[_cache_pb2.RateLimitResponse]]:
+        """Takes tokens from a token bucket if it has enough, atomically (GCRA). Not idempotent, as Increment. Needs the
+        rights `read` and `write`. A key that holds anything else is FAILED_PRECONDITION with reason WRONG_KIND.
         """
 
     @_abc_1.abstractmethod

@@ -304,6 +304,7 @@ class Operation(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    RATE_LIMIT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> _cache_pb2.GetRequest:
         """A read."""
@@ -336,6 +337,10 @@ class Operation(_message.Message):
     def collection(self) -> _collections_pb2.CollectionOperation:
         """An operation on a collection."""
 
+    @_builtins.property
+    def rate_limit(self) -> _cache_pb2.RateLimitRequest:
+        """As RateLimit."""
+
     def __init__(
         self,
         *,
@@ -347,12 +352,13 @@ class Operation(_message.Message):
         release: _cache_pb2.ReleaseLeaseRequest | None = ...,
         renew: _cache_pb2.HeldLease | None = ...,
         collection: _collections_pb2.CollectionOperation | None = ...,
+        rate_limit: _cache_pb2.RateLimitRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection", "rate_limit"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -372,6 +378,7 @@ class OperationResult(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     RENEWED_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    RATE_LIMIT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     renewed: _builtins.bool
     """Whether a lease was renewed."""
@@ -404,6 +411,10 @@ class OperationResult(_message.Message):
         """The result of a collection operation."""
 
     @_builtins.property
+    def rate_limit(self) -> _cache_pb2.RateLimitResponse:
+        """The response to `rate_limit`."""
+
+    @_builtins.property
     def error(self) -> _status_pb2.Status:
         """The operation's error."""
 
@@ -418,13 +429,14 @@ class OperationResult(_message.Message):
         release: _cache_pb2.ReleaseLeaseResponse | None = ...,
         renewed: _builtins.bool = ...,
         collection: _collections_pb2.CollectionResult | None = ...,
+        rate_limit: _cache_pb2.RateLimitResponse | None = ...,
         error: _status_pb2.Status | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection", "error"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection", "rate_limit", "error"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

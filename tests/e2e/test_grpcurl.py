@@ -42,6 +42,7 @@ CACHE_RPCS = {
     "Increment": ("", ""),
     "InvalidatePrefix": ("", ""),
     "InvalidateTag": ("", ""),
+    "RateLimit": ("", ""),
     "ReleaseLease": ("", ""),
     "RenewLeases": ("", ""),
     "Scan": ("", ""),

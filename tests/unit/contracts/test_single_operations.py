@@ -145,3 +145,10 @@ async def test_an_increment_if_present_gives_a_permanent_counter_no_time_to_live
     assert await call("incr", "permanent", if_present=True) == 2
     found = await call("lookup", "permanent")
     assert (found.value, found.ttl) == (b"2", 0)
+
+
+async def test_a_rate_limit_allows_its_burst_among_concurrent_callers(call: Call) -> None:
+    for key in "abcd":
+        results = await asyncio.gather(*(call("rate_limit", key, 1, 3_600, burst=3) for _ in range(5)))
+        assert sorted(result.remaining for result in results if result) == [0, 1, 2]
+        assert all(0 < result.retry_after <= 3_600 < result.reset_after for result in results if not result)

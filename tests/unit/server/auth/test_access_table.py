@@ -38,6 +38,7 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/Touch", CART, SHOP),
     ("CacheService/Delete", CART, SHOP),
     ("CacheService/Increment", {**CART, "delta": 1}, SHOP),
+    ("CacheService/RateLimit", {"key": "cart:rate", "limit": 1, "period_seconds": 1}, SHOP),
     ("CacheService/BatchGet", {"keys": ["cart:1"]}, SHOP),
     ("CacheService/BatchSet", {"requests": [CART]}, SHOP),
     ("CacheService/BatchDelete", {"keys": ["cart:1"]}, SHOP),

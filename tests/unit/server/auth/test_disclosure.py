@@ -79,6 +79,7 @@ CALLS = [
     Probe("CacheService/Touch", K, WRITE),
     Probe("CacheService/Increment", K, BOTH),
     Probe("CacheService/Increment", {**K, "delta": 2**63 - 1}, BOTH),
+    Probe("CacheService/RateLimit", {**K, "limit": 1, "period_seconds": 1}, BOTH),
     Probe("CacheService/BatchGet", {"keys": [KEY]}, READ),
     Probe("CacheService/BatchGet", {"keys": [KEY], "lease": {}}, BOTH),
     Probe("CacheService/BatchSet", {"requests": [{**K, "if_absent": True}]}, WRITE),
