@@ -17,7 +17,8 @@ from cacheservice.node.operations import (
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import Packed, value_size
 from cacheservice.v1 import collections_pb2 as pb
-from tests.simulation.model import ModelClient, Violation
+from tests.simulation.history import Violation
+from tests.simulation.model import ModelClient
 from tests.simulation.world import SimNode, World
 
 KEPT = 20

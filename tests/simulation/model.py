@@ -31,6 +31,7 @@ from cacheservice.node.shard.tombstones import (
     FenceKind,
 )
 from cacheservice.node.tasks import resolve
+from tests.simulation.history import Violation
 from tests.simulation.world import SimNode, World
 
 TIMEOUT_MS = 5_000
@@ -40,10 +41,6 @@ TAGS = ("red", "green")
 
 
 RECORDS_ALIKE = 30
-
-
-class Violation(AssertionError):
-    """The cluster gave an answer that nobody should get."""
 
 
 class ModelClient:
@@ -196,7 +193,7 @@ class ModelClient:
         running = [
             node
             for node in self._world.nodes.values()
-            if node.is_open and node.address not in network.stopped and node.address not in network.hung
+            if node.is_open and not node.process.is_suspended and node.address not in network.hung
         ]
         return self._random.choice(running) if running else None
 

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import Context, copy_context
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from cacheservice.node.cluster.transport import PeerUnreachable
+from tests.simulation.virtual_time import now
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimNode
+
+T = TypeVar("T")
+Link = tuple[str, str]
+"""The addresses of a sender and a receiver."""
+
+MIN_RETRANSMISSION_SECONDS = 0.2
+MAX_RETRANSMISSION_SECONDS = 6.4
 
 
 class Network:
@@ -22,30 +31,80 @@ class Network:
         self.hosts: dict[str, SimNode] = {}
         self.hung: set[str] = set()
         """Addresses that nothing reaches and nothing leaves."""
-        self.stopped: dict[str, asyncio.Event] = {}
-        """Addresses of processes that do not run; what is sent to them arrives once they go on."""
-        self.cut: set[tuple[str, str]] = set()
+        self.crashed: set[str] = set()
+        self.cut: set[Link] = set()
+        """Links that lose all messages."""
+        self.interrupted: list[Link] = []
+        """Links whose messages are retransmitted with backoff, as by TCP, and so arrive after the outage."""
+        self._context = Context()
+        """Belongs to no process: a message travels on while its sender is suspended."""
         self._rng = rng
 
     def part(self, one: Sequence[str], other: Sequence[str]) -> None:
         """Nothing passes between the two groups of addresses, in either direction."""
         self.cut |= {(a, b) for a in one for b in other} | {(b, a) for a in one for b in other}
 
-    async def running(self, address: str) -> None:
-        """Waits until the process runs."""
-        while address in self.stopped:
-            await self.stopped[address].wait()
+    def send(self, source: str, destination: str, arrive: Callable[[], object]) -> None:
+        """Calls `arrive` when a message reaches the destination's machine, unless it is lost."""
+        loop = asyncio.get_running_loop()
 
-    async def travel(self, source: str, destination: str, timeout_ms: float) -> SimNode:
-        """One way; the node at the other end. PeerUnreachable, after as long as it would really take."""
-        await self.running(source)
-        delay_ms = self._rng.uniform(0.1, self.max_delay_ms)
-        lost = self._rng.random() < self.loss
-        await asyncio.sleep(min(delay_ms, timeout_ms) / 1_000)
-        if lost or (source, destination) in self.cut or destination in self.hung or source in self.hung:
-            await asyncio.sleep(max(0.0, timeout_ms - delay_ms) / 1_000)
-            raise PeerUnreachable(destination, "timed out", maybe_executed=True)
-        host = self.hosts.get(destination)
-        if host is None:
-            raise PeerUnreachable(destination, "refused", maybe_executed=False)
-        return host
+        def transmit(backoff: float) -> None:
+            if (source, destination) in self.cut or source in self.hung or destination in self.hung:
+                return
+            if (source, destination) in self.interrupted:
+                loop.call_later(backoff, transmit, min(2 * backoff, MAX_RETRANSMISSION_SECONDS))
+            else:
+                arrive()
+
+        if self._rng.random() >= self.loss:
+            delay = self._rng.uniform(0.1, self.max_delay_ms) / 1_000
+            loop.call_later(delay, transmit, MIN_RETRANSMISSION_SECONDS, context=self._context)
+
+    async def call(
+        self,
+        source: str,
+        destination: str,
+        timeout_ms: int,
+        work: Callable[[SimNode], Coroutine[Any, Any, T]],
+    ) -> T:
+        """Runs `work` on the destination, even if the caller no longer waits. Raises PeerUnreachable."""
+        loop = asyncio.get_running_loop()
+        outcome: asyncio.Future[asyncio.Task[T] | str] = loop.create_future()
+
+        def finish(response: asyncio.Task[T] | str) -> None:
+            if not outcome.done():
+                outcome.set_result(response)
+
+        def respond(response: asyncio.Task[T] | str) -> None:
+            self.send(destination, source, lambda: loop.call_soon(finish, response, context=caller))
+
+        def arrive() -> None:
+            if host := self.hosts.get(destination):
+                task = host.spawn(work(host))
+                task.add_done_callback(lambda _: respond("reset" if task.cancelled() else task))
+            else:
+                respond("refused")
+
+        caller = copy_context()
+        if source not in self.crashed:
+            self.send(source, destination, arrive)
+        timer = loop.call_later(timeout_ms / 1_000, finish, "timed out")
+        response = await outcome
+        timer.cancel()
+        if isinstance(response, str):
+            raise PeerUnreachable(destination, response, maybe_executed=response != "refused")
+        return response.result()
+
+
+class Deadline:
+    """The end of an attempt, on which sender and receiver agree however long the request travels."""
+
+    def __init__(self, timeout_ms: int) -> None:
+        self.time = now() + timeout_ms / 1_000
+
+    def left_ms(self) -> int:
+        """Returns the time that the receiver has. Raises PeerUnreachable to drop an expired request."""
+        left_ms = int((self.time - now()) * 1_000)
+        if left_ms <= 0:
+            raise PeerUnreachable("the receiver", "got an expired request", maybe_executed=True)
+        return left_ms

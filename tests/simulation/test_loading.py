@@ -136,11 +136,8 @@ class Caller:
         self._world.note(f"{key} is {reached}; removed for sure: {is_sure and self._world.is_whole()}")
 
     def some_node(self) -> SimNode | None:
-        network = self._world.network
         running = [
-            node
-            for node in self._world.nodes.values()
-            if node.is_open and node.address not in network.stopped
+            node for node in self._world.nodes.values() if node.is_open and not node.process.is_suspended
         ]
         return self._random.choice(running) if running else None
 
@@ -173,7 +170,7 @@ class Caller:
         """What the node's work comes to; None when the node goes, stands still or errs before it is done."""
         task = node.spawn(work)
         done, _ = await asyncio.wait((task,), timeout=PATIENCE_SECONDS)
-        assert done or node.address in self._world.network.stopped, f"{node.node_id} gave no answer"
+        assert done or node.process.is_suspended, f"{node.node_id} gave no answer"
         if not done or task.cancelled() or isinstance(task.exception(), CacheServiceError):
             return None
         return task.result()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+from collections import deque
 from collections.abc import Coroutine
+from contextvars import Context, ContextVar
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -26,12 +28,52 @@ class LoopClock:
         return WALL_START_MS + self.now_ms() + self.skew_ms
 
 
+def now() -> float:
+    """Returns the virtual time in seconds."""
+    return asyncio.get_running_loop().time()
+
+
+class Process:
+    """The tasks, timers and callbacks that descend from `context`. They can be suspended together."""
+
+    def __init__(self) -> None:
+        self.context = Context()
+        self.context.run(PROCESS.set, self)
+        self.is_suspended = False
+        self.overdue: list[asyncio.Handle] = []
+
+    def resume(self, *, timers_first: bool = False) -> None:
+        """Runs the callbacks that became due meanwhile: the timers either before or after all others."""
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, VirtualTimeLoop)
+        self.is_suspended = False
+        self.overdue.sort(key=lambda handle: isinstance(handle, asyncio.TimerHandle) != timers_first)
+        loop._ready.extend(self.overdue)
+        self.overdue.clear()
+
+
+PROCESS: ContextVar[Process] = ContextVar("process")
+
+
+class _ReadyQueue(deque[asyncio.Handle]):
+    """Replaces the loop's queue of due callbacks, and withholds those of suspended processes."""
+
+    def popleft(self) -> asyncio.Handle:
+        handle = super().popleft()
+        process = handle._context.get(PROCESS)  # type: ignore[attr-defined]
+        if process is None or not process.is_suspended:
+            return handle
+        process.overdue.append(handle)
+        return asyncio.Handle(lambda: None, (), asyncio.get_running_loop())
+
+
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """Jumps over every wait. Nothing in it can do real I/O or wait for other threads."""
 
     def __init__(self) -> None:
         self._virtual_time = 0.0
         super().__init__(_JumpingSelector(self))
+        self._ready = _ReadyQueue()
 
     def time(self) -> float:
         return self._virtual_time

@@ -44,8 +44,8 @@ from cacheservice.persistence.recovery import BackgroundRestore
 from cacheservice.ring import Ring
 from cacheservice.store import Store
 from tests.simulation.disks import Disks
-from tests.simulation.network import Network
-from tests.simulation.virtual_time import LoopClock
+from tests.simulation.network import Deadline, Network
+from tests.simulation.virtual_time import PROCESS, LoopClock, Process
 
 JOIN_SECONDS = 5.0
 NO_NAMESPACES = Namespaces()
@@ -71,6 +71,7 @@ class SimNode:
         self.node_id = node_id
         self.address = address
         self.world = world
+        self.process = PROCESS.get()
         clock = LoopClock(skew_ms)
         self.clock = clock
         config = MembershipConfig(cluster_id="sim")
@@ -140,8 +141,12 @@ class SimNode:
         timeout_ms: int,
         alone: bool = False,
     ) -> list[Result]:
+        deadline = Deadline(timeout_ms)
+
         async def work(node: Node) -> list[Result]:
-            return await resolve(node.coordinator.route(operations, timeout_ms, hops_left, unreachable))
+            return await resolve(
+                node.coordinator.route(operations, deadline.left_ms(), hops_left, unreachable)
+            )
 
         return await self._call(node_id, timeout_ms, work)
 
@@ -153,8 +158,10 @@ class SimNode:
         )
 
     async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
+        deadline = Deadline(timeout_ms)
+
         async def write(node: Node) -> Writes | None:
-            return await resolve(node.primary.set_many(rows, timeout_ms))
+            return await resolve(node.primary.set_many(rows, deadline.left_ms()))
 
         return await self._call(node_id, timeout_ms, write)
 
@@ -231,6 +238,8 @@ class SimNode:
 
     def crash(self) -> None:
         del self.world.network.hosts[self.address]
+        self.world.network.crashed.add(self.address)
+        self.process.resume()
         if self._alarm is not None:
             self._alarm.cancel()
         for task in [*self.tasks, *self.node.coordinator.tasks]:
@@ -238,35 +247,20 @@ class SimNode:
 
     async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
         """Has the node do the work, which it does even if this one no longer waits for it."""
-        host = await self._reach(node_id, timeout_ms)
-
-        async def work_there() -> T:
-            await self.world.network.running(host.address)
-            return await work(host.node)
-
-        task = host.spawn(work_there())
-        done, _ = await asyncio.wait((task,), timeout=timeout_ms / 1_000)
-        if not done or task.cancelled():
-            raise PeerUnreachable(node_id, "gave no answer", maybe_executed=True)
-        await self._answer(host, node_id, timeout_ms)
-        return task.result()
-
-    def finished(self, task: asyncio.Task[Any]) -> None:
-        self.tasks.discard(task)
-        if not task.cancelled():
-            task.exception()
-
-    async def _reach(self, node_id: str, timeout_ms: int) -> SimNode:
         address = self.addresses.get(node_id)
         if address is None:
             raise PeerUnreachable(node_id, "unknown", maybe_executed=False)
-        return await self.world.network.travel(self.address, address, timeout_ms)
 
-    async def _answer(self, host: SimNode, node_id: str, timeout_ms: int) -> None:
-        try:
-            await self.world.network.travel(host.address, self.address, timeout_ms)
-        except PeerUnreachable as failure:
-            raise PeerUnreachable(node_id, str(failure), maybe_executed=True) from None
+        async def work_there(host: SimNode) -> T:
+            return await work(host.node)
+
+        return await self.world.network.call(self.address, address, timeout_ms, work_there)
+
+    def finished(self, task: asyncio.Task[Any]) -> None:
+        self.tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, (CacheServiceError, PeerUnreachable)):
+            self.world.bugs.append(error)
 
     async def drain(self, seconds: float) -> None:
         """What server/app.py does when it is told to stop."""
@@ -312,7 +306,7 @@ class SimNode:
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Work of this node, which ends with it."""
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(work, context=self.process.context.copy())
         self.tasks.add(task)
         task.add_done_callback(self.finished)
         return task
@@ -330,10 +324,6 @@ class SimNode:
 
     def _alarm_rings(self) -> None:
         self._alarm_at = 0
-        self.spawn(self._tick())
-
-    async def _tick(self) -> None:
-        await self.world.network.running(self.address)
         self.handle(Timer())
 
     async def _keep_dictionaries(self) -> None:
@@ -344,7 +334,6 @@ class SimNode:
     async def _catch_up(self) -> None:
         while True:
             await asyncio.sleep(0.25)
-            await self.world.network.running(self.address)
             await self.node.catch_up()
 
     def _perform(self, outputs: Sequence[Output]) -> None:
@@ -364,10 +353,12 @@ class SimNode:
 
     async def _deliver(self, send: Send) -> None:
         sender = self.core.local
-        try:
-            host = await self.world.network.travel(self.address, send.address, 1_000)
-            await self.world.network.running(send.address)
+
+        async def receive(host: SimNode) -> None:
             host.handle(Received("sim", sender, send.to_node, send.message))
+
+        try:
+            await self.world.network.call(self.address, send.address, 1_000, receive)
         except PeerUnreachable as failure:
             if not failure.maybe_executed:
                 self.handle(SendFailed(send.to_node))
@@ -401,6 +392,8 @@ class World:
         """As virtual_nodes, of the nodes that are started from now on."""
         self.network = Network(Random(self.rng.random()))
         self.trace: list[str] = []
+        self.bugs: list[BaseException] = []
+        """Unexpected exceptions that ended tasks of nodes."""
         self.has_evicted = False
         """Whether a node was seen to have had too little memory."""
         self._max_skew_ms = max_skew_ms
@@ -419,14 +412,19 @@ class World:
     def start(self, node_id: str) -> SimNode:
         """Starts a node, at an address never used before."""
         self._addresses += 1
-        address = f"10.0.0.{self._addresses}:7700"
+        address = self.addresses()[-1]
         seeds = tuple(node.address for node in self.nodes.values())
         skew_ms = self.rng.randint(-self._max_skew_ms, self._max_skew_ms)
         place = -(-int(node_id.removeprefix("n")) // self._workers)
         zone = f"z{place % self._zones}" if self._zones > 1 else ""
         host = f"h{place}" if self._workers > 1 else ""
-        node = self.nodes[node_id] = self.node_kind(self, node_id, address, zone, host, seeds, skew_ms)
+        node = Process().context.run(self.node_kind, self, node_id, address, zone, host, seeds, skew_ms)
+        self.nodes[node_id] = node
         return node
+
+    def addresses(self, spare: int = 0) -> list[str]:
+        """Returns the addresses of all nodes so far, and of the next `spare` nodes."""
+        return [f"10.0.0.{number + 1}:7700" for number in range(self._addresses + spare)]
 
     def crash(self, node_id: str) -> None:
         self.note(f"{node_id} crashes")
@@ -436,20 +434,22 @@ class World:
         """As a node that is told to stop."""
         self.note(f"{node.node_id} is to stop")
         node.is_open = False
-        await node.drain(seconds)
+        draining = node.spawn(node.drain(seconds))
+        await asyncio.wait((draining,))
+        if not draining.cancelled():
+            draining.result()
         if self.nodes.get(node.node_id) is node:
             self.crash(node.node_id)
 
     async def stand_still(self, node: SimNode, seconds: float) -> None:
         """As a process that gets no time to run."""
         self.note(f"{node.node_id} stands still")
-        awake = self.network.stopped[node.address] = asyncio.Event()
+        node.process.is_suspended = True
         try:
             await asyncio.sleep(seconds)
         finally:
             self.note(f"{node.node_id} goes on")
-            del self.network.stopped[node.address]
-            awake.set()
+            node.process.resume(timers_first=self.rng.random() < 0.5)
 
     def note(self, what: str) -> None:
         self.trace.append(f"{asyncio.get_running_loop().time():.6f} {what}")

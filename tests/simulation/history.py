@@ -1,0 +1,107 @@
+"""Checks the histories of clients against the promises in docs/consistency.md. Times are in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+UNKNOWN = "unknown"
+"""The result of a call that failed. It may have taken effect, but only before its deadline."""
+
+
+class Violation(AssertionError):
+    """The cluster broke a promise."""
+
+
+@dataclass(slots=True)
+class Call:
+    """One attempt of a client at an operation on one key."""
+
+    action: str
+    argument: Any
+    result: Any
+    began: float
+    ended: float
+    """The time of the response, or the deadline if the result is UNKNOWN."""
+    route: str = ""
+    lease: Call | None = None
+    """For the write of a loaded value, the read that got the lease. The value is as old as that read."""
+
+    def __str__(self) -> str:
+        argument = "" if self.argument is None else f" {self.argument}"
+        return f"[{self.began:.3f}, {self.ended:.3f}] {self.route}: {self.action}{argument} -> {self.result}"
+
+
+def check_no_resurrection(key: str, calls: Sequence[Call], excused: Sequence[tuple[float, float]]) -> None:
+    """Raises Violation if a read returned a value after its replacement had been acknowledged.
+
+    Values must be unique. Reads that begin in one of the `excused` intervals may be stale.
+    """
+    writes = [call for call in calls if call.action == "set" and call.result is not False]
+    origins = {write.argument: write for write in writes}
+    for read in calls:
+        if read.action != "get" or read.result in (None, UNKNOWN):
+            continue
+        origin = origins.get(read.result)
+        if origin is None:
+            raise Violation(f"{key} has a value that was never stored:\n{read}")
+        if any(start <= read.began <= end for start, end in excused):
+            continue
+        for write in writes:
+            is_later = (write.lease or write).began > (origin.lease or origin).ended
+            if is_later and write.result is True and write.ended < read.began:
+                raise Violation(f"{key} was resurrected:\n{origin}\n{write}\n{read}")
+
+
+def check_linearizable(key: str, calls: Sequence[Call]) -> None:
+    """Raises Violation unless the calls can have happened one at a time, each within its interval.
+
+    This is the search of Wing and Gong (1993), with the memoization of Lowe (2017).
+    """
+    calls = sorted(calls, key=lambda call: call.began)
+    furthest: tuple[tuple[int, ...], Hashable] = (tuple(range(len(calls))), None)
+    stack, seen = [furthest], {furthest}
+    while stack:
+        pending, state = stack.pop()
+        if not pending:
+            return
+        if len(pending) < len(furthest[0]):
+            furthest = pending, state
+        first_end = inf
+        for position, index in enumerate(pending):
+            call = calls[index]
+            if call.began > first_end:
+                break
+            first_end = min(first_end, call.ended)
+            after, result = _apply(call, state)
+            for outcome in (state, after) if call.result == UNKNOWN else (after,) * (call.result == result):
+                step = pending[:position] + pending[position + 1 :], outcome
+                if step not in seen:
+                    seen.add(step)
+                    stack.append(step)
+    pending, state = furthest
+    stuck = min(pending, key=lambda index: calls[index].ended)
+    context = "\n".join(map(str, calls[max(0, stuck - 6) : stuck + 3]))
+    raise Violation(f"{key} is not linearizable: it holds {state}, but {calls[stuck]}, among\n{context}")
+
+
+def _apply(call: Call, state: Any) -> tuple[Hashable, object]:
+    """The sequential specification: returns the next state and the result. A missing key is None."""
+    match call.action:
+        case "get":
+            return state, state
+        case "set":
+            return call.argument, True
+        case "swap":
+            expected, new = call.argument
+            return (new, True) if state == expected else (state, False)
+        case "add":
+            total = (state or 0) + call.argument
+            return total, total
+        case "push":
+            return (*(state or ()), call.argument), len(state or ()) + 1
+        case _:
+            assert call.action == "pop"
+            return (state[1:], state[0]) if state else (state, None)

@@ -1,0 +1,100 @@
+"""Faults and ring changes for a simulated cluster. Each method returns when its fault has ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import count, product
+from random import Random
+
+from tests.simulation.network import Link
+from tests.simulation.virtual_time import now
+from tests.simulation.workload import CLIENTS
+from tests.simulation.world import SimNode, World
+
+GRACE_SECONDS = 1
+"""Time after the end of a fault for which reads may still be stale."""
+PARTITION_GRACE_SECONDS = 5
+MIN_NODES = 3
+
+
+class Nemesis:
+    def __init__(self, world: World, random: Random) -> None:
+        self.excused: list[tuple[float, float]] = []
+        """The intervals in which reads may be stale."""
+        self.victims: list[SimNode] = []
+        """The nodes that the latest fault has hit: a minority."""
+        self._world = world
+        self._random = random
+        self._names = (f"n{number}" for number in count(len(world.nodes) + 1))
+
+    async def stall(self, seconds: float) -> None:
+        [node] = self._hit(1, seconds + GRACE_SECONDS)
+        await self._world.stand_still(node, seconds)
+
+    async def outage(self, seconds: float) -> None:
+        """One node loses its network, also to the clients."""
+        [node] = self._hit(1, seconds + GRACE_SECONDS)
+        # Includes the addresses of nodes that start meanwhile.
+        others = [CLIENTS, *self._world.addresses(spare=4)]
+        await self._break(f"outage of {node.node_id}", _between([node.address], others), seconds)
+
+    async def cut(self, seconds: float) -> None:
+        """The link between two nodes fails, in one direction or in both."""
+        one, other = self._hit(2, seconds + GRACE_SECONDS)
+        links = _between([one.address], [other.address])[: self._random.randint(1, 2)]
+        await self._break(f"{len(links)}-way cut from {one.node_id} to {other.node_id}", links, seconds)
+
+    async def partition(self, seconds: float) -> None:
+        """A minority loses the other nodes. Clients reach both sides."""
+        size = self._random.randint(1, max(1, (len(self._open_nodes()) - 1) // 2))
+        minority = {node.address: node.node_id for node in self._hit(size, seconds + PARTITION_GRACE_SECONDS)}
+        others = [address for address in self._world.addresses(spare=4) if address not in minority]
+        await self._break(f"partition of {list(minority.values())}", _between(minority, others), seconds)
+
+    async def crash(self, seconds: float) -> None:
+        """A node crashes, and returns empty."""
+        [node] = self._hit(1, GRACE_SECONDS)
+        self._world.crash(node.node_id)
+        await asyncio.sleep(seconds)
+        self._world.start(node.node_id)
+
+    async def change_ring(self) -> None:
+        """A node joins, leaves or restarts. This is no fault, and excuses nothing."""
+        nodes = self._open_nodes()
+        if len(nodes) < MIN_NODES or self._random.random() < 0.4:
+            name = next(self._names)
+        else:
+            node = self._random.choice(nodes)
+            await self._world.drain(node)
+            if len(nodes) > MIN_NODES and self._random.random() < 0.5:
+                return
+            name = node.node_id
+        self._world.note(f"{name} starts")
+        self._world.start(name)
+
+    def _open_nodes(self) -> list[SimNode]:
+        return [node for node in self._world.nodes.values() if node.is_open]
+
+    def _hit(self, size: int, excused_seconds: float) -> list[SimNode]:
+        nodes = self._open_nodes()
+        self.victims = self._random.sample(nodes if len(nodes) >= size else nodes * size, size)
+        self.excused.append((now(), now() + excused_seconds))
+        return self.victims
+
+    async def _break(self, name: str, links: list[Link], seconds: float) -> None:
+        network = self._world.network
+        is_lossy = self._random.random() < 0.3
+        self._world.note(f"{name} begins; messages are {'lost' if is_lossy else 'delayed'}")
+        network.interrupted += links
+        if is_lossy:
+            network.cut.update(links)
+        await asyncio.sleep(seconds)
+        network.cut.difference_update(links)
+        for link in links:
+            network.interrupted.remove(link)
+        self._world.note(f"{name} ends")
+
+
+def _between(one: Iterable[str], other: Iterable[str]) -> list[Link]:
+    return [*product(one, other), *product(other, one)]

@@ -1,0 +1,210 @@
+"""The promises of docs/consistency.md, checked on the histories of clients that share keys under faults.
+
+`python -m tests.simulation.test_consistency KIND SEED` replays a story, and prints its trace and violations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+
+import pytest
+
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from tests.simulation.history import UNKNOWN, Call, Violation, check_linearizable, check_no_resurrection
+from tests.simulation.marks import in_simulation
+from tests.simulation.nemesis import Nemesis
+from tests.simulation.virtual_time import now, run
+from tests.simulation.workload import CACHED, Workload
+from tests.simulation.world import SimNode, World
+
+FAULT_SECONDS = (0.3, 0.5, 0.8, 0.8, 1.2, 2, 4, 12)
+STORY_SECONDS = 15
+"""No round of faults begins later."""
+FAILOVER_SECONDS = 10
+RECOVERY_SECONDS = 40
+
+
+class Story:
+    """Rounds of faults under load. After each round, the cluster must become whole and serve again."""
+
+    def __init__(self, kind: Kind, seed: int) -> None:
+        self._kind = kind
+        self._random = random = Random(f"{kind.round.__name__} {seed}")
+        self.world = World(
+            seed,
+            (3, 5, 3, 7)[seed % 4],
+            virtual_nodes=8,
+            max_skew_ms=random.choice((0, 500, 5_000)),
+            max_bytes=kind.max_bytes,
+            namespaces=Namespaces(NamespacePolicy(is_strict=kind.is_strict)),
+        )
+        self.world.network.max_delay_ms = random.choice((1, 5, 30))
+        self._nemesis = Nemesis(self.world, Random(random.random()))
+        self._workload = Workload(self.world, Random(random.random()))
+
+    async def stalls(self) -> None:
+        """Short stalls around the timeouts of the nodes, as of a throttled process."""
+        for _ in range(6):
+            await self._nemesis.stall(self._random.uniform(0.3, 1.3))
+            await asyncio.sleep(self._random.uniform(0, 0.5))
+
+    async def links(self) -> None:
+        await self._in_turn(self._nemesis.stall, self._nemesis.outage, self._nemesis.cut)
+
+    async def ring(self) -> None:
+        """A crash in a whole cluster, or a ring change during other faults."""
+        nemesis = self._nemesis
+        if self._random.random() < 0.3:
+            await nemesis.crash(self._random.choice(FAULT_SECONDS))
+        else:
+            faults = partial(self._in_turn, nemesis.stall, nemesis.outage, nemesis.cut)
+            await self._together(nemesis.change_ring, faults)
+
+    async def overlap(self) -> None:
+        """Any faults at once, but only one crash: the nodes have no disks."""
+        nemesis = self._nemesis
+        faults = partial(self._in_turn, nemesis.stall, nemesis.outage, nemesis.cut, nemesis.partition)
+        crash = partial(nemesis.crash, self._random.choice(FAULT_SECONDS))
+        await self._together(faults, *self._random.sample([faults, crash, nemesis.change_ring], 2))
+
+    async def lasting_fault(self) -> None:
+        """One long fault, during which the majority must serve."""
+        nemesis = self._nemesis
+        fault = self._random.choice(
+            (nemesis.stall, nemesis.outage, nemesis.cut, nemesis.partition, nemesis.crash)
+        )
+        lasting = asyncio.create_task(fault(FAILOVER_SECONDS + 3))
+        await asyncio.sleep(FAILOVER_SECONDS)
+        await self._require_service(
+            [node for node in self.world.nodes.values() if node not in nemesis.victims]
+        )
+        await lasting
+
+    async def _in_turn(self, *faults: Callable[[float], Awaitable[None]]) -> None:
+        for _ in range(self._random.randint(1, 3)):
+            await self._random.choice(faults)(self._random.choice(FAULT_SECONDS))
+            await asyncio.sleep(self._random.random())
+
+    async def _together(self, *events: Callable[[], Awaitable[None]]) -> None:
+        async def soon(event: Callable[[], Awaitable[None]]) -> None:
+            await asyncio.sleep(self._random.uniform(0, spread))
+            await event()
+
+        spread = self._random.choice((0.1, 1, 3))
+        await asyncio.gather(*map(soon, events))
+
+    async def _require_service(self, nodes: list[SimNode]) -> None:
+        for node in nodes:
+            if not await self._workload.is_served_by(node):
+                raise Violation(f"{node.node_id} does not serve at {now():.3f}:\n{self.world.described()}")
+
+    async def _rounds(self) -> None:
+        end = now() + STORY_SECONDS
+        await asyncio.sleep(3)
+        while now() < end:
+            await self._kind.round(self)
+            await asyncio.sleep(max(until for _, until in self._nemesis.excused) - now() + 0.001)
+            for node in self._nemesis.victims:
+                await self._workload.read_all(node)
+            await self.world.until_whole(RECOVERY_SECONDS)
+        await asyncio.sleep(2)
+        await self._require_service(list(self.world.nodes.values()))
+        await self._workload.read_all(self._random.choice(list(self.world.nodes.values())))
+
+    async def violations(self) -> list[BaseException]:
+        """Runs the story. Returns the broken promises, and the unexpected exceptions of nodes."""
+        await self.world.until_whole(RECOVERY_SECONDS)
+        rounds = asyncio.create_task(self._rounds())
+        await self._workload.run_until(rounds.done)
+        found = [*self.world.bugs, *filter(None, [rounds.exception()])]
+        for key, calls in self._workload.history.items():
+            try:
+                self._check(key, calls)
+            except Violation as violation:
+                found.append(violation)
+        return found
+
+    def _check(self, key: str, calls: list[Call]) -> None:
+        if key in CACHED:
+            check_no_resurrection(key, calls, self._nemesis.excused)
+        elif self._kind.is_strict:
+            check_linearizable(key, calls)
+        elif self._kind.is_exact:
+            check_linearizable(key, [call for call in calls if call.action != "get"])
+
+
+@dataclass(frozen=True)
+class Kind:
+    round: Callable[[Story], Awaitable[None]]
+    is_exact: bool = True
+    """Whether read-modify-write must be exact. Evictions and partitions rule that out by default."""
+    is_strict: bool = False
+    max_bytes: int = 1 << 20
+
+
+KINDS = {
+    "stalls": Kind(Story.stalls),
+    "links": Kind(Story.links),
+    "ring": Kind(Story.ring),
+    "evictions": Kind(Story.ring, is_exact=False, max_bytes=3_000),
+    "overlap": Kind(Story.overlap, is_exact=False),
+    "strict": Kind(Story.overlap, is_strict=True),
+    "majority": Kind(Story.lasting_fault, is_strict=True),
+}
+
+
+async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
+    """Returns the trace and the violations of a story."""
+    story = Story(KINDS[kind], seed)
+    try:
+        return story.world.trace, await story.violations()
+    finally:
+        story.world.stop()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 1 + int(os.environ.get("SEEDS", "200"))))])
+def test_promises_hold(kind: str, seed: int) -> None:
+    _, violations = run(tell(kind, seed))
+    if violations:
+        raise violations[0]
+
+
+@pytest.mark.slow
+def test_the_same_seed_gives_the_same_trace() -> None:
+    assert run(tell("overlap", 1)) == run(tell("overlap", 1))
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        pytest.param([("add", 1, 1), ("add", 1, 1)], id="lost increment"),
+        pytest.param([("push", 7, 1), ("pop", None, 7), ("pop", None, 7)], id="popped twice"),
+        pytest.param([("swap", (None, 1), True), ("swap", (None, 2), True)], id="two winners"),
+        pytest.param([("set", 1, UNKNOWN), ("set", None, True), ("get", None, 1)], id="late write"),
+    ],
+)
+def test_the_checker_finds(calls: list[tuple[str, object, object]]) -> None:
+    history = [Call(*call, time, time + 0.5) for time, call in enumerate(calls)]
+    check_linearizable("key", history[:-1])
+    with pytest.raises(Violation):
+        check_linearizable("key", history)
+
+
+def test_a_stale_read_is_excused_only_during_a_fault() -> None:
+    history = [Call("set", 1, True, 0, 1), Call("set", None, True, 2, 3), Call("get", None, 1, 4, 5)]
+    check_no_resurrection("key", history, [(2, 4.5)])
+    with pytest.raises(Violation):
+        check_no_resurrection("key", history, [(2, 3.5)])
+
+
+if __name__ == "__main__":
+    trace, violations = run(tell(sys.argv[1], int(sys.argv[2])))
+    print(*trace, *violations, sep="\n")
+    sys.exit(bool(violations))

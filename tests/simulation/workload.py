@@ -1,0 +1,238 @@
+"""Clients that share their keys, reach nodes over the simulated network, and record every attempt."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from itertools import count
+from random import Random
+from typing import Any
+
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import (
+    TO_LOAD,
+    CollectionWritten,
+    Delete,
+    DeleteOutcome,
+    DeleteResult,
+    Get,
+    GetOutcome,
+    GetResult,
+    Increment,
+    IncrementResult,
+    Operation,
+    Result,
+    Set,
+    SetResult,
+)
+from cacheservice.node.shard.columns import rows_of
+from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.tasks import resolve
+from cacheservice.server.codecs import collections as codec
+from cacheservice.v1 import collections_pb2 as pb
+from tests.simulation.history import UNKNOWN, Call
+from tests.simulation.network import Deadline
+from tests.simulation.virtual_time import now
+from tests.simulation.world import SimNode, World
+
+CLIENTS = "clients"
+"""The network address of all clients."""
+CACHED = [f"cached:{group}:{number}" for group in range(6) for number in range(4)]
+"""Many keys, so that a resurrected value is read before it is overwritten. A group is a prefix and a tag."""
+REGISTERS, COUNTERS, QUEUES = (
+    [f"{kind}:{number}" for number in range(3)] for kind in ("register", "counter", "queue")
+)
+TIMEOUTS_MS = (300, 1_000, 2_500)
+BURSTS_PER_SECOND = 20
+
+
+class Workload:
+    """Starts requests at random times, without waiting for earlier ones, so that stalls do not pause it."""
+
+    def __init__(self, world: World, random: Random) -> None:
+        self.history: defaultdict[str, list[Call]] = defaultdict(list)
+        self._world = world
+        self._random = random
+        self._values = count(1)
+        self._is_strict = world.namespaces.default.is_strict
+
+    async def run_until(self, is_over: Callable[[], bool]) -> None:
+        mix = [(self._cache, CACHED)] * 2
+        mix += [(self._swap, REGISTERS), (self._count, COUNTERS), (self._queue, QUEUES)]
+        async with asyncio.TaskGroup() as requests:
+            while not is_over():
+                request, keys = self._random.choice(mix)
+                key = self._random.choice(keys)
+                # Bursts make requests for one key race each other.
+                for _ in range(self._random.choice((1, 1, 1, 3))):
+                    requests.create_task(request(key))
+                await asyncio.sleep(self._random.expovariate(BURSTS_PER_SECOND))
+
+    async def read_all(self, node: SimNode) -> None:
+        await asyncio.gather(*(self._attempt(node, Get(key), "get", None, 1_000) for key in CACHED))
+
+    async def is_served_by(self, node: SimNode) -> bool:
+        """Whether all counters can be incremented through the node."""
+        attempts = (self._attempt(node, Increment(key), "add", 1, 2_500) for key in COUNTERS)
+        return all(call.result != UNKNOWN for call, _ in await asyncio.gather(*attempts))
+
+    async def _cache(self, key: str) -> None:
+        chance = self._random.random()
+        if chance < 0.3:
+            await self._set(key, tags=(key[:-1],))
+        elif chance < 0.4:
+            await self._set(key, tags=(key[:-1],), ttl_ms=self._random.choice((20, 300, 1_000)))
+        elif chance < 0.5:
+            await self._request(Delete(key), "set")
+        elif chance < 0.52:
+            await self._invalidate(key[:-1])
+        elif chance < 0.75:
+            await self._load(key)
+        else:
+            await self._request(Get(key), "get")
+
+    async def _set(self, key: str, **options: Any) -> Call:
+        value = next(self._values)
+        padded = b"%d" % value + b" " * self._random.choice((0, 0, 400))
+        call, _ = await self._request(Set(key, padded, **options), "set", value)
+        return call
+
+    async def _load(self, key: str) -> None:
+        read, found = await self._request(Get(key, lease=TO_LOAD), "get")
+        if not isinstance(found, GetResult) or found.lease is None:
+            return
+        await asyncio.sleep(self._random.choice((0, 0.1, 2)))
+        token = found.lease.token
+        if self._random.random() < 0.5:
+            write = await self._set(key, tags=(key[:-1],), lease_token=token)
+        else:
+            write, _ = await self._request(Set(key, b"", 300, lease_token=token, absent=True), "set")
+        write.lease = read
+
+    async def _invalidate(self, group: str) -> None:
+        kind = self._random.choice((FenceKind.TAG, FenceKind.PREFIX))
+        node, began, deadline = self._candidates(group)[0], now(), Deadline(2_500)
+
+        async def invalidate(host: SimNode) -> Sequence[str]:
+            return (await host.node.invalidations.invalidate(kind, group, deadline.left_ms())).unreachable
+
+        try:
+            unreachable = await self._world.network.call(CLIENTS, node.address, 2_500, invalidate)
+        except (PeerUnreachable, CacheServiceError):
+            return
+        call = Call("set", None, True, began, now(), f"{kind.name} at {node.node_id} without {unreachable}")
+        self._world.note(f"{group} {call}")
+        # The caller is told of unreachable nodes. If they are all owners of a key, nobody knows its version.
+        if len(set(unreachable)) < self._world.replication_factor:
+            for key in CACHED:
+                if key.startswith(group):
+                    self.history[key].append(call)
+
+    async def _swap(self, key: str) -> None:
+        if self._is_strict and self._random.random() < 0.3:
+            await self._set(key)
+            return
+        read, found = await self._request(Get(key), "get")
+        value = next(self._values)
+        if not isinstance(found, GetResult) or read.result is None:
+            await self._request(Set(key, b"%d" % value, if_absent=True), "swap", (None, value))
+        elif self._random.random() < 0.3:
+            await self._request(Delete(key, found.version), "swap", (read.result, None))
+        else:
+            await self._request(
+                Set(key, b"%d" % value, if_version=found.version), "swap", (read.result, value)
+            )
+
+    async def _count(self, key: str) -> None:
+        # Distinct amounts show which of the unacknowledged increments happened.
+        amount = next(self._values)
+        await self._request(Increment(key, amount), "add", amount)
+
+    async def _queue(self, key: str) -> None:
+        if self._random.random() < 0.45:
+            job = next(self._values)
+            await self._request(
+                codec.decode(pb.ListPushRequest(key=key, elements=[b"%d" % job])), "push", job
+            )
+        else:
+            await self._request(codec.decode(pb.ListPopRequest(key=key, count=1, at_front=True)), "pop")
+
+    def _candidates(self, key: str) -> list[SimNode]:
+        """Returns the nodes, stalled ones too: the owners first as the Python client, or in any order."""
+        nodes = [node for node in self._world.nodes.values() if node.is_open]
+        self._random.shuffle(nodes)
+        if self._random.random() < 0.6:
+            owners = list(nodes[0].ring.owners(key, 2))
+            nodes.sort(key=lambda node: owners.index(node.node_id) if node.node_id in owners else 2)
+        return nodes
+
+    async def _request(
+        self, operation: Operation, action: str, argument: object = None
+    ) -> tuple[Call, object]:
+        """Returns the last attempt. Fails over to a second node, but not with a value: values are unique."""
+        timeout_ms = self._random.choice(TIMEOUTS_MS)
+        for node in self._candidates(operation.key)[: 1 if isinstance(operation, Set) else 2]:
+            call, response = await self._attempt(node, operation, action, argument, timeout_ms)
+            if call.result != UNKNOWN:
+                break
+        return call, response
+
+    async def _attempt(
+        self, node: SimNode, operation: Operation, action: str, argument: object, timeout_ms: int
+    ) -> tuple[Call, object]:
+        deadline = Deadline(timeout_ms)
+        call = Call(action, argument, UNKNOWN, now(), deadline.time, node.node_id)
+        serve = _serve_columns if self._random.random() < 0.5 else SimNode.serve
+
+        async def work(host: SimNode) -> list[Result]:
+            return await serve(host, operation, deadline.left_ms())
+
+        response: object
+        try:
+            [response] = await self._world.network.call(CLIENTS, node.address, timeout_ms, work)
+        except (PeerUnreachable, CacheServiceError) as error:
+            response = error
+        if isinstance(response, Exception):
+            self._world.note(f"{operation.key} {call} {response!r}")
+        else:
+            call.result, call.ended = _result(action, response), now()
+            self._world.note(f"{operation.key} {call}")
+        if action != "get" or call.result != UNKNOWN:
+            self.history[operation.key].append(call)
+        return call, response
+
+
+async def _serve_columns(node: SimNode, operation: Operation, timeout_ms: int) -> list[Result]:
+    """Like `SimNode.serve`, but plain reads and writes take the fast path."""
+    coordinator = node.node.coordinator
+    match operation:
+        case Get(key=key, lease=lease):
+            reads = await resolve(coordinator.get_many([key], timeout_ms, lease=bool(lease)))
+            if reads.errors:
+                return [reads.errors[0]]
+            assert reads.versions is not None
+            outcome = GetOutcome(reads.outcomes[0])
+            return [GetResult(outcome, reads.values[0], reads.versions[0], lease=reads.leases.get(0))]
+        case Set(key=key, value=value) if operation == Set(key, value):
+            writes = await resolve(coordinator.set_many(rows_of([key], [bytes(value)], [], []), timeout_ms))
+            return [writes.errors.get(0, SetResult(True, writes.versions[0], writes.replicas[0]))]
+        case _:
+            return await node.serve(operation, timeout_ms)
+
+
+def _result(action: str, response: object) -> object:
+    """Converts a response to the result of a `Call`."""
+    match response:
+        case GetResult():
+            return int(response.value) if response.value else None
+        case SetResult():
+            return response.stored
+        case DeleteResult():
+            return action == "set" or response.outcome is DeleteOutcome.DELETED
+        case IncrementResult():
+            return response.value
+        case _:
+            assert isinstance(response, CollectionWritten)
+            return response.size if action == "push" else next(map(int, response.response.elements), None)
