@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass
-from math import inf
+from dataclasses import dataclass, replace
 from typing import Any
 
 UNKNOWN = "unknown"
@@ -60,7 +59,12 @@ def check_linearizable(key: str, calls: Sequence[Call]) -> None:
 
     This is the search of Wing and Gong (1993), with the memoization of Lowe (2017).
     """
-    calls = sorted(calls, key=lambda call: call.began)
+    # Jobs that nobody has popped are interchangeable, which spares the search their permutations.
+    popped = {call.result for call in calls if call.action == "pop"}
+    calls = [
+        replace(call, argument=0) if call.action == "push" and call.argument not in popped else call
+        for call in sorted(calls, key=lambda call: call.began)
+    ]
     furthest: tuple[tuple[int, ...], Hashable] = (tuple(range(len(calls))), None)
     stack, seen = [furthest], {furthest}
     while stack:
@@ -69,22 +73,34 @@ def check_linearizable(key: str, calls: Sequence[Call]) -> None:
             return
         if len(pending) < len(furthest[0]):
             furthest = pending, state
-        first_end = inf
-        for position, index in enumerate(pending):
-            call = calls[index]
-            if call.began > first_end:
-                break
-            first_end = min(first_end, call.ended)
-            after, result = _apply(call, state)
-            for outcome in (state, after) if call.result == UNKNOWN else (after,) * (call.result == result):
-                step = pending[:position] + pending[position + 1 :], outcome
-                if step not in seen:
-                    seen.add(step)
-                    stack.append(step)
+        for index, after in _steps(calls, pending, state):
+            step = tuple(other for other in pending if other != index), after
+            if step not in seen:
+                seen.add(step)
+                stack.append(step)
     pending, state = furthest
     stuck = min(pending, key=lambda index: calls[index].ended)
     context = "\n".join(map(str, calls[max(0, stuck - 6) : stuck + 3]))
     raise Violation(f"{key} is not linearizable: it holds {state}, but {calls[stuck]}, among\n{context}")
+
+
+def _steps(calls: Sequence[Call], pending: Sequence[int], state: Hashable) -> list[tuple[int, Hashable]]:
+    """Returns the pending calls that can come next, each with the state after it; the likeliest last."""
+    first_end = min(calls[index].ended for index in pending)
+    ready = [index for index in pending if calls[index].began <= first_end]
+    likely, unlikely = [], {}
+    for index in sorted(ready, key=lambda index: -calls[index].ended):
+        call = calls[index]
+        after, result = _apply(call, state)
+        if call.result == result:
+            likely.append((index, after))
+        elif call.result == UNKNOWN:
+            if after != state:
+                # Of equal calls, it suffices to try the one that expires first.
+                unlikely[call.action, call.argument] = index, after
+            if call.ended == first_end:
+                likely.append((index, state))
+    return [*unlikely.values(), *likely]
 
 
 def _apply(call: Call, state: Any) -> tuple[Hashable, object]:

@@ -146,9 +146,7 @@ class Workload:
             )
 
     async def _count(self, key: str) -> None:
-        # Distinct amounts show which of the unacknowledged increments happened.
-        amount = next(self._values)
-        await self._request(Increment(key, amount), "add", amount)
+        await self._request(Increment(key), "add", 1)
 
     async def _queue(self, key: str) -> None:
         if self._random.random() < 0.45:
