@@ -17,7 +17,7 @@ install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --
 # Makes the targets two at a time, and prints how long that took.
 stage = began=$$(date +%s); $(MAKE) --no-print-directory --keep-going --jobs 2 $(if $(filter output-sync,$(.FEATURES)),--output-sync) $(1) || failed=1; echo "== $(1): $$(($$(date +%s) - began)) s"
 
-.PHONY: help run test test-all test-rest unit newest compiled slow network alone simulate fuzz lint types arch breaking scan bench proto settings lock wheels tools clean
+.PHONY: help run test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench proto settings lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -30,7 +30,7 @@ test-rest: $(VENV)/dev .venv-proto/done .tools/done
 	@$(call stage,network $(BUILD)/made types newest); $(call stage,slow compiled); $(call stage,alone); exit $${failed:-0}
 
 unit: $(VENV)/test ## Run the fast tests
-	$(PYTEST) 3 -m "not slow and not simulation" tests/unit tests/simulation tests/fuzz
+	$(PYTEST) 3 -m "not slow and not simulation" tests/unit tests/simulation tests/faults tests/fuzz
 newest: ## Run the fast tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
 	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python
@@ -44,6 +44,9 @@ alone: $(VENV)/dev .tools/done ## Run the tests that need an otherwise idle mach
 	$(PYTEST) 0 -m alone tests/e2e
 simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (twenty minutes; SEEDS=500 for more)
 	SEEDS=$(or $(SEEDS),200) $(PYTEST) 2 -m simulation --timeout 1200 tests/simulation
+faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (45 minutes; needs root; see tests/faults)
+	@$(BIN)/python -m tests.faults $(SCENARIOS) $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) \
+	    $(if $(STRICT),--strict) $(if $(BUSY),--busy) $(if $(REDIS),--redis) $(if $(EXPLAIN),--explain)
 fuzz: $(VENV)/test ## Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
 	$(PIP) atheris==3.0.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
 lint: $(VENV)/test ## Check style and the proto files
@@ -83,7 +86,7 @@ $(addprefix $(VENV)/,run test dev benchmark): $(VENV)/made pyproject.toml
 # The stubs are generated with the oldest supported protobuf, which newer tools cannot share an environment with.
 .venv-proto/done: tests/stub_tools.txt
 	$(PYTHON) -m venv .venv-proto && .venv-proto/bin/pip install --quiet --disable-pip-version-check --requirement $< && touch $@
-.tools/done: tests/e2e/install_tools.sh
+.tools/done: tests/e2e/install_tools.sh $(wildcard tests/faults/porcupine/*)
 	$<
 # Rewritten only when the sources differ, so that a deleted file causes a new build, and a new __pycache__ does not.
 build/sources: FORCE

@@ -24,6 +24,7 @@ if command -v go > /dev/null; then
   for package in grpc/interop/client@v1.85.0 grpc/cmd/protoc-gen-go-grpc@v1.6.2 protobuf/cmd/protoc-gen-go@v1.36.12; do
     GOBIN="$PWD" nice go install "google.golang.org/$package"
   done
+  nice go build -C "$OLDPWD/tests/faults/porcupine" -buildvcs=false -o "$PWD/porcupine"
 else
   echo "Go is not installed: tests that need it are skipped"
   complete=false

@@ -22,7 +22,7 @@ from cacheservice.testing import NodeProcess, wait_until
 # Workers of this and other test runs work at the same time, and each needs addresses of its own.
 _NET = f"10.{192 + (os.getpid() >> 8) % 64}.{os.getpid() % 256}."
 _NET_6 = f"fd00::{os.getpid() >> 16:x}:{os.getpid() & 0xFFFF:x}:"
-_PORT = 7700
+PORT = 7700
 OBSERVER = 254
 """The number of this process among the hosts."""
 _numbers = itertools.count()
@@ -54,7 +54,7 @@ def remove_leftovers() -> None:
 
 
 class NetworkOfHosts:
-    """Hosts 1 to `count`, and this process, which is never cut off from any of them."""
+    """Hosts 1 to `count`, and this process, which only `cut` can separate from them."""
 
     def __init__(self, count: int, *, ipv6: bool = False, dual_stack: bool = False) -> None:
         """With `dual_stack` each host has a second address, of the other family, which faults spare."""
@@ -77,9 +77,11 @@ class NetworkOfHosts:
         for host in self._hosts:
             self._run("ip", "netns", "add", self.namespace(host))
             self._plug_in(host, self.namespace(host))
-            self._in(self.namespace(host), "nft", "add table inet faults")
-            chain = "{ type filter hook input priority 0; }"
-            self._in(self.namespace(host), "nft", f"add chain inet faults input {chain}")
+            chains = (
+                f"add chain inet faults {hook} {{ type filter hook {hook} priority 0; }}"
+                for hook in ("input", "postrouting")
+            )
+            self._in(self.namespace(host), "nft", "; ".join(["add table inet faults", *chains]))
         self._plug_in(OBSERVER, None)
 
     def namespace(self, host: int) -> str:
@@ -92,7 +94,7 @@ class NetworkOfHosts:
         return [f"{net}{host}" for net in self._nets]
 
     def address(self, host: int) -> str:
-        return join_address(self.ip(host), _PORT)
+        return join_address(self.ip(host), PORT)
 
     def part(self, *groups: Iterable[int]) -> None:
         """Partitions the network: drops all packets between the groups."""
@@ -105,15 +107,24 @@ class NetworkOfHosts:
         """The host no longer gets anything from the other one."""
         self._add_rule(host, f"{self._family} saddr {self.ip(other)} drop")
 
+    def cut(self, host: int, others: Iterable[int]) -> None:
+        """Drops all packets between the host and the others, which may include OBSERVER."""
+        self._drop_both_ways(host, others)
+
+    def block_calls(self, host: int, others: Iterable[int]) -> None:
+        """Keeps the host from calling the others, which can still call it, as a wrong firewall rule does."""
+        self._drop_both_ways(host, others, f"tcp sport {PORT}", f"tcp dport {PORT}")
+
     def lose(self, percent: int) -> None:
         """Drops the given percentage of the packets between hosts."""
         for host in self._hosts:
             among = f"{self._family} saddr {self.ip(1)}-{self.ip(len(self._hosts))}"
             self._add_rule(host, f"{among} numgen random mod 100 < {percent} drop")
 
-    def heal(self) -> None:
-        for host in self._hosts:
-            self._in(self.namespace(host), "nft", "flush chain inet faults input")
+    def heal(self, *hosts: int) -> None:
+        """Removes the faults of the given hosts, by default of all."""
+        for host in hosts or self._hosts:
+            self._in(self.namespace(host), "nft", "flush table inet faults")
 
     def close(self) -> None:
         # First what leads here: namespaces, and the links in them, go some time after they are deleted.
@@ -134,6 +145,16 @@ class NetworkOfHosts:
             self._in(namespace, "ip", "address", "add", f"{ip}/{bits}", "dev", here, *flags)
         for link in (here, "lo"):
             self._in(namespace, "ip", "link", "set", link, "up")
+
+    def _drop_both_ways(
+        self, host: int, others: Iterable[int], incoming: str = "", outgoing: str = ""
+    ) -> None:
+        ips = ", ".join(map(self.ip, others))
+        rules = (
+            f"add rule inet faults input {self._family} saddr {{ {ips} }} {incoming} drop",
+            f"add rule inet faults postrouting {self._family} daddr {{ {ips} }} {outgoing} drop",
+        )
+        self._in(self.namespace(host), "nft", "; ".join(rules))
 
     def _add_rule(self, host: int, rule: str) -> None:
         self._in(self.namespace(host), "nft", f"add rule inet faults input {rule}")

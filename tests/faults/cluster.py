@@ -1,0 +1,122 @@
+"""Server processes, each on a host of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from cacheservice.testing.processes import DEADLINE_SECONDS
+from tests.e2e.network import NetworkOfHosts
+
+HTTP_PORT = 7800
+
+
+class Cluster:
+    """A node for each host in `flags`, which logs to `folder`. The host `spare` is for a node that joins.
+
+    `clock_offsets` are the seconds by which the wall clocks of hosts are ahead.
+    """
+
+    def __init__(
+        self, folder: Path, flags: Mapping[int, Sequence[str]], clock_offsets: Mapping[int, int]
+    ) -> None:
+        self.hosts = list(flags)
+        self.spare = len(flags) + 1
+        self.network = NetworkOfHosts(self.spare)
+        self.addresses = [self.network.address(host) for host in self.hosts]
+        self.admits_clients = True
+        self._folder = folder
+        self._flags = {**flags, self.spare: flags[1]}
+        self._clock_offsets = clock_offsets
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+
+    async def form(self) -> None:
+        """Starts all nodes, and waits until they serve."""
+        for host in self.hosts:
+            self.start(host)
+        await self.wait_ready(*self.hosts)
+
+    async def primaries(self) -> list[int]:
+        """Returns the hosts that are the primary of some keys."""
+        return self.hosts
+
+    def others(self, host: int) -> list[int]:
+        return [other for other in self.hosts if other != host]
+
+    def start(self, host: int) -> None:
+        with (self._folder / f"n{host}.log").open("ab") as log:
+            self._processes[host] = subprocess.Popen(
+                ["ip", "netns", "exec", self.network.namespace(host), *self._command(host)],
+                stdout=log,
+                stderr=log,
+                env=os.environ | _clock_variables(self._clock_offsets.get(host, 0)),
+                cwd=self._folder,
+                start_new_session=True,
+            )
+
+    def send(self, number: signal.Signals, host: int) -> None:
+        """Signals a node with its workers. SIGTERM goes to the node alone, which stops them itself."""
+        process = self._processes[host]
+        if process.poll() is not None:
+            raise RuntimeError(f"n{host} has exited with status {process.returncode}")
+        (os.kill if number == signal.SIGTERM else os.killpg)(process.pid, number)
+
+    async def stop(self, number: signal.Signals, *hosts: int) -> None:
+        for host in hosts:
+            self.send(number, host)
+        for host in hosts:
+            await asyncio.to_thread(self._processes[host].wait, DEADLINE_SECONDS)
+            del self._processes[host]
+
+    async def wait_ready(self, *hosts: int) -> None:
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            await asyncio.gather(*map(self._poll_ready, hosts))
+
+    def close(self) -> None:
+        for process in self._processes.values():
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        self.network.close()
+
+    def _command(self, host: int) -> list[str]:
+        return [
+            *(sys.executable, "-m", "cacheservice", "serve", "--node-id", f"n{host}"),
+            *("--listen", self.network.address(host), "--seeds", ",".join(self.addresses)),
+            *("--http-listen", f"{self.network.ip(host)}:{HTTP_PORT}", "--max-memory", "64MiB"),
+            *self._flags[host],
+        ]
+
+    async def _poll_ready(self, host: int) -> None:
+        while (status := self._processes[host].poll()) is None:
+            with suppress(OSError):
+                if await asyncio.wait_for(self._is_ready(host), 2):
+                    return
+            await asyncio.sleep(0.1)
+        raise RuntimeError(f"n{host} has exited with status {status}")
+
+    async def _is_ready(self, host: int) -> bool:
+        reader, writer = await asyncio.open_connection(self.network.ip(host), HTTP_PORT)
+        with closing(writer):
+            writer.write(b"GET /readyz HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
+            return b" 200" in await reader.readline()
+
+
+def _clock_variables(offset: int) -> dict[str, str]:
+    if not offset:
+        return {}
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+    if library is None:
+        raise RuntimeError("clock skew needs Debian's package libfaketime")
+    return {
+        "LD_PRELOAD": str(library),
+        "FAKETIME": f"{offset:+}",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+    }

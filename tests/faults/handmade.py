@@ -1,0 +1,22 @@
+"""Short notation for the histories in tests of the checkers."""
+
+from __future__ import annotations
+
+from tests.faults.history import Operation
+
+
+def history_of(workload: str, calls: str) -> list[Operation]:
+    """Parses calls such as "set 1, delete?, get 0" on one key, with one call per second from time 1.
+
+    A question mark means that the call failed. After "&", a call is concurrent with the previous one.
+    """
+    history = []
+    for start, group in enumerate(calls.split(","), 1):
+        for action, *numbers in map(str.split, group.split("&")):
+            op = Operation(workload, action.rstrip("?"), "key", start, start + 0.5)
+            op.elements = list(map(int, numbers))
+            op.value = op.elements[0] if numbers else 0
+            op.error = "Unavailable" if action.endswith("?") else ""
+            op.ttl = int(workload == "ttl")
+            history.append(op)
+    return history

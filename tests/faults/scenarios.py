@@ -1,0 +1,160 @@
+"""The faults, and the clusters that they hit."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM, Signals
+
+from tests.e2e.network import OBSERVER
+from tests.faults.cluster import Cluster
+
+Fault = Callable[[Cluster, int], Awaitable[None]]
+"""Hits a host, and returns as soon as the fault has ended."""
+
+
+def restart(number: Signals, down_seconds: float = 1) -> Fault:
+    async def fault(cluster: Cluster, host: int) -> None:
+        await cluster.stop(number, host)
+        await asyncio.sleep(down_seconds)
+        cluster.start(host)
+        await cluster.wait_ready(host)
+
+    return fault
+
+
+def restart_all(number: Signals, *, one_survives: bool = False, clients_wait: bool = False) -> Fault:
+    """Stops the nodes at once, and starts them in random order."""
+
+    async def fault(cluster: Cluster, host: int) -> None:
+        hosts = cluster.others(host) if one_survives else cluster.hosts
+        await cluster.stop(number, *hosts)
+        cluster.admits_clients = not clients_wait
+        if one_survives:
+            await asyncio.sleep(12)  # Time to declare the others dead.
+        for stopped in random.sample(hosts, len(hosts)):
+            await asyncio.sleep(random.uniform(0, 1.5))
+            cluster.start(stopped)
+        await cluster.wait_ready(*hosts)
+        cluster.admits_clients = True
+
+    return fault
+
+
+async def join_and_leave(cluster: Cluster, _host: int) -> None:
+    cluster.start(cluster.spare)
+    await cluster.wait_ready(cluster.spare)
+    await asyncio.sleep(1)
+    await cluster.stop(SIGTERM, cluster.spare)
+
+
+def pause(seconds: float) -> Fault:
+    async def fault(cluster: Cluster, host: int) -> None:
+        cluster.send(SIGSTOP, host)
+        await asyncio.sleep(seconds)
+        cluster.send(SIGCONT, host)
+
+    return fault
+
+
+def drop_packets(add_rules: Callable[[Cluster, int], None], seconds: float) -> Fault:
+    async def fault(cluster: Cluster, host: int) -> None:
+        await asyncio.to_thread(add_rules, cluster, host)
+        await asyncio.sleep(seconds)
+        await asyncio.to_thread(cluster.network.heal, host)
+
+    return fault
+
+
+def unplug(cluster: Cluster, host: int) -> None:
+    cluster.network.cut(host, [*cluster.others(host), OBSERVER])
+
+
+def partition(cluster: Cluster, host: int) -> None:
+    cluster.network.cut(host, cluster.others(host))
+
+
+def one_link(cluster: Cluster, host: int) -> None:
+    cluster.network.cut(host, [random.choice(cluster.others(host))])
+
+
+def one_way(cluster: Cluster, host: int) -> None:
+    cluster.network.block_calls(host, cluster.others(host))
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A fault that hits one host after the other, with `rest_seconds` in between."""
+
+    fault: Fault | None
+    rest_seconds: float = 2
+    flags: tuple[str, ...] = ()
+    host_flags: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
+    clock_offsets: Mapping[int, int] = field(default_factory=dict)
+    hosts: int = 3
+    ballast: int = 0
+    """Number of unused entries, which make a handoff take a while."""
+    is_full: bool = False
+    """Whether a client keeps the memory of the nodes full."""
+    is_partition: bool = False
+    """Whether the fault separates the nodes while clients reach both sides."""
+    keeps_majority: bool = True
+
+    @property
+    def has_journal(self) -> bool:
+        return "--journal" in self.flags
+
+    @property
+    def compresses(self) -> bool:
+        return any("--compression" in flags for flags in (self.flags, *self.host_flags.values()))
+
+    def flags_by_host(self, *, strict: bool) -> dict[int, tuple[str, ...]]:
+        """Returns the flags of each node. Strict consistency needs three failure domains."""
+        count = max(self.hosts, 3) if strict else self.hosts
+        common = (*self.flags, "--consistency", "strict") if strict else self.flags
+        return {host: common + self.host_flags.get(host, ()) for host in range(1, count + 1)}
+
+
+COMPRESSION = ("--compression", "dictionary")
+SNAPSHOTS = ("--data-dir", "data", *COMPRESSION)
+JOURNAL = (*SNAPSHOTS, "--journal", "write", "--snapshot-seconds", "5")
+SKEW = {1: 20, 2: -20}
+
+SCENARIOS = {
+    "none": Scenario(None),
+    "kill": Scenario(restart(SIGKILL)),
+    "kill-long": Scenario(restart(SIGKILL, 10)),
+    "term": Scenario(restart(SIGTERM)),
+    "term-large": Scenario(restart(SIGTERM), 10, ballast=150_000),
+    "join-leave": Scenario(join_and_leave),
+    "pause-0.8": Scenario(pause(0.8), 3),
+    "pause-3": Scenario(pause(3), 4),
+    "pause-12": Scenario(pause(12), 6),
+    "pause-60": Scenario(pause(60), 10, hosts=5),
+    "unplug-2": Scenario(drop_packets(unplug, 2), 4),
+    "unplug-12": Scenario(drop_packets(unplug, 12), 8),
+    "partition-4": Scenario(drop_packets(partition, 4), 6, is_partition=True),
+    "partition": Scenario(drop_packets(partition, 12), 8, is_partition=True),
+    "partition-45": Scenario(drop_packets(partition, 45), 15, is_partition=True),
+    "partition-min2": Scenario(drop_packets(partition, 12), 8, ("--min-members", "2"), is_partition=True),
+    "one-link": Scenario(drop_packets(one_link, 10), 5),
+    "one-way": Scenario(drop_packets(one_way, 10), 6),
+    "skew": Scenario(None, clock_offsets=SKEW),
+    "skew-kill": Scenario(restart(SIGKILL), clock_offsets=SKEW),
+    "kill-journal": Scenario(restart(SIGKILL), flags=JOURNAL),
+    "two-kill-journal": Scenario(restart_all(SIGKILL, one_survives=True), 5, JOURNAL, keeps_majority=False),
+    "all-kill-journal": Scenario(restart_all(SIGKILL), 5, JOURNAL, keeps_majority=False),
+    "all-kill-journal-waiting": Scenario(
+        restart_all(SIGKILL, clients_wait=True), 8, JOURNAL, keeps_majority=False
+    ),
+    "all-term-snapshot": Scenario(restart_all(SIGTERM), 5, SNAPSHOTS, keeps_majority=False),
+    "mixed-term": Scenario(
+        restart(SIGTERM),
+        host_flags={1: COMPRESSION, 2: (*COMPRESSION, "--replication-factor", "3"), 3: ("--vnodes", "64")},
+    ),
+    "full-kill": Scenario(restart(SIGKILL), flags=("--max-memory", "8MiB", *COMPRESSION), is_full=True),
+    "full-pause": Scenario(pause(4), 4, ("--max-memory", "4MiB", *COMPRESSION), is_full=True),
+    "workers-kill": Scenario(restart(SIGKILL), 3, ("--workers", "2", *COMPRESSION), hosts=2),
+}

@@ -1,0 +1,114 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.faults.checkers import Kind, find_anomalies
+from tests.faults.handmade import history_of
+from tests.faults.history import Operation, to_json_lines
+from tests.faults.report import Report
+from tests.faults.run import Run
+from tests.faults.scenarios import SCENARIOS
+from tests.faults.verdict import Verdict
+
+
+def fault(start: float, end: float) -> Operation:
+    return Operation("run", "fault", "n1", start, end)
+
+
+def passes(history: list[Operation], scenario: str, *, strict: bool = False) -> bool:
+    return not Verdict(history, SCENARIOS[scenario], strict=strict).violations
+
+
+@pytest.mark.parametrize(
+    ("workload", "calls", "expected"),
+    [
+        ("register", "set 1, set 2, get 1", Kind.OLD_READ),
+        ("register", "set 1, delete, get 1", Kind.OLD_READ),
+        ("register", "set 1, set 2 & get 1", None),
+        ("register", "set 1, set? 2, get 1, get 2", None),
+        ("register", "set 1, get 0", Kind.MISS),
+        ("register", "set 1, delete?, get 0", None),
+        ("register", "set 1, get 7", Kind.DAMAGED_VALUE),
+        ("tags", "set 1, invalidate, get 1", Kind.OLD_READ),
+        ("ttl", "set 1, get 1, get 1, get 0", Kind.EXPIRED_READ),
+        ("near", "set 1, set 2, get 1, get 1, get 1", Kind.OLD_READ),
+        ("counter", "incr 1, incr?, incr 3, incr?, final 3", None),
+        ("counter", "incr 1, incr 1, incr?, final 2", Kind.LOST_INCREMENT),
+        ("counter", "incr 1, incr 2, final 1", Kind.LOST_INCREMENT),
+        ("counter", "incr 2, final 2", Kind.EXTRA_INCREMENT),
+        ("queue", "add 1, add? 2, add 3, pop 1, final 3", None),
+        ("queue", "add 1, add 2, pop?, final", Kind.LOST_ELEMENT),
+        ("queue", "pop?, pop, pop, add 1, final", Kind.LOST_ELEMENT),
+        ("queue", "add 1, pop 1, final 1", Kind.DUPLICATE_ELEMENT),
+        ("if_absent", "claim 1, claim 0, claim?, claim 1", Kind.TWO_WINNERS),
+        ("loading", "get 1, delete 2, get 1, get 2", Kind.OLD_READ),
+        ("loading", "query & query, query", Kind.TWO_LOADERS),
+        ("loading", "delete 2, query & query", None),
+        ("topic", "subscribed, publish 1, gap, publish 2, received 2", None),
+        ("topic", "subscribed, gap, publish 1", Kind.MISDELIVERY),
+        ("topic", "subscribed, publish 1, received 1, received 1", Kind.MISDELIVERY),
+        ("topic", "subscribed, publish 1, publish 2, received 2, received 1", Kind.MISDELIVERY),
+        ("run", "unreadable", Kind.UNREADABLE),
+    ],
+)
+def test_anomalies(workload: str, calls: str, expected: Kind | None) -> None:
+    found = [anomaly.kind for anomaly in find_anomalies(history_of(workload, calls))]
+    assert found == ([expected] if expected else [])
+
+
+@pytest.mark.parametrize(("scenario", "grace"), [("pause-0.8", 1), ("unplug-12", 1), ("partition", 5)])
+def test_old_reads_are_allowed_only_until_shortly_after_a_fault(scenario: str, grace: int) -> None:
+    history = history_of("register", "set 1, set 2, get 1")
+    assert passes([*history, fault(-9, 3.1 - grace)], scenario)
+    assert not passes([*history, fault(-9, 2.9 - grace), fault(4, 5)], scenario)
+    assert not passes([*history, fault(0, 9)], scenario, strict=True)
+
+
+@pytest.mark.parametrize(
+    ("workload", "calls", "allowed_in"),
+    [
+        ("register", "set 1, get 0", {"one-way", "partition", "full-kill"}),
+        ("counter", "incr 1, final 0", {"partition", "full-kill"}),
+        ("if_absent", "claim 1, claim 1", {"partition", "full-kill"}),
+        ("if_version", "claim 1, claim 1", {"partition"}),
+        ("queue", "add 1, pop 1, pop 1", {"partition"}),
+        ("counter", "incr 2, final 2", set()),
+    ],
+)
+def test_anomalies_that_scenarios_allow(workload: str, calls: str, allowed_in: set[str]) -> None:
+    history = [fault(0, 9), *history_of(workload, calls)]
+    names = ("one-way", "partition", "full-kill", "two-kill-journal")
+    assert {name for name in names if passes(history, name)} == allowed_in
+    assert not any(passes(history, name, strict=True) for name in names)
+
+
+def test_a_partition_does_not_allow_an_earlier_fork() -> None:
+    assert not passes([*history_of("if_absent", "claim 1, claim 1"), fault(5, 9)], "partition")
+
+
+def test_service_must_return_within_ten_seconds() -> None:
+    probes = history_of("probe", "probe, " + "probe?, " * 12 + "probe")
+    assert Verdict(probes, SCENARIOS["none"]).longest_outage == 12.5
+    assert not passes([fault(2, 4), *probes], "kill")
+    assert passes([fault(2, 5), *probes], "kill")
+    assert not passes([fault(2, 5), *probes], "kill", strict=True)
+    assert passes([fault(2, 5), *probes], "all-kill-journal", strict=True)
+    assert not passes(probes[:2], "kill")
+
+
+@pytest.mark.parametrize(
+    ("event", "log", "result"),
+    [("completed", "", "kept"), ("completed", "Traceback", "**broken**"), ("stall", "", "**aborted**")],
+)
+def test_a_run_must_complete_without_tracebacks(tmp_path: Path, event: str, log: str, result: str) -> None:
+    run = Run("kill", 1, tmp_path)
+    run.folder.mkdir()
+    history = [fault(0, 9), *history_of("register", "set 1, delete, get 1, get?"), *history_of("run", event)]
+    (run.folder / "history.jsonl").write_text(to_json_lines(history))
+    (run.folder / "n1.log").write_text(log)
+    report = Report(run)
+    assert report.has_passed == (result == "kept")
+    assert report.table_row().startswith("| kill | 1 | 4 | 1 | 0 (1) |")
+    assert report.table_row().endswith(f"| {result} |")
