@@ -17,6 +17,7 @@
     ├── ResourceExhausted
     │   ├── Overloaded          too many requests in flight; retry after retry_after_ms
     │   ├── NotOnDisk           a durable write could not be journaled
+    │   ├── NamespaceFull       a strict namespace has no room, and never evicts
     │   ├── EntryTooLarge       the entry would not fit in an empty store
     │   ├── CollectionTooLarge  the write would make the collection larger than it may be
     │   └── AnswerTooLarge      the values of a batch exceed one message; request this key again
@@ -197,6 +198,12 @@ class NotOnDisk(ResourceExhausted):
     """A write that must be durable could not be written to the node's journal."""
 
     reason = "NOT_ON_DISK"
+
+
+class NamespaceFull(ResourceExhausted):
+    """A strict namespace has no room for a write until entries expire or are deleted."""
+
+    reason = "NAMESPACE_FULL"
 
 
 class EntryTooLarge(ResourceExhausted):

@@ -9,6 +9,7 @@ repair until anti-entropy has reconciled the replicas.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -303,6 +304,10 @@ async def restore(
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
     unread, left_out = None, left_out or SkippedEntries()
     evictions = _evictions(node)
+    # Strict entries are all restored, even if their share has been reduced since they were written.
+    strict = [part for part in node.shard.store.parts.values() if not part.evicts]
+    for part in strict:
+        part.limit = sys.maxsize
     node.begin_restoring()
     try:
         first = await _store(node, clock, shift, following, superseder, timeout_ms, left_out)
@@ -315,6 +320,8 @@ async def restore(
         elif first is not None:
             unread = RemainingBlocks(first, following, shift, has_replayed)
     finally:
+        for part in strict:
+            part.limit = part.max_bytes
         node.serve_restored(until, has_rest=unread is not None)
         if unread is None:
             node.end_restoring()

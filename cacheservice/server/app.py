@@ -353,7 +353,7 @@ class NodeServer:
         settings, node, clock = self._settings, self._node, self._clock
         admission, slow_calls = self._admission, self._telemetry.slow_calls
         cluster_scan = ClusterScan(settings.node_id, node, self._transport, settings.max_message_bytes, clock)
-        self._watches = Watches(settings.node_id, node.events, self._channels, clock)
+        self._watches = Watches(settings.node_id, node.events, self._channels, clock, node.shard.namespaces)
         self._pubsub = PubSub(node, self._transport.topics, clock, settings, admission)
         timeout_ms = round(settings.default_timeout_seconds * 1_000)
         gateway = Gateway(

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.shard.events import Backlog, Events, Lost, Notification
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.remote_clock import RemoteClock
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
@@ -91,7 +92,11 @@ HEARTBEAT_MS = 500
 class Watches:
     """Serves watchers until they disconnect, or `close` ends their streams."""
 
-    def __init__(self, node_id: str, events: Events, channels: PeerChannels, clock: Clock) -> None:
+    def __init__(
+        self, node_id: str, events: Events, channels: PeerChannels, clock: Clock, namespaces: Namespaces
+    ) -> None:
+        policies = {"": namespaces.default, **namespaces.by_name} if namespaces.any_strict else {}
+        self._strict = {name: policy.is_strict for name, policy in policies.items()}
         self._node_id = node_id
         self._events = events
         self._channels = channels
@@ -149,6 +154,7 @@ class Watches:
         write: Callable[[pb.WatchResponse], Awaitable[None]],
     ) -> None:
         heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
+        is_first = True
         while not self._closed:
             wakeup.clear()
             left_ms = heartbeat_at - self._clock.now_ms()
@@ -159,7 +165,11 @@ class Watches:
             if taken is None:
                 await _wait(wakeup, left_ms)
                 continue
-            await write(watch_codec.to_proto(*taken))
+            message = watch_codec.to_proto(*taken)
+            if is_first:
+                message.strict_namespaces.update(self._strict)
+                is_first = False
+            await write(message)
             if taken[0].node_id == self._node_id:
                 heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
 

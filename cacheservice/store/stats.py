@@ -32,6 +32,8 @@ class StoreStats:
     deletes: int = 0
     evictions: int = 0
     """Entries removed to make room."""
+    refusals: int = 0
+    """Writes refused for lack of room by a store that does not evict."""
     expired_on_access: int = 0
     expired_unseen: int = 0
     """Expired entries removed by `maintain`."""

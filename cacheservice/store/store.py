@@ -7,11 +7,12 @@ from math import ceil
 
 from mypy_extensions import i64
 
-from cacheservice.errors import EntryTooLarge, Overloaded, ResourceExhausted
+from cacheservice.errors import EntryTooLarge, NamespaceFull, Overloaded, ResourceExhausted, format_key
 from cacheservice.store.bounds import (
     BATCHES_PER_USE,
     BYTES_PER_EVICTION,
     EXPIRATIONS_PER_STEP,
+    HEADROOM,
     MAX_EVICTIONS,
     MAX_EVICTIONS_PER_SEGMENT,
     MAX_EXTRA_EVICTIONS,
@@ -72,6 +73,8 @@ class Store:
         self.limit = max_bytes
         """Current limit for the entries in bytes: less than max_bytes while the process is too large."""
         self.policy = policy
+        self.evicts = True
+        """Whether entries are evicted to make room. If not, writes beyond the limit raise NamespaceFull."""
         self.stats = StoreStats()
         self.parts: Mapping[str, Store] = {"": self}
         """Stores by namespace, as in PartitionedStore. Here there is one, for all namespaces."""
@@ -178,10 +181,11 @@ class Store:
         Raises EntryTooLarge if the entry would not fit in an empty store; nothing changes then. Raises
         Overloaded if this and other large entries need more evictions than one step may do. The entry is not
         stored then, and the one that it should have replaced may be among those evicted.
+        A store that does not evict raises NamespaceFull instead of either, and changes nothing.
         """
         check_key(key)
         cost = self._cost(key, packed)
-        if cost > self.max_bytes:
+        if cost > self.max_bytes and self.evicts:
             raise EntryTooLarge(
                 f"an entry of {cost:,} bytes does not fit in a store of {self.max_bytes:,} bytes",
                 field="value",
@@ -192,7 +196,9 @@ class Store:
         slot = segment.table.find(key, position)
         replaced = segment.table.packed(slot) if slot else None
         growth = cost if replaced is None else cost - self._cost(key, replaced)
-        if self.bytes + growth > self.limit:
+        if not self.evicts:
+            self._check_growth(key, growth, self.limit)
+        elif self.bytes + growth > self.limit:
             # Replacing keeps the entry's place in the policy, so that a new value counts as a use and not as
             # a new entry. So the old value stays in the table during the evictions.
             budget = MIN_EVICTIONS + cost // BYTES_PER_EVICTION
@@ -218,6 +224,21 @@ class Store:
             self.curve.set(key, packed, is_new=replaced is None)
         if segment.count > MAX_ENTRIES or (segment.depth < self._min_depth and stats.sets >= self._splits_at):
             self._split(segment, _position(key))
+
+    def check_headroom(self, key: str, packed: bytes, replaced: bytes | None) -> None:
+        """Raises NamespaceFull if the entry is larger than `replaced`, and would use the store's headroom."""
+        growth = self._cost(key, packed) - (0 if replaced is None else self._cost(key, replaced))
+        self._check_growth(key, growth, int(self.max_bytes * (1 - HEADROOM)))
+
+    def _check_growth(self, key: str, growth: int, limit: int) -> None:
+        if growth > 0 and self.bytes + growth > limit:
+            self.stats.refusals += 1
+            raise NamespaceFull(
+                f"{format_key(key)} needs {growth:,} more bytes, but its strict namespace uses {self.bytes:,}"
+                f" of {limit:,} and never evicts: delete entries, or raise its share or max_memory",
+                field="value",
+                bound=f"at most {limit} bytes in the namespace",
+            )
 
     def rewrite(self, key: str, reencode: Callable[[bytes], bytes]) -> None:
         """Replaces the key's entry, if any, by `reencode(entry)`, which must keep its times and tags.
@@ -287,7 +308,7 @@ class Store:
         It evicts entries if large ones exceeded the limit, and removes expired entries. Must be called at
         least every second.
         """
-        if self.bytes > self.limit:
+        if self.bytes > self.limit and self.evicts:
             self._make_room(0, self._segments[0], MAX_EVICTIONS)
             return True
         while self._expiry_cursor < len(self._segments):

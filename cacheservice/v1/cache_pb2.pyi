@@ -2139,12 +2139,33 @@ class WatchResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class StrictNamespacesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bool
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     INVALIDATION_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
     MOMENT_MS_FIELD_NUMBER: _builtins.int
+    STRICT_NAMESPACES_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The id of the node where it happened."""
@@ -2170,6 +2191,12 @@ class WatchResponse(_message.Message):
     def gap(self) -> Global___Gap:
         """The stream lost events."""
 
+    @_builtins.property
+    def strict_namespaces(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]:
+        """Whether each namespace has strict consistency; "" stands for all that are not listed. Callers must not keep
+        copies of strict keys. Only in the first message of a stream, and empty if no namespace is strict.
+        """
+
     def __init__(
         self,
         *,
@@ -2179,11 +2206,12 @@ class WatchResponse(_message.Message):
         heartbeat: Global___Heartbeat | None = ...,
         gap: Global___Gap | None = ...,
         moment_ms: _builtins.int = ...,
+        strict_namespaces: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation", "moment_ms", b"moment_ms", "node", b"node", "ring_epoch", b"ring_epoch", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation", "moment_ms", b"moment_ms", "node", b"node", "ring_epoch", b"ring_epoch", "sequence", b"sequence", "strict_namespaces", b"strict_namespaces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["invalidation", "heartbeat", "gap"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015

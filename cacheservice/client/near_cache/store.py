@@ -14,6 +14,7 @@ from cachetools import LRUCache
 
 from cacheservice.client.batching.batch import Versioned
 from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.namespace import namespace_of
 
 MAX_PREFIXES = 100
 MAX_REMEMBERED = 10_000
@@ -91,6 +92,7 @@ class NearCacheStore:
         self._now = now
         self._max_bytes = max_bytes
         self._copies: LRUCache[str, _Copy] = LRUCache(max_bytes, _size_of)
+        self._strict: dict[str, bool] = {}
         self._generation = 0
         self._changes = 0
         self._recent_changes: OrderedDict[str, tuple[int, int]] = OrderedDict()
@@ -173,6 +175,12 @@ class NearCacheStore:
         if copy is not None and copy.version >= version:
             self._copies[key] = copy
 
+    def exclude(self, strict: dict[str, bool]) -> None:
+        """Sets which namespaces are strict, and so never cached; "" stands for all that are not listed."""
+        if strict != self._strict:
+            self._strict = strict
+            self.clear()
+
     def forget(self, key: str) -> None:
         """Drops the copy, if there is one. Reads in flight may still be kept."""
         self._copies.pop(key, None)
@@ -204,6 +212,7 @@ class NearCacheStore:
         """Whether no later version of the key is known, and none can have gone unnoticed."""
         if (
             not found.is_cacheable
+            or (self._strict and self._strict.get(namespace_of(key), self._strict.get("")))
             or ticket.generation != self._generation
             or found.ring_epoch != self.ring_epoch
             or self._changes - ticket.changes >= MAX_REMEMBERED

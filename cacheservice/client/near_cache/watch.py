@@ -180,6 +180,8 @@ class NearWatch:
             call = node.cache.Watch(request)
             try:
                 async for message in call:
+                    if not numbers:
+                        self._copies.exclude(dict(message.strict_namespaces))
                     expected = numbers.get(message.node, 0) + message.HasField("invalidation")
                     if message.sequence != expected and not message.HasField("gap"):
                         return

@@ -50,6 +50,11 @@ class NamespacePolicy:
     is_strict: bool = False
     """Whether all operations on a key are linearizable, and entries are never evicted."""
 
+    @property
+    def spreads_hot_reads(self) -> bool:
+        """Whether clients are told to read hot keys from replicas too."""
+        return not (self.is_async or self.is_strict)
+
     def ttl_ms(self, asked_ms: int, draw: float) -> int:
         """Returns the time to live for a write with `asked_ms` (0: none); `draw` is random, 0 to 1."""
         ttl_ms = asked_ms or self.default_ttl_ms

@@ -37,7 +37,7 @@ class _Due(NamedTuple):
 class Quotas:
     """Enforces quotas in the background, so that reads and writes need not know of them.
 
-    Writes are never refused: that would leave outdated values in the cache.
+    Writes are never refused: that would leave outdated values in the cache. Strict entries are exempt.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Quotas:
         evicted: Counter[str],
     ) -> None:
         """`quotas` returns the current quotas. Evictions are counted in `evicted`, by application."""
-        self._parts = list(store.parts.values())
+        self._parts = [part for part in store.parts.values() if part.evicts]
         self._urgent_bytes = URGENT_SHARE * store.max_bytes
         self._clock = clock
         self._quotas = quotas

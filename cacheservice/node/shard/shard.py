@@ -7,7 +7,7 @@ from random import Random
 from typing import Final, cast
 
 from cacheservice.clock import Clock, HybridLogicalClock
-from cacheservice.errors import InvalidArgument, ResourceExhausted, WrongKind
+from cacheservice.errors import InvalidArgument, NamespaceFull, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Edit, Part, Patch
@@ -146,6 +146,10 @@ class Shard:
         self._random = random
         self._node_id = node_id
         self.namespaces = namespaces
+        self._has_strict = namespaces.any_strict
+        for name, policy in [("", namespaces.default), *namespaces.by_name.items()]:
+            if policy.is_strict:
+                self._part(f"{name}:").evicts = False
         self.load_limits = LoadLimits(namespaces)
         self._has_no_expiry_policy = namespaces.has_no_expiry_policy
         self._max_early_refresh = namespaces.max_early_refresh
@@ -156,7 +160,7 @@ class Shard:
             max_collection_bytes,
             lambda key, ttl, now: self._expiry_times(key, ttl, 0, now)[0],
         )
-        self._hot = HotKeyDetector(clock.now_ms(), lambda key: not namespaces.of(key).is_async)
+        self._hot = HotKeyDetector(clock.now_ms(), lambda key: namespaces.of(key).spreads_hot_reads)
         self._hourly_reads = HourlyReads(clock.now_ms())
         self._traffic = Traffic(namespaces.by_name, random, clock.now_ms(), self._hot, self._hourly_reads)
 
@@ -306,6 +310,7 @@ class Shard:
             version = versions[row]
             packed = pack(self._entry(key, value, version, now, ttl_ms, stale_ms))
             try:
+                self.check_headroom(key, packed)
                 stored = self.put(key, version, packed, False)
             except ResourceExhausted as error:
                 errors[row] = error.without_traceback()
@@ -318,8 +323,7 @@ class Shard:
     def apply(self, operation: Operation) -> tuple[Success, Change | None]:
         """Executes the operation as the key's primary; returns its result, and any change to replicate.
 
-        Raises EntryTooLarge, CollectionTooLarge, WrongKind, NotACounter or CounterOverflow, and then has
-        changed nothing.
+        Raises InvalidArgument, ResourceExhausted or FailedPrecondition, and then has changed nothing.
         """
         if isinstance(operation, ReadCollection):
             return self._read_collection(operation), None
@@ -557,7 +561,20 @@ class Shard:
 
     def _write(self, key: str, entry: Entry, value: Value = b"") -> Change:
         """Stores the entry, and returns the change to replicate. Passing `value` separately saves a copy."""
-        return Change(key, entry.version, self.put(key, entry.version, Packed(pack(entry) + value)))
+        packed = Packed(pack(entry) + value)
+        self.check_headroom(key, packed)
+        return Change(key, entry.version, self.put(key, entry.version, packed))
+
+    def check_headroom(self, key: str, packed: Packed) -> None:
+        """Raises NamespaceFull if a client's write would grow a strict namespace that is nearly full."""
+        if self._has_strict and not (part := self._part(key)).evicts:
+            current = part.peek(key, self._clock.now_ms())
+            part.check_headroom(
+                key, packed, None if current is None else self.compression.decompress(current)
+            )
+
+    def _part(self, key: str) -> Store:
+        return self.store.parts[self.store.part_of(key)]
 
     def _expiry_times(
         self, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0
@@ -578,7 +595,7 @@ class Shard:
         Returns the version held afterwards: that of the change, a higher one, or 0 if the entry does not fit
         or has been invalidated. The result does not depend on the order in which changes arrive: the higher
         version wins; if equal, a removal wins, then the larger value. With `cold`, an entry whose key is new
-        here is the next to be evicted.
+        here is the next to be evicted. If a strict entry does not fit, the previous one stays.
         """
         return self.merge_many((change,), cold=cold)[0]
 
@@ -618,6 +635,8 @@ class Shard:
                 return 0 if current is None else version_of(current)
         try:
             self.put(key, version, packed, cold, change.compressed)
+        except NamespaceFull:
+            return 0
         except ResourceExhausted:
             # The older entry must not be served once the newer one is acknowledged elsewhere.
             self.store.delete(key)
@@ -713,7 +732,7 @@ class Shard:
 
     def accept_handoff(self, change: Change, *, if_room: bool, cold: bool = False) -> int:
         """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting."""
-        packed = change.packed if if_room else None
+        packed = change.packed if if_room and self._part(change.key).evicts else None
         if packed is not None and not self.store.has_room(change.key, len(packed)):
             return 0
         return self.merge(change, cold=cold)
@@ -931,6 +950,7 @@ class Collections:
         start = start_of(packed, len(head))
         size = count_in(packed, start)
         check_count(size)
+        content_bytes = len(packed) - start
         if expire_with_fields(entry, packed, start, now, stored.now):
             head = pack(entry)
             packed = Packed(edit.value(head))
@@ -938,6 +958,9 @@ class Collections:
             # Only request ids remain: the entry reads as a miss, and is kept until they expire.
             head = pack(Entry(b"", version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True))
             packed = Packed(edit.value(head))
+        if content_bytes > len(stored.packed) - stored.start or not stored.entry_version:
+            # Request ids alone may use the headroom, so that a full queue can be drained.
+            self._shard.check_headroom(key, packed)
         self._shard.put(key, version, packed)
         change = Change(key, version, packed)
         if stored.entry_version:

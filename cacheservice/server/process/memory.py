@@ -120,6 +120,7 @@ class MemoryLimiter:
 
     The allocator cannot always reuse the holes that evicted entries leave, especially after the typical size
     of values has changed. The larger the excess, the less memory entries may use, until the holes are gone.
+    Strict namespaces keep their limit.
     """
 
     def __init__(self, store: Store | PartitionedStore) -> None:
@@ -158,7 +159,8 @@ class MemoryLimiter:
             self._logged_quarter = max(self._logged_quarter, int(self.share * 4))
             self.share = min(1.0, self.share + (0.01 if excess < -0.02 else 0.003))
         for part in self._parts:
-            part.limit = int(part.max_bytes * self.share)
+            if part.evicts:
+                part.limit = int(part.max_bytes * self.share)
         if self.share < 1 and written - self._compacted > self._max_bytes / 10:
             self._compacted = written
             self._compaction = chain.from_iterable(part.compact() for part in self._parts)
@@ -166,7 +168,7 @@ class MemoryLimiter:
     def _log_reduction(self, resident: int) -> None:
         """Logs a warning each time the store loses another quarter of its memory."""
         quarter = int(self.share * 4)
-        if quarter < self._logged_quarter:
+        if quarter < self._logged_quarter and any(part.evicts for part in self._parts):
             _log.warning(
                 "the process uses %d MiB, above its limit; entries may use %.0f %% of max_memory for now",
                 resident >> 20,

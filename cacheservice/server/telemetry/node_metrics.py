@@ -259,6 +259,12 @@ class NodeMetrics:
             each(lambda part: part.stats.evictions),
         )
         series.counter(
+            "cacheservice.store.refusals",
+            "{write}",
+            "Writes and replicas refused because a strict namespace was full.",
+            each(lambda part: part.stats.refusals),
+        )
+        series.counter(
             "cacheservice.store.expirations",
             "{entry}",
             "Entries removed because they had expired.",

@@ -16,6 +16,7 @@ from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.router import Router
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.app import NodeServer
+from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
@@ -365,3 +366,18 @@ async def test_reads_of_one_kind_leave_together() -> None:
     ]
     request = request_of(left[1])
     assert (list(request.get.keys), request.get.values_only) == (["2", "3"], False)
+
+
+@pytest.mark.slow
+async def test_strict_keys_are_never_kept(routing: Routing) -> None:
+    async with (
+        LocalCluster(3, namespaces={"lock": {"consistency": "strict"}}) as nodes,
+        Client(nodes.addresses, timeout=60, routing=routing, near_cache=NearCache()) as cache,
+    ):
+        await cache.set_many({"lock:a": b"1", "other": b"2"})
+        await cache.hash("lock:h").set({"field": b"3"})
+        await until(lambda: heard_by(cache) == 3)
+        assert await kept(cache, "other") == b"2"
+        assert await cache.get("lock:a") == b"1"
+        assert await cache.hash("lock:h").get("field") == b"3"
+        assert set(copies_of(cache)._copies) <= {"other"}
