@@ -42,6 +42,7 @@ def node_connector(
     host: str = "",
     accepts: Callable[[tuple[str, ...]], bool] | None = None,
     more_headers: Callable[[], bytes] = bytes,
+    redial_seconds: float = 0.0,
 ) -> Connector:
     """Returns a connector to nodes: with TLS and the current `certificates`, or in plaintext if None.
 
@@ -52,7 +53,11 @@ def node_connector(
     program = quote(os.environ.get("OTEL_SERVICE_NAME", ""))
     if certificates is None:
         return Connector(
-            max_message_bytes, shared_budget=shared_budget, user_agent=program, more_headers=more_headers
+            max_message_bytes,
+            shared_budget=shared_budget,
+            user_agent=program,
+            more_headers=more_headers,
+            redial_seconds=redial_seconds,
         )
     name = certificates.server_name or host
     return Connector(
@@ -64,6 +69,7 @@ def node_connector(
         accepts,
         program,
         more_headers,
+        redial_seconds,
     )
 
 

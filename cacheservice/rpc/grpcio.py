@@ -24,6 +24,7 @@ from opentelemetry.context import attach
 from cacheservice.address import join_address
 from cacheservice.certificates import Certificates, Pems, names_in_pem
 from cacheservice.errors import CacheServiceError
+from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import MAX_HEADER_BYTES, MAX_STREAMS
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
@@ -183,7 +184,8 @@ class GrpcioServer:
     async def _run(self, call: _Call, method: Method, context: _GrpcContext) -> bytes:
         """Runs the servicer's method. Returns the serialised response; b"" for a stream of responses."""
         if method.response_streaming:
-            await context.send_initial_metadata(())
+            clock = ((CLOCK_HEADER, str(clock_ms())),) if method.is_pipelined else ()
+            await context.send_initial_metadata(clock)
         if method.is_pipelined:
             await _PipelinedCall(call, method, context, self._arrivals).run(self._stopping)
             return b""

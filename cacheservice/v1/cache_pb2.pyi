@@ -1528,11 +1528,17 @@ class ExchangeRequest(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """Chosen by the caller, unique among its batches in flight on this stream."""
     timeout_ms: _builtins.int
     """Milliseconds until the caller gives up on the batch; 0 means the server's default. Keys without an
     response by then have DEADLINE_EXCEEDED.
+    """
+    deadline_ms: _builtins.int
+    """When the caller gives up, on the node's clock; 0 for unset. A batch of writes or operations that arrives later
+    is refused with DEADLINE_EXCEEDED, wherever it was delayed. Take the last clock_ms of this stream, and add the
+    time from its receipt to the deadline.
     """
     @_builtins.property
     def get(self) -> Global___GetColumns:
@@ -1573,10 +1579,11 @@ class ExchangeRequest(_message.Message):
         operations: Global___KeyOperations | None = ...,
         more: _abc.Iterable[Global___ExchangeRequest] | None = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
+        deadline_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "get", b"get", "operations", b"operations", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "get", b"get", "more", b"more", "operations", b"operations", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "get", b"get", "more", b"more", "operations", b"operations", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
@@ -1964,10 +1971,15 @@ class ExchangeResponse(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     DICTIONARY_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """The request's batch_id."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
+    clock_ms: _builtins.int
+    """The node's monotonic clock in milliseconds, from an arbitrary start; see deadline_ms of ExchangeRequest. The
+    stream's response header `cacheservice-clock-ms` has the first reading.
+    """
     @_builtins.property
     def get(self) -> Global___GetResultColumns:
         """Results of reads."""
@@ -2008,10 +2020,11 @@ class ExchangeResponse(_message.Message):
         errors: _abc.Iterable[Global___ExchangeError] | None = ...,
         refused: _status_pb2.Status | None = ...,
         dictionary: Global___Dictionary | None = ...,
+        clock_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "clock_ms", b"clock_ms", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015

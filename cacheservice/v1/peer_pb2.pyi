@@ -45,10 +45,13 @@ class PeerServiceExchangeRequest(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Chosen by the caller, unique among its requests in flight on this stream."""
     timeout_ms: _builtins.int
     """Milliseconds until the caller gives up."""
+    deadline_ms: _builtins.int
+    """As in ExchangeRequest. Applies to `forward` and `owned`."""
     @_builtins.property
     def forward(self) -> Global___ForwardRequest:
         """Forwards operations to their presumed owner. It forwards keys that it does not own while hops_left allows,
@@ -131,10 +134,11 @@ class PeerServiceExchangeRequest(_message.Message):
         topics: Global___TopicsRequest | None = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
+        deadline_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "deadline_ms", b"deadline_ms", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "fetch", "held", "hand_over", "handed_over", "reading", "invalidate", "scan", "fences", "owned", "topics"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -164,12 +168,15 @@ class PeerServiceExchangeResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     TAKES_COMPRESSED_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """The request's request_id."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     takes_compressed: _builtins.bool
     """True: the called node compresses values, and takes copies in that form."""
+    clock_ms: _builtins.int
+    """As in ExchangeResponse."""
     @_builtins.property
     def forward(self) -> Global___ForwardResponse:
         """The response to `forward`."""
@@ -241,10 +248,11 @@ class PeerServiceExchangeResponse(_message.Message):
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
+        clock_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "fetch", "held", "hand_over", "handed_over", "reading", "invalidate", "scan", "fences", "owned", "topics", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015

@@ -113,6 +113,12 @@ class Batch(ABC):
         if not self.idempotent:
             self.failover_at = self.deadline
 
+    def cancelled_rows(self) -> Sequence[int]:
+        """Returns the rows of a batch of writes whose callers have been cancelled."""
+        if self.is_multi_key:
+            return range(len(self.keys) if self.receiver.is_done else 0)
+        return [row for row, future in enumerate(self.receiver.awaited()) if future.done()]
+
     def traces(self) -> list[str]:
         """Returns the spans of the calls whose operations are in the batch, as W3C `traceparent`."""
         futures = [each for each in self.receiver.awaited() if isinstance(each, TracedFuture)]

@@ -63,6 +63,9 @@ class Dispatcher(Protocol):
         """Returns the deadlines for an operation that is requested now."""
         ...
 
+    def sendable(self, batch: Batch) -> Batch | None:
+        """Returns the part of a batch that may be sent now, if any, and takes care of the rest."""
+
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
 
     def fail_over(
@@ -182,6 +185,11 @@ class NodeStream:
         """Returns the keys of all single-key writes and deletions that are queued or in flight."""
         batches = (batch for batch in self._in_flight.values() if not batch.is_multi_key)
         return self._pending.pending_write_keys().union(*(batch.changed for batch in batches))
+
+    def cancelled_write_keys(self) -> list[str]:
+        """Returns the keys of the writes in flight whose callers have been cancelled."""
+        batches = self._in_flight.values()
+        return [batch.keys[row] for batch in batches if batch.changed for row in batch.cancelled_rows()]
 
     def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> asyncio.Future[Any]:
         future = self._pending.write(key, value, ttl_ms, stale_ms)
@@ -350,9 +358,9 @@ class NodeStream:
             if not batches:
                 self._may_send = True
                 return
-            wanted = [batch for batch in batches if not batch.receiver.is_done]
+            wanted = [part for batch in batches if (part := self._dispatcher.sendable(batch)) is not None]
             if wanted:
-                call.stream.send(self._request(wanted).SerializeToString())
+                call.stream.send(self._request(wanted, call).SerializeToString())
             if self._pending.is_single_node:
                 self._loop.call_soon(self._send)
             else:
@@ -378,7 +386,7 @@ class NodeStream:
             batch.is_multi_key and batch.changed for batch in batches
         )
 
-    def _request(self, batches: list[Batch]) -> pb.ExchangeRequest:
+    def _request(self, batches: list[Batch], call: ClientCall) -> pb.ExchangeRequest:
         """Returns one message for all the batches, which are in flight from now on."""
         request = pb.ExchangeRequest()
         for batch in batches:
@@ -395,6 +403,8 @@ class NodeStream:
                 self._loop.call_later(delay, self._hedge, first + number)
             own = request.more.add() if number else request
             batch.fill(own, first + number, left_ms)
+            if batch.changed:
+                own.deadline_ms = call.clock.deadline_ms(batch.failover_at)
             if self._is_traced:
                 own.traceparents.extend(batch.traces())
         return request
@@ -402,6 +412,8 @@ class NodeStream:
     def receive(self, message: bytes) -> None:
         response = pb.ExchangeResponse.FromString(message)
         self.is_usable = self._has_received = True
+        if self._call is not None:
+            self._call.clock.observe(response.clock_ms)
         if response.batch_id in self._in_flight:
             columns = response.get
             if columns.compressed:

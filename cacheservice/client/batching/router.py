@@ -29,7 +29,7 @@ from cacheservice.client.cluster.nodes import MAX_REFUSALS, Nodes, outcome_unkno
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.values.results import SetResult
-from cacheservice.errors import CacheServiceError, NotReady, Unauthenticated, Unavailable
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, NotReady, Unauthenticated, Unavailable
 from cacheservice.otel import TracedFuture, sdk
 from cacheservice.ring import Ring
 from cacheservice.rpc.channel import PROBE_SECONDS
@@ -87,6 +87,8 @@ class Router:
         self._leaving: list[NodeStream] = []
         """Streams to departed nodes. They get no new operations, and are closed when idle."""
         self._closing: set[asyncio.Future[None]] = set()
+        self._postponed: list[Batch] = []
+        """Writes that are routed again at the next check."""
         self._checking: asyncio.TimerHandle | None = None
         self._skipped_check = False
         self._is_closed = False
@@ -256,6 +258,43 @@ class Router:
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 
+    def sendable(self, batch: Batch) -> Batch | None:
+        """Returns the rows that may be sent now, so that no cancelled write takes effect after a later one.
+
+        Cancelled writes are dropped. If one is in flight, later writes of its key wait until it has ended.
+        """
+        if batch.receiver.is_done:
+            return None
+        if not batch.changed:
+            return batch
+        cancelled = set(batch.cancelled_rows())
+        blocked = {
+            key for each in (*self._streams.values(), *self._leaving) for key in each.cancelled_write_keys()
+        }
+        for earlier in self._postponed:
+            blocked.update(earlier.keys)
+        if not (cancelled or blocked):
+            return batch
+        rows = [row for row in range(len(batch.keys)) if row not in cancelled]
+        if waiting := [row for row in rows if batch.keys[row] in blocked]:
+            self._postponed.append(batch.select(waiting))
+            self._schedule_check()
+        ready = [row for row in rows if batch.keys[row] not in blocked]
+        return batch.select(ready) if ready else None
+
+    def _route_postponed(self) -> None:
+        postponed, self._postponed = self._postponed, []
+        for batch in postponed:
+            if self._is_closed:
+                batch.fail(Unavailable("the client was closed"))
+            elif self._loop.time() >= batch.deadline:
+                batch.fail(batch.error or DeadlineExceeded("an earlier write of the key did not end in time"))
+            else:
+                batch.tried = frozenset()
+                batch.deadline, batch.failover_at = self._deadlines(batch.deadline, batch.tried)
+                for stream, rows in self._by_stream(batch.keys).items():
+                    stream.add(batch.select(rows))
+
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
         placement = self._placement
         if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
@@ -265,6 +304,10 @@ class Router:
             if isinstance(error, Unauthenticated) and not batch.rounds:
                 # The credentials may have been renewed since the stream was opened.
                 stream.reopen(batch)
+            elif type(error) is DeadlineExceeded and batch.changed:
+                # The estimate of the node's clock may have been too low. This response has corrected it.
+                batch.error = error
+                self._postponed.append(batch)
             elif is_retryable(error):
                 self.fail_over(stream, batch, error)
             else:
@@ -385,6 +428,7 @@ class Router:
     def close(self) -> Awaitable[object]:
         """Closes all streams; done when their sockets are closed."""
         self._is_closed = True
+        self._route_postponed()
         if self._checking is not None:
             self._checking.cancel()
         streams = [*self._streams.values(), *self._leaving]
@@ -455,6 +499,7 @@ class Router:
         if not self._skipped_check:
             for stream in streams:
                 stream.check(now)
+        self._route_postponed()
         self._close_departed()
         if not all(stream.is_idle for stream in streams):
             self._schedule_check()

@@ -69,7 +69,7 @@ class NodeStubs:
     ) -> ClientCall:
         """Opens an Exchange stream on a connection of its own; raises ConnectFailed if that fails."""
         try:
-            call = await self._connector.open(
+            call = await self._connector.open_pipeline(
                 self._address, EXCHANGE, on_message, on_writable, seconds, self._exchange_header()
             )
         except ConnectFailed as failure:

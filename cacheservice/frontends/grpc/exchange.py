@@ -12,6 +12,7 @@ from google.rpc.status_pb2 import Status
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.limits import MAX_COMBINED
+from cacheservice.rpc.deadlines import clock_ms, remaining_ms
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     MaybePending,
@@ -127,7 +128,6 @@ class Exchange:
     ) -> tuple[MaybeDeferred[Any], Callable[[Any], bytes]]:
         """Returns the gateway's result for the valid rows of a batch, and the function that encodes it."""
         gateway, caller = self._gateway, session.caller
-        timeout_ms = request.timeout_ms or None
         kind: str = request.WhichOneof("batch") or ""
         match kind:
             case "get":
@@ -137,7 +137,7 @@ class Exchange:
                 reads = gateway.get_many(
                     caller,
                     keys.keys,
-                    timeout_ms,
+                    request.timeout_ms or None,
                     values_only=get.values_only,
                     nearest=bool(get.read_preference) and is_nearest(get.read_preference),
                     lease=lease,
@@ -149,18 +149,18 @@ class Exchange:
                 if not (request.set.keys or request.set.values):
                     return Writes([], []), partial(self._encode_writes, batch_id, session, {})
                 entries = codec.entries(request.set, self._bounds)
-                writes = gateway.set_many(caller, entries.rows(), timeout_ms)
+                writes = gateway.set_many(caller, entries.rows(), _time_left(request))
                 return writes, partial(self._encode_writes, batch_id, session, entries.refused)
             case "delete":
                 keys = codec.keys(request.delete.keys) if request.delete.keys else codec.Keys([], {})
-                results = gateway.execute(caller, [Delete(key) for key in keys.keys], timeout_ms)
+                results = gateway.execute(caller, [Delete(key) for key in keys.keys], _time_left(request))
                 return results, partial(self._encode_deletions, batch_id, session, keys.refused)
             case "operations":
                 items = request.operations.operations
                 batch_size("operations", items, MAX_COMBINED)
                 batch = Decoded(items, lambda item: operation_from_proto(item, self._bounds))
                 session.limit.admit(batch.operations)
-                results = gateway.execute(caller, batch.operations, timeout_ms)
+                results = gateway.execute(caller, batch.operations, _time_left(request))
                 return results, partial(self._encode_operations, batch_id, session, batch)
             case _:
                 raise InvalidArgument.of("batch", "present", "none")
@@ -211,7 +211,13 @@ class Exchange:
     def _serialize(self, batch_id: int, response: pb.ExchangeResponse) -> bytes:
         response.batch_id = batch_id
         response.ring_epoch = self._gateway.ring_epoch()
+        response.clock_ms = clock_ms()
         return response.SerializeToString()
+
+
+def _time_left(request: pb.ExchangeRequest) -> int | None:
+    """Returns the batch's timeout as of now. Call it after decoding, during which the process may stall."""
+    return remaining_ms(request.timeout_ms, request.deadline_ms)
 
 
 @cache

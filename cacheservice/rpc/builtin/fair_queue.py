@@ -35,6 +35,11 @@ QUIET_SECONDS: Final = 1.0
 """Time without shedding after which the counts of abandoned calls are reset."""
 MAX_TRACKED: Final = 10_000
 """Number of connections with abandoned calls at which the counts are reset even during shedding."""
+PAUSE_SECONDS: Final = 0.05
+"""Time without a turn after which the sockets are read to their end before calls begin.
+
+The process may have stalled. A caller that has given up meanwhile has sent a cancellation behind its request.
+"""
 _DECAY: Final = 0.9
 """Decay factor per turn of the moving average of a call's cost."""
 
@@ -82,7 +87,7 @@ class FairQueue:
         self._abandoned: dict[object, int] = {}
         """Number of queued calls that their callers cancelled, by connection."""
         self._counted_since = 0.0
-        self._turn_started = 0.0
+        self._turn_started = now()
         """Start time of the current turn of the event loop."""
         self._cost = INITIAL_COST
         """Moving average of the event loop's seconds per started call, including unrelated work."""
@@ -90,6 +95,8 @@ class FairQueue:
         self._seconds = INITIAL_COST * CALLS_PER_TURN
         """Decaying sum of the duration of event loop iterations; `_begun` sums the calls they started."""
         self._is_held = False
+        self._reads_first = False
+        """Whether the next turn begins no calls; see PAUSE_SECONDS."""
 
     def hold(self) -> None:
         """Lets all calls wait until `release`."""
@@ -106,11 +113,14 @@ class FairQueue:
 
     def add(self, call: QueuedCall) -> None:
         """Begins the call now or later, or refuses it because it could not meet its deadline."""
+        now = self._now()
+        if now - self._turn_started > PAUSE_SECONDS and not (self._is_held or self._queues):
+            self._reads_first = True
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._turn_started = self._now()
+            self._turn_started = now
             self._soon(self._turn)
-        if self._left > 0 and not self._queues:
+        if self._left > 0 and not (self._queues or self._reads_first):
             self._left -= 1
             call.begin()
             return
@@ -119,7 +129,7 @@ class FairQueue:
             queue = self._queues[call.connection] = deque()
         if queue and call.deadline is not None:
             wait = self._wait(queue)
-            left, needed = call.deadline - self._now(), MARGIN * wait
+            left, needed = call.deadline - now, MARGIN * wait
             if left < needed:
                 self._standing[call.connection] = MARGIN * left
             if len(queue) >= LONG_QUEUE:
@@ -151,6 +161,9 @@ class FairQueue:
             self._is_scheduled = False
             return
         self._soon(self._turn)
+        if self._reads_first:
+            self._reads_first = False
+            return
         while self._left and self._queues:
             connection = next(iter(self._queues))
             queue = self._queues[connection]

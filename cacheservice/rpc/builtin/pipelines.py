@@ -13,9 +13,10 @@ from typing import Any, Final
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.rpc.builtin.in_flight import InFlight
+from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import Handler
-from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, DONE, CallStatus, trailers
+from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, DONE, CallStatus, encode_headers, trailers
 from cacheservice.rpc.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.server import Method, Pipeline, call_status, internal_error
@@ -289,6 +290,7 @@ class Pipelines:
     def _serve(self, method: Method, stream: Stream) -> PipelinedCall:
         loop = asyncio.get_running_loop()
         stream.waits_for_memory = True
+        stream.response += encode_headers([(CLOCK_HEADER, str(clock_ms()))])
         stream.send_headers()
         call = PipelinedCall(stream, method, self._arrivals, self._discard)
         if stream.timeout is not None:

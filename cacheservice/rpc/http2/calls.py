@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.futures import shield_quietly
+from cacheservice.rpc.deadlines import CLOCK_HEADER, ServerClock
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -127,8 +128,10 @@ class ClientCall:
         self._protocol = protocol
         self.message_received = on_message
         self.writable = on_writable
-        self._is_accepted = False
-        """Whether the server has sent its response headers."""
+        self.accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when the server has sent its response headers. Its clock, if any, is known soon after."""
+        self.clock = ServerClock()
+        self.has_clock = False
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done when the server has ended the call; raises CallFailed unless its status is OK."""
         self.stream = protocol.connection.open(head, self, request)
@@ -145,6 +148,10 @@ class ClientCall:
         self.stream.cancel()
         self._finish(CallFailed(CallStatus(UNAVAILABLE, "the stream was closed")))
 
+    def is_backing_off(self) -> bool:
+        """Whether TCP has repeatedly retransmitted data of the call's connection without success."""
+        return self._protocol.is_backing_off()
+
     def probe(self, seconds: float) -> None:
         """Pings the server, and ends the call if nothing is received within `seconds`."""
         self._protocol.probe(seconds)
@@ -160,14 +167,19 @@ class ClientCall:
             # The server at this port does not speak gRPC, so what follows is not a message.
             self._finish(failure_of(End(headers)))
             self.cancel()
-        self._is_accepted = True
+        reading = headers.get(CLOCK_HEADER, "")
+        if reading.isdecimal() and len(reading) < 19 and int(reading):
+            self.has_clock = True
+            self.clock.observe(int(reading))
+        if not self.accepted.done():
+            self.accepted.set_result(None)
 
     def sending_ended(self) -> None:
         """Does nothing: `stream_ended` follows for a client."""
 
     def stream_ended(self, end: End) -> None:
         failure = failure_of(end)
-        if failure is not None and not self._is_accepted and failure.status.code not in _PROXY_CODES:
+        if failure is not None and not self.accepted.done() and failure.status.code not in _PROXY_CODES:
             # The server has read no message, for instance because it does not know the caller.
             failure.maybe_executed = False
         self._finish(failure)

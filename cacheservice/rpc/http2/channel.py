@@ -25,6 +25,9 @@ class Connector:
     default the target's host. `accepts` gets all names in the certificate, and can refuse the server.
     Messages are charged to `shared_budget`. For each new call, `authorization` returns the value of the
     authorization header or "", and `more_headers` returns extra encoded headers.
+
+    With `redial_seconds`, another attempt to connect starts at that interval while the earlier ones go on,
+    because TCP repeats a lost SYN only after a second.
     """
 
     def __init__(
@@ -37,7 +40,9 @@ class Connector:
         accepts: Callable[[tuple[str, ...]], bool] | None = None,
         user_agent: str = "",
         more_headers: Callable[[], bytes] = bytes,
+        redial_seconds: float = 0.0,
     ) -> None:
+        self._redial_seconds = redial_seconds
         self._more_headers = more_headers
         self._user_agent = user_agent
         self.max_message_bytes = max_message_bytes
@@ -67,6 +72,31 @@ class Connector:
         protocol = await self.connect(target, timeout)
         head = self.authorized(self.head(path, target) + headers)
         return ClientCall(protocol, head, on_message, on_writable)
+
+    async def open_pipeline(
+        self,
+        target: str,
+        path: str,
+        on_message: Callable[[bytes], None],
+        on_writable: Callable[[], None],
+        timeout: float,
+        headers: bytes = b"",
+    ) -> ClientCall:
+        """Like `open`, but then waits up to `timeout` for the response headers, with the server's clock."""
+        call = await self.open(target, path, on_message, on_writable, timeout, headers)
+        try:
+            done, _ = await asyncio.wait(
+                (call.accepted, call.ended), timeout=timeout, return_when=asyncio.FIRST_COMPLETED
+            )
+            if call.has_clock:
+                await call.clock.is_known
+        except asyncio.CancelledError:
+            await call.close()
+            raise
+        if not done:
+            await call.close()
+            raise ConnectFailed.late(target, timeout)
+        return call
 
     def head(self, path: str, target: str) -> bytes:
         """Returns the encoded headers of calls to the method at `path`."""
@@ -103,6 +133,25 @@ class Connector:
 
     async def connect(self, target: str, timeout: float) -> Http2Protocol:
         """Opens a connection. Raises ConnectFailed if there is none after `timeout` seconds."""
+        if not self._redial_seconds:
+            return await self._dial(target, timeout)
+        attempts: list[asyncio.Task[Http2Protocol]] = []
+        try:
+            while True:
+                attempts.append(asyncio.create_task(self._dial(target, timeout)))
+                done, _ = await asyncio.wait(
+                    attempts, timeout=self._redial_seconds, return_when=asyncio.FIRST_COMPLETED
+                )
+                if done:
+                    best = min(done, key=lambda attempt: attempt.exception() is not None)
+                    attempts.remove(best)
+                    return best.result()
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+                attempt.add_done_callback(_discard_connection)
+
+    async def _dial(self, target: str, timeout: float) -> Http2Protocol:
         address = endpoint(target)
         loop = asyncio.get_running_loop()
         tls, server_hostname = self.tls_for(address)
@@ -133,6 +182,11 @@ class Connector:
             for one in opened:
                 one.abort()
         raise ConnectFailed(f"failed to connect to {target}: {reason}")
+
+
+def _discard_connection(attempt: asyncio.Task[Http2Protocol]) -> None:
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().abort()
 
 
 @lru_cache(maxsize=16)

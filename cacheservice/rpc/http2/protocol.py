@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
+import struct
+import sys
 from collections.abc import Callable
-from typing import Final, cast
+from contextlib import suppress
+from typing import Any, Final, cast
 
 from cacheservice.certificates import names_in
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
@@ -49,6 +53,8 @@ SMALL_BYTES: Final = 1_024
 """Larger writes flush a CorkedWriter immediately, so that the peer can start to process them."""
 
 _PING = b"alive?  "
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
+_TCP_INFO: Final[int] = getattr(socket, "TCP_INFO", 0) if sys.platform.startswith("linux") else 0
 
 
 def _discard(_: object) -> None: ...
@@ -141,6 +147,7 @@ class Http2Protocol(asyncio.Protocol):
         self._expires_at = self._loop.time() + MAX_AGE_SECONDS
         self._timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
+        self._socket: Any = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -156,7 +163,25 @@ class Http2Protocol(asyncio.Protocol):
         peer = self._transport.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._expires_at += peer[1] % AGE_JITTER_SECONDS
+        self._socket = self._transport.get_extra_info("socket")
+        if self._accept is None and self._socket is not None:
+            # Otherwise the kernel would go on sending the requests of a closed connection, for minutes.
+            with suppress(OSError):
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         self._on_open(self)
+
+    def is_backing_off(self) -> bool:
+        """Whether TCP's retransmission timer has expired twice in a row. Always False except on Linux.
+
+        This shows an outage of the network: the kernel of a slow or stalled peer still acknowledges data.
+        """
+        if not _TCP_INFO or self._socket is None or self.closed.done():
+            return False
+        try:
+            retransmits: int = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, 3)[2]
+        except OSError:
+            return False
+        return retransmits >= 2
 
     @property
     def peer_host(self) -> str:

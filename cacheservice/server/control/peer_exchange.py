@@ -28,6 +28,7 @@ from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import Errors, Reads, Writes
 from cacheservice.node.shard.response_size import overflowing_positions
+from cacheservice.rpc.deadlines import clock_ms, remaining_ms
 from cacheservice.rpc.server import MaybePending, internal_error
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
@@ -167,7 +168,7 @@ class PeerExchange:
             case "set":
                 entries = codec.entries(batch.set, self._bounds)
                 _raise_first(entries.refused)
-                result = self._primary.set_many(entries.rows(), timeout_ms)
+                result = self._primary.set_many(entries.rows(), _time_left(request, timeout_ms))
             case _:
                 raise InvalidArgument.of("batch", "a get or a set", "neither")
         return self._respond(request, result, _columns_response)
@@ -184,7 +185,7 @@ class PeerExchange:
         )
         hops_left = min(forward.hops_left, MAX_HOPS - 1)
         tried = frozenset(codec.listed(forward.unreachable))
-        done = self._coordinator.route(batch.operations, timeout_ms, hops_left, tried)
+        done = self._coordinator.route(batch.operations, _time_left(request, timeout_ms), hops_left, tried)
         return self._respond(request, done, partial(_forward_response, batch))
 
     def _respond(
@@ -289,6 +290,7 @@ class PeerExchange:
     ) -> bytes:
         response.request_id = request.request_id
         response.ring_epoch = self._ring_epoch()
+        response.clock_ms = clock_ms()
         if self._takes_compressed:
             response.takes_compressed = True
         return response.SerializeToString()
@@ -346,6 +348,11 @@ def _columns_response(result: Reads | Writes | None) -> _Response:
         error = WrongOwner("this node may not own all of these keys")
         return _Response(owned=pb.ExchangeResponse(refused=to_status(error)))
     return _Response(owned=codec.reads(result) if isinstance(result, Reads) else codec.writes(result))
+
+
+def _time_left(request: peer_pb2.PeerServiceExchangeRequest, timeout_ms: int) -> int:
+    """Shortens the timeout to the request's deadline. Raises DeadlineExceeded if that has passed."""
+    return remaining_ms(timeout_ms, request.deadline_ms) or timeout_ms
 
 
 def _raise_first(errors: Errors) -> None:

@@ -24,6 +24,8 @@ from cacheservice.server.peers.requests import RequestBatcher
 from cacheservice.wire import PEER_EXCHANGE, from_call
 
 REFUSAL_SECONDS = 0.1
+REDIAL_SECONDS = 0.25
+"""Interval between attempts to connect to a node that does not respond."""
 
 
 OpenStream = Callable[[Callable[[bytes], None], Callable[[], None]], Awaitable[ClientCall]]
@@ -33,9 +35,9 @@ OpenStream = Callable[[Callable[[bytes], None], Callable[[], None]], Awaitable[C
 class PeerStream:
     """A stream that opens when there is a request, and reopens for the next one after it has ended."""
 
-    def __init__(self, open_stream: OpenStream) -> None:
+    def __init__(self, open_stream: OpenStream, on_silence: Callable[[], None] | None = None) -> None:
         self._open_stream = open_stream
-        self._requests = RequestBatcher(self._start)
+        self._requests = RequestBatcher(self._start, on_silence)
         self.submit = self._requests.submit
         self._task: asyncio.Task[None] | None = None
 
@@ -43,7 +45,7 @@ class PeerStream:
         # The stream outlives the call that opens it, so its logs must not inherit that call's trace.
         self._task = asyncio.create_task(self._run(), context=Context())
 
-    async def finish(self, seconds: float) -> None:
+    async def finish(self, seconds: float | None) -> None:
         """Closes the stream once all requests have completed, or after `seconds`."""
         if outstanding := self._requests.outstanding:
             await asyncio.wait([request.future for request in outstanding], timeout=seconds)
@@ -96,10 +98,20 @@ class PeerStreams(dict[tuple[str, str, str], PeerStream]):
     def __init__(self, opener: Callable[[str, str], OpenStream]) -> None:
         super().__init__()
         self._opener = opener
+        self.retired: dict[PeerStream, asyncio.Task[None]] = {}
+        """Streams that get no new requests, each with the task that closes it."""
 
     def __missing__(self, key: tuple[str, str, str]) -> PeerStream:
-        stream = self[key] = PeerStream(self._opener(key[0], key[1]))
+        stream: PeerStream = PeerStream(self._opener(key[0], key[1]), lambda: self._retire(key, stream))
+        self[key] = stream
         return stream
+
+    def _retire(self, key: tuple[str, str, str], stream: PeerStream) -> None:
+        """Replaces a silent stream. Its requests keep their timeouts, because it may be merely slow."""
+        if self.get(key) is stream:
+            del self[key]
+            closing = self.retired[stream] = asyncio.create_task(stream.finish(None))
+            closing.add_done_callback(lambda _: self.retired.pop(stream))
 
     def take(self, address: str) -> list[PeerStream]:
         """Removes and returns the streams to the address."""
@@ -124,6 +136,7 @@ class PeerChannels:
             certificates,
             buffers,
             accepts=lambda names: is_node(names, None),
+            redial_seconds=REDIAL_SECONDS,
         )
         self._opener = self._connector()
         self._openers: WeakSet[Connector] = WeakSet([self._opener])
@@ -172,7 +185,8 @@ class PeerChannels:
 
     async def close(self) -> None:
         self.retain(())
-        await asyncio.gather(*self._closing)
+        retired = self.streams.retired
+        await asyncio.gather(*self._closing, *retired.values(), *(stream.close() for stream in retired))
 
     def _stream_opener(self, address: str, node_id: str) -> OpenStream:
         """Returns a function that opens a stream to the node.
@@ -181,7 +195,7 @@ class PeerChannels:
         """
         opener = self._connector(accepts=lambda names: self.is_node(names, node_id))
         self._openers.add(opener)
-        return partial(opener.open, address, PEER_EXCHANGE, timeout=CONNECT_SECONDS)
+        return partial(opener.open_pipeline, address, PEER_EXCHANGE, timeout=CONNECT_SECONDS)
 
 
 async def _close(channel: Channel | None, streams: Iterable[PeerStream]) -> None:

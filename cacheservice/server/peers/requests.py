@@ -29,6 +29,7 @@ from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SL
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Operation, ReadCollection, Result, Set, WriteCollection
 from cacheservice.node.shard.stats.traffic import CALLER
+from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.columns import listed
@@ -41,6 +42,10 @@ _log = logging.getLogger(__name__)
 
 EXPIRY_SECONDS = 0.01
 """Time between two searches for requests that have timed out, while a peer does not respond."""
+CHECK_SECONDS = 0.1
+"""Interval at which a connection with requests in flight is checked for an outage."""
+SILENT_SECONDS = 0.4
+"""Time without any response after which a timeout moves new requests to a new connection."""
 
 
 class StreamEnded(Exception):
@@ -144,6 +149,11 @@ class OpenCall(Protocol):
     @property
     def stream(self) -> RequestSink: ...
 
+    @property
+    def clock(self) -> ServerClock: ...
+
+    def is_backing_off(self) -> bool: ...
+
     def cancel(self) -> None: ...
 
 
@@ -151,9 +161,13 @@ class RequestBatcher:
     """Queues, combines and times out the requests to one peer. Must be created within an event loop.
 
     `connect` starts a task that keeps a stream open. `is_running` is True while that task runs.
+    `on_silence` is called when the stream should be replaced; see SILENT_SECONDS.
     """
 
-    def __init__(self, connect: Callable[[], None]) -> None:
+    def __init__(self, connect: Callable[[], None], on_silence: Callable[[], None] | None = None) -> None:
+        self._on_silence = on_silence
+        self._silent_since = inf
+        """Since when messages have been in flight without any response."""
         self.is_running = False
         self._connect = connect
         self._refuses_until = 0.0
@@ -219,7 +233,19 @@ class RequestBatcher:
             else:
                 earliest = min(earliest, request.deadline)
         self._pending = [request for request in self._pending if not request.future.done()]
+        if self._in_flight:
+            earliest = min(earliest, now + CHECK_SECONDS)
+            self._check_connection(now)
         self._expire_by(max(earliest, now + EXPIRY_SECONDS))
+
+    def _check_connection(self, now: float) -> None:
+        """Gives up a connection in an outage, after which TCP would pause for as long as the outage took."""
+        if self._call is None or now - self._silent_since < SILENT_SECONDS:
+            return
+        if self._call.is_backing_off():
+            self._call.cancel()
+        elif self._on_silence is not None and any(each.deadline <= now for each in self.outstanding):
+            self._on_silence()
 
     def refuse(self, reason: str, seconds: float) -> None:
         """Makes new requests fail immediately for `seconds`, unless a stream is being kept open."""
@@ -255,6 +281,11 @@ class RequestBatcher:
                 message = self._message(requests[0], [row for each in requests for row in each.rows])
                 message.request_id = self._last_id
                 message.timeout_ms = max([each.timeout_ms for each in requests])
+                if not requests[0].has_changes:
+                    message.deadline_ms = call.clock.deadline_ms(min([each.deadline for each in requests]))
+                if self._silent_since == inf:
+                    self._silent_since = self._loop.time()
+                    self._expire_by(self._silent_since + SILENT_SECONDS)
                 for each in requests:
                     if each.traces and len(message.traceparents) < MAX_TRACES:
                         message.traceparents.extend(each.traces)
@@ -288,7 +319,11 @@ class RequestBatcher:
             rows += len(request.rows) if request.kind == kind else 0
             if requests:
                 joins = (
-                    bool(kind) and request.kind == kind and rows <= MAX_COMBINED and size < MAX_COMBINED_BYTES
+                    bool(kind)
+                    and request.kind == kind
+                    and rows <= MAX_COMBINED
+                    and size < MAX_COMBINED_BYTES
+                    and _may_share_deadline(requests[0], request)
                 )
             else:
                 joins = kind not in busy
@@ -304,6 +339,9 @@ class RequestBatcher:
         response = peer_pb2.PeerServiceExchangeResponse.FromString(message)
         requests = self._in_flight.pop(response.request_id, [])
         self._unblock(response.request_id)
+        self._silent_since = self._loop.time() if self._in_flight else inf
+        if self._call is not None:
+            self._call.clock.observe(response.clock_ms)
         error: CacheServiceError | None = None
         rows: list[Any] = []
         if response.HasField("error"):
@@ -344,12 +382,18 @@ class RequestBatcher:
         a graceful shutdown, in which a node responds to every request that it has read.
         """
         self._call = self._compressor = None
+        self._silent_since = inf
         requests = self.outstanding
         self._in_flight.clear()
         self._blocking.clear()
         self._pending.clear()
         for request in requests:
             request.fail(StreamEnded(reason, was_sent=request.was_sent and maybe_executed))
+
+
+def _may_share_deadline(first: PeerRequest, other: PeerRequest) -> bool:
+    """Whether the deadlines are close, because a message expires with its earliest one. Changes never do."""
+    return first.has_changes or abs(first.deadline - other.deadline) * 1_000 <= first.timeout_ms / 4
 
 
 class PeerHeaders:

@@ -206,3 +206,15 @@ def test_callers_that_give_up_before_their_timeouts_get_a_short_queue() -> None:
     for _ in range(500):
         node.call("impatient", timeout=100)
     assert node.refused == refused
+
+
+def test_a_call_that_was_cancelled_during_a_stall_does_not_begin() -> None:
+    node = Node()
+    node.now += 5
+    cancelled, wanted = (Call(node, "a", node.now + 1) for _ in range(2))
+    node.queue.add(cancelled)
+    node.queue.add(wanted)
+    node.turn()
+    cancelled.is_open = False  # The end of the connection takes a second read.
+    node.turn()
+    assert node.begun == [wanted]

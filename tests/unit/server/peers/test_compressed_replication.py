@@ -128,7 +128,19 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[peer_pb2.PeerServiceExchan
             call.stream.send(message)
 
         stream = type("Stream", (), {"is_blocked": False, "send": staticmethod(send)})
-        opened(batcher, type("Call", (), {"stream": stream(), "cancel": call.cancel})())
+        opened(
+            batcher,
+            type(
+                "Call",
+                (),
+                {
+                    "stream": stream(),
+                    "cancel": call.cancel,
+                    "clock": call.clock,
+                    "is_backing_off": call.is_backing_off,
+                },
+            )(),
+        )
 
     monkeypatch.setattr(RequestBatcher, "opened", noting)
     return seen

@@ -10,12 +10,13 @@ import pytest
 
 from cacheservice.errors import ClusterIdMismatch
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
+from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.headers import UNAVAILABLE, CallStatus
 from cacheservice.rpc.traces import TRACES
 from cacheservice.server.peers import channels as peer_stream
 from cacheservice.server.peers import requests as requests
-from cacheservice.server.peers.channels import PeerStream
+from cacheservice.server.peers.channels import PeerStream, PeerStreams
 from cacheservice.server.peers.requests import PeerRequest, StreamEnded
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
@@ -26,10 +27,13 @@ class Call:
     """A stream whose other end is the test."""
 
     is_blocked = False
+    is_in_outage = False
 
     def __init__(self, on_message: Callable[[bytes], None]) -> None:
         self.sent: asyncio.Queue[peer_pb2.PeerServiceExchangeRequest] = asyncio.Queue()
         self.stream = self
+        self.is_cancelled = False
+        self.clock = ServerClock()
         self.respond = on_message
         self.end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -39,8 +43,11 @@ class Call:
     async def finished(self) -> None:
         await asyncio.shield(self.end)
 
+    def is_backing_off(self) -> bool:
+        return self.is_in_outage
+
     def cancel(self) -> None:
-        """Nothing holds on to it."""
+        self.is_cancelled = True
 
     async def close(self) -> None:
         self.cancel()
@@ -288,3 +295,51 @@ async def test_each_request_times_out_by_its_own_deadline(is_blocked: bool) -> N
     assert not patient.done()
     if is_blocked:
         assert [request.future for request in batcher.outstanding] == [patient]
+
+
+async def test_no_request_travels_with_a_later_deadline_than_its_own() -> None:
+    calls = Calls()
+    stream = PeerStream(calls)
+    await asking(stream, copies(1))
+    call = await calls.last()
+    call.clock.observe(1_000_000)
+    await call.clock.is_known
+    short, similar, long = (copies(2, timeout_ms=ms) for ms in (60_000, 61_000, 600_000))
+    await asking(stream, similar, long, short)
+    call.answer(await call.sent.get())
+    for earliest in (short, long):
+        message = await call.sent.get()
+        assert message.deadline_ms == call.clock.deadline_ms(earliest.deadline)
+        call.answer(message)
+    await stream.close()
+
+
+@pytest.mark.parametrize("is_in_outage", [False, True])
+async def test_a_silent_connection_ends_only_if_tcp_is_backing_off(is_in_outage: bool) -> None:
+    calls = Calls()
+    stream = PeerStream(calls)
+    await asking(stream, copies(1))
+    call = await calls.last()
+    message = await call.sent.get()
+    call.is_in_outage = is_in_outage
+    await let_pass(1)
+    assert call.is_cancelled == is_in_outage
+    call.answer(message)
+    await stream.close()
+
+
+async def test_a_timeout_replaces_a_silent_stream_but_lets_slow_requests_finish() -> None:
+    calls, key = Calls(), ("address", "n2", "copies")
+    streams = PeerStreams(lambda *_: calls)
+    old = streams[key]
+    slow, ping = await asking(old, copies(1, timeout_ms=600_000), copies(2, kind=""))
+    call = await calls.last()
+    message = await call.sent.get()
+    await let_pass(61)
+    assert isinstance(ping.exception(), TimeoutError)
+    assert streams[key] is not old
+    closing = streams.retired[old]
+    call.answer(message)
+    assert await slow == [1]
+    await closing
+    assert call.is_cancelled

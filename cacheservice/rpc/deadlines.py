@@ -1,0 +1,79 @@
+"""Deadlines on the server's monotonic clock, for the requests of a pipelined stream.
+
+A timeout starts when the server reads it, so a request that was delayed in the network, a proxy or a socket
+could be executed long after its caller gave up. A deadline cannot be delayed. The server reports its clock,
+and the caller converts its own deadlines (Cristian, "Probabilistic Clock Synchronization", 1989).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+from time import monotonic
+from typing import Final
+
+from cacheservice.errors import DeadlineExceeded
+from cacheservice.remote_clock import MAX_DRIFT
+
+CLOCK_HEADER: Final = "cacheservice-clock-ms"
+"""The response header with the first reading of the server's clock."""
+_MIN_GAIN_MS: Final = 5
+"""A reading is ignored unless it improves the estimate by this much."""
+_ROUNDING_MS: Final = 2
+
+
+def clock_ms() -> int:
+    """Returns the time that this process reports to its callers, in milliseconds from an arbitrary start."""
+    return int(monotonic() * 1_000)
+
+
+def remaining_ms(timeout_ms: int, deadline_ms: int) -> int | None:
+    """Returns the time until the earlier of a request's two limits; None if both are 0, which means unset.
+
+    Raises DeadlineExceeded if the deadline has passed.
+    """
+    if not deadline_ms:
+        return timeout_ms or None
+    left_ms = deadline_ms - clock_ms()
+    if left_ms <= 0:
+        raise DeadlineExceeded("the request arrived after its deadline, and was not executed")
+    return min(left_ms, timeout_ms or 2**32 - 1)
+
+
+class ServerClock:
+    """A lower bound of a server's clock. Must be created in a running event loop."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._offset_ms = -inf
+        """The server's clock minus the event loop's, as of `_measured_ms`."""
+        self._measured_ms = 0.0
+        self.is_known: asyncio.Future[None] = self._loop.create_future()
+        """Done once the first reading is in effect."""
+
+    def observe(self, reading_ms: int) -> None:
+        """Takes a reading that has just been received. Ignores 0, from a server that reports none."""
+        if reading_ms and reading_ms > self._at_least(self._loop.time() * 1_000) + _MIN_GAIN_MS:
+            # uvloop caches its time, which may be from before the reading. It is current in a timer.
+            self._loop.call_later(0.001, self._record, reading_ms)
+
+    def _record(self, reading_ms: int) -> None:
+        now_ms = self._loop.time() * 1_000
+        if reading_ms > self._at_least(now_ms):
+            self._offset_ms, self._measured_ms = reading_ms - now_ms, now_ms
+        if not self.is_known.done():
+            self.is_known.set_result(None)
+
+    def _at_least(self, local_ms: float) -> float:
+        return local_ms + self._offset_ms - (local_ms - self._measured_ms) * MAX_DRIFT
+
+    def deadline_ms(self, deadline: float) -> int:
+        """Converts a time of the event loop, in seconds, to a server time that is no later; 0 if unknown.
+
+        After a long silence, the allowance for drift is limited to a quarter of the remaining time.
+        """
+        if self._offset_ms == -inf:
+            return 0
+        shortened = deadline - max(0.0, deadline - self._loop.time()) / 4
+        converted = max(self._at_least(deadline * 1_000), shortened * 1_000 + self._offset_ms)
+        return max(1, int(converted) - _ROUNDING_MS)
