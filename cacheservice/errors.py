@@ -10,6 +10,8 @@
     │   ├── WrongKind           the key holds another kind of entry than the operation expects
     │   ├── UndecodableValue    the reader's codec cannot decode the value
     │   ├── RecursiveLoad       a loader reads a key whose load depends on that loader
+    │   ├── LockBusy            another caller holds the lock
+    │   ├── LockLost            the lock ended before its holder released it
     │   ├── ClusterIdMismatch   the request was meant for another cluster
     │   ├── ProtocolMismatch    the versions of two nodes are too far apart
     │   ├── NodeIdMismatch      the request was meant for another node
@@ -142,6 +144,18 @@ class RecursiveLoad(FailedPrecondition):
     deadlocking."""
 
     reason = "RECURSIVE_LOAD"
+
+
+class LockBusy(FailedPrecondition):
+    """Another caller held a lock for as long as this one would wait."""
+
+    reason = "LOCK_BUSY"
+
+
+class LockLost(FailedPrecondition):
+    """A lock expired or was deleted before its holder released it. Another caller may have acquired it."""
+
+    reason = "LOCK_LOST"
 
 
 class ClusterIdMismatch(FailedPrecondition):

@@ -7,10 +7,12 @@ from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
+from cacheservice.client.locks import Lock
 from cacheservice.client.near_cache.store import NearCache
 from cacheservice.client.scan import Scan, SyncScan
 from cacheservice.client.sync.client import SyncClient
 from cacheservice.client.sync.collections import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
+from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.topics import Subscription, TopicGap, TopicMessage
 from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec
@@ -33,6 +35,7 @@ __all__ = [
     "Incremented",
     "Invalidated",
     "JsonCodec",
+    "Lock",
     "Lookup",
     "MembersWrite",
     "MsgspecCodec",
@@ -47,6 +50,7 @@ __all__ = [
     "Subscription",
     "SyncClient",
     "SyncHash",
+    "SyncLock",
     "SyncScan",
     "SyncSortedSet",
     "SyncSubscription",

@@ -44,6 +44,7 @@ from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.single_flight import SingleFlight
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, WriteBehind
+from cacheservice.client.locks import DEFAULT_TTL_SECONDS, Lock
 from cacheservice.client.near_cache.reads import NearReads, read_collection
 from cacheservice.client.near_cache.store import NearCache, cached_prefixes
 from cacheservice.client.scan import Scan
@@ -221,7 +222,7 @@ class Client(Generic[Value]):
             self.collection_loads, Values(None, None), self._remove_undecodable
         )
         self._pops = Pops(lambda request: self._operate(request.key, request, is_write=True))
-        self._reconnects: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         if self._has_telemetry:
             sdk.observe(self, Client._start_telemetry)
 
@@ -263,7 +264,7 @@ class Client(Generic[Value]):
         self._opened, self._is_closed = None, True
         await self._watch.close()
         await self.nodes.close()
-        for task in self._reconnects:
+        for task in self._tasks:
             task.cancel()
 
     @property
@@ -512,6 +513,32 @@ class Client(Generic[Value]):
                 response.retry_after_seconds,
                 response.reset_after_seconds,
             )
+
+    def lock(
+        self,
+        name: str,
+        ttl: Duration = DEFAULT_TTL_SECONDS,
+        *,
+        wait: Duration = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Lock:
+        """Returns a distributed lock on the key `name`, without calling a node. It is not reentrant.
+
+            async with cache.lock("lock:report", ttl=30) as lock:
+                await save(report, fencing_token=lock.token)
+
+        The lock renews itself, and expires `ttl` seconds (at least 0.1) after its holder has died. Entering
+        the block raises LockBusy after `wait` seconds: 0 tries once, and None waits without a limit. If the
+        lock is lost, `lock.held` turns false, `on_lost` is called, and leaving the block raises LockLost.
+
+        Only a strict namespace excludes two holders under partitions and eviction; see docs/recipes.md.
+        """
+        return Lock(self, name, ttl, wait, on_lost)
+
+    async def _version_with(self, key: str, value: bytes) -> int:
+        """Returns the version of the key's entry if it has exactly these bytes, and otherwise 0."""
+        found = await self._execute(LookupBatch, key, pb.KeyOperation(get=pb.GetRequest(key=key)))
+        return int(found.version) if found.value == value else 0
 
     # Many keys
 
@@ -1024,11 +1051,11 @@ class Client(Generic[Value]):
 
     # Publish/subscribe
 
-    def _start_reconnect(self, reconnect: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs the coroutine in a task that ends with the client at the latest."""
-        task = asyncio.create_task(reconnect)
-        self._reconnects.add(task)
-        task.add_done_callback(self._reconnects.discard)
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         task.add_done_callback(consume_exception)
         return task
 

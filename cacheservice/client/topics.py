@@ -59,7 +59,7 @@ class SubscribingClient(Protocol):
 
     def node_addresses(self) -> list[str]: ...
 
-    def _start_reconnect(self, reconnect: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
 
 class Subscription(Generic[Value]):
@@ -143,7 +143,7 @@ class Subscription(Generic[Value]):
             return
         if self._reconnect is None:
             # In a task, because waits that are shorter than an attempt to connect would abort each attempt.
-            self._reconnect = self._cache._start_reconnect(self._resubscribe())
+            self._reconnect = self._cache._spawn(self._resubscribe())
         await asyncio.wait([self._reconnect])
         ended, self._reconnect = self._reconnect, None
         if not ended.cancelled():

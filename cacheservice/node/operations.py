@@ -101,6 +101,7 @@ class Set(Record):
         stale_if_error_ms: int = 0,
         absent: bool = False,
         collection: bool = False,
+        exact_ttl: bool = False,
     ) -> None:
         self.key = key
         self.value = value
@@ -117,6 +118,8 @@ class Set(Record):
         self.absent = absent
         self.collection = collection
         """Whether the value is an encoded collection, without request ids."""
+        self.exact_ttl = exact_ttl
+        """Whether the entry ends exactly after `ttl_ms`, without jitter or stale periods."""
 
 
 class Delete(Record):

@@ -465,6 +465,7 @@ class SetRequest(_message.Message):
     STALE_IF_ERROR_SECONDS_FIELD_NUMBER: _builtins.int
     ABSENT_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    EXACT_TTL_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     value: _builtins.bytes
@@ -511,6 +512,10 @@ class SetRequest(_message.Message):
     """True: `value` is a collection in the form in which Scan lists its value, to copy it to another cluster.
     Anything else in `value` is INVALID_ARGUMENT.
     """
+    exact_ttl: _builtins.bool
+    """True: the entry ends exactly after ttl_seconds, as a lock must: without the namespace's jitter, and without stale
+    periods. ttl_seconds must then be above 0, and at most the namespace's max_ttl_seconds.
+    """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Labels by which InvalidateTag removes the entry: at most 16, each 1 to 128 bytes without NUL."""
@@ -532,10 +537,11 @@ class SetRequest(_message.Message):
         stale_if_error_seconds: _builtins.float = ...,
         absent: _builtins.bool = ...,
         collection: _builtins.bool = ...,
+        exact_ttl: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "collection", b"collection", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["if_absent", "if_present", "if_version"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015

@@ -24,6 +24,7 @@ from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
+from cacheservice.client.locks import DEFAULT_TTL_SECONDS
 from cacheservice.client.near_cache.store import NearCache, cached_prefixes
 from cacheservice.client.scan import SyncScan
 from cacheservice.client.sync import forking
@@ -36,6 +37,7 @@ from cacheservice.client.sync.collections import (
     SyncUnsortedSet,
     SyncValueList,
 )
+from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
 from cacheservice.client.telemetry import ClientTelemetry
@@ -451,6 +453,17 @@ class SyncClient(Generic[Value]):
     ) -> RateLimitResult:
         """Allows `limit` requests per `period` seconds, and `burst` at once; see `Client.rate_limit`."""
         return self._run(lambda cache: cache.rate_limit(key, limit, period, burst=burst, cost=cost))
+
+    def lock(
+        self,
+        name: str,
+        ttl: Duration = DEFAULT_TTL_SECONDS,
+        *,
+        wait: Duration = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> SyncLock:
+        """Returns a distributed lock on the key `name`, for a `with` statement; see `Client.lock`."""
+        return SyncLock(self._run, name, ttl, wait, on_lost)
 
     def publish(self, topic: str, value: Value) -> int:
         """Sends a message to the topic's subscribers, and returns their number."""

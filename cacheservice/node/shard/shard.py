@@ -437,6 +437,10 @@ class Shard:
             operation.stale_if_error_ms,
             operation.absent,
         )
+        if operation.exact_ttl:
+            self._check_exact_ttl(key, operation.ttl_ms, "ttl_seconds", "above 0 and")
+            entry.expires = now + operation.ttl_ms
+            entry.stale_ms = entry.stale_if_error_ms = 0
         value = operation.value
         if operation.collection:
             entry.collection, value = True, NO_IDS + bytes(value)
@@ -503,13 +507,16 @@ class Shard:
         stored = unpack(self.compression.decompress(packed)) if packed else None
         return stored if stored is not None and stored.is_fresh(now) and not stored.absent else None
 
+    def _check_exact_ttl(self, key: str, ttl_ms: int, field: str, relation: str) -> None:
+        """Raises InvalidArgument unless the namespace allows a time to live that must not be shortened."""
+        max_ttl_ms = self.namespaces.of(key).max_ttl_ms or int(MAX_TTL_SECONDS * 1_000)
+        if not 0 < ttl_ms <= max_ttl_ms:
+            bound = f"{relation} at most the maximum time to live, {max_ttl_ms / 1_000:.15g} s"
+            raise InvalidArgument.of(field, bound, f"{ttl_ms / 1_000:.15g} s")
+
     def _rate_limit(self, operation: RateLimit) -> tuple[RateLimitResult, Change | None]:
         key, now = operation.key, self._clock.now_ms()
-        # The expiry is the bucket's state, so the namespace's policy must not shorten it.
-        max_ttl_ms = self.namespaces.of(key).max_ttl_ms or int(MAX_TTL_SECONDS * 1_000)
-        if refill_ms(operation) > max_ttl_ms:
-            bound = f"refilled within the maximum time to live, {max_ttl_ms / 1_000:.15g} s"
-            raise InvalidArgument.of("burst", bound, f"{refill_ms(operation) / 1_000:.15g} s")
+        self._check_exact_ttl(key, refill_ms(operation), "burst", "refilled in")
         current = self._fresh_entry(key, now)
         result, bucket = take_tokens(
             operation, None if current is None else Bucket(current.value, current.expires - now)

@@ -122,6 +122,7 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
         milliseconds("stale_if_error_seconds", request.stale_if_error_seconds),
         request.absent,
         request.collection,
+        request.exact_ttl,
     )
 
 

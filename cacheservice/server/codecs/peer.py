@@ -69,6 +69,7 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                 stale_if_error_seconds=operation.stale_if_error_ms / 1_000,
                 absent=operation.absent,
                 collection=operation.collection,
+                exact_ttl=operation.exact_ttl,
             )
             if operation.if_absent:
                 request.if_absent = True

@@ -1,0 +1,281 @@
+"""Distributed locks: leases with fencing tokens (Gray and Cheriton, SOSP 1989; Burrows, OSDI 2006).
+
+A lock is an entry whose value is a random id of its holder. It is created if absent, and renewed and deleted
+by version. After a write whose outcome is unknown, the id shows whether the entry is still the holder's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import random
+import secrets
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from inspect import iscoroutinefunction
+from time import monotonic
+from types import TracebackType
+from typing import Any, Protocol, Self
+
+from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_wait
+from cacheservice.client.values.keys import checked_key
+from cacheservice.client.values.results import SetResult
+from cacheservice.errors import (
+    CacheServiceError,
+    DeadlineExceeded,
+    InvalidArgument,
+    LockBusy,
+    LockLost,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+    format_key,
+)
+from cacheservice.v1 import cache_pb2 as pb
+
+_log = logging.getLogger(__name__)
+
+DEFAULT_TTL_SECONDS = 30.0
+"""Leaves 20 seconds for a renewal, which outlasts a failover."""
+MIN_TTL_SECONDS = 0.1
+MAX_DRIFT = 0.02
+"""Fraction of the time to live that a holder gives up, because a node's clock may run faster than its own."""
+MAX_OUTAGE_SECONDS = 15.0
+"""Time after which a waiting caller gets the error of a cluster that keeps failing."""
+
+_FIRST_PAUSE_SECONDS = 0.005
+_LONGEST_PAUSE_SECONDS = 0.2
+_MAX_WRITES = 3
+"""Attempts in a row at a write whose outcome is unknown."""
+
+
+class LockCalls(Protocol):
+    """The methods of Client that locks use."""
+
+    async def _set(self, request: pb.SetRequest, size: int) -> SetResult: ...
+
+    async def _version_with(self, key: str, value: bytes) -> int: ...
+
+    async def delete(self, key: str, *, if_version: int | None = None) -> bool: ...
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+
+
+class Claim:
+    """One acquisition of a lock, until its release. Lock and SyncLock run its steps, one at a time."""
+
+    def __init__(self, key: str, ttl: float, wait: float) -> None:
+        self.token = 0
+        self.is_lost = False
+        self.process = os.getpid()
+        self._key = key
+        self._ttl = ttl
+        self._holder = secrets.token_hex(16).encode()
+        self._version = 0
+        self._unanswered_writes = 0
+        self._valid_until = -math.inf
+        self._responded_at = monotonic()
+        self._waits_until = monotonic() + wait
+        self._pause = _FIRST_PAUSE_SECONDS
+
+    def remaining(self) -> float:
+        """Returns the seconds for which the lock is certainly held. Once it has run out, it stays lost."""
+        if not self.token or self.process != os.getpid():
+            return 0
+        seconds = self._valid_until - monotonic()
+        if seconds <= 0:
+            self.is_lost = True
+        return 0 if self.is_lost else seconds
+
+    def renewal_pause(self) -> float:
+        """Returns the seconds until the next renewal: a third into the ttl, or soon after a failure."""
+        remaining = self.remaining()
+        return max(remaining - self._ttl * 2 / 3, min(remaining, self._ttl / 10, _LONGEST_PAUSE_SECONDS))
+
+    async def attempt(self, cache: LockCalls) -> float:
+        """Tries to acquire the lock. Returns the seconds until the next attempt, or 0 if there is none."""
+        try:
+            if await self._write(cache):
+                self.token = self._version
+                return 0
+            self._responded_at = monotonic()
+        except (Unavailable, DeadlineExceeded, Overloaded):
+            if monotonic() >= min(self._waits_until, self._responded_at + MAX_OUTAGE_SECONDS):
+                raise
+            return _LONGEST_PAUSE_SECONDS
+        self._pause = min(2 * self._pause, _LONGEST_PAUSE_SECONDS)
+        return max(0, min(random.uniform(self._pause / 2, self._pause), self._waits_until - monotonic()))
+
+    async def renew(self, cache: LockCalls) -> None:
+        """Tries to extend the lock. Returns no later than the lock runs out."""
+        if not (remaining := self.remaining()):
+            return
+        try:
+            async with asyncio.timeout(remaining):
+                if not await self._write(cache):
+                    self.is_lost = True
+        except (CacheServiceError, TimeoutError) as error:
+            _log.debug("could not renew the lock %s: %r", format_key(self._key), error)
+
+    async def release(self, cache: LockCalls) -> None:
+        """Deletes the entry if it is this claim's. If the cluster fails, the entry is left to expire."""
+        if not (self._version or self._unanswered_writes):
+            return
+        try:
+            for _ in range(_MAX_WRITES):
+                if self._version and await cache.delete(self._key, if_version=self._version):
+                    return
+                self._version = await cache._version_with(self._key, self._holder)
+                if not self._version:
+                    self.is_lost = True
+                    return
+        except CacheServiceError as error:
+            level = logging.WARNING if self.token else logging.DEBUG
+            _log.log(level, "the lock %s may stay until it expires: %s", format_key(self._key), error)
+
+    async def _write(self, cache: LockCalls) -> bool:
+        """Creates or renews the entry. Returns False if it is not this claim's.
+
+        Only an acknowledged write extends the lock, and it counts from before it was sent.
+        """
+        for _ in range(_MAX_WRITES):
+            request = pb.SetRequest(key=self._key, value=self._holder, ttl_seconds=self._ttl, exact_ttl=True)
+            if self._version:
+                request.if_version = self._version
+            else:
+                request.if_absent = True
+            valid_until = monotonic() + self._ttl * (1 - MAX_DRIFT)
+            self._unanswered_writes += 1
+            with suppress(OutcomeUnknown):
+                written = await cache._set(request, len(self._holder))
+                self._unanswered_writes -= 1
+                if written:
+                    self._version = written.version
+                    if monotonic() >= valid_until:
+                        raise DeadlineExceeded(
+                            f"writing the lock {format_key(self._key)} took longer than its ttl"
+                        )
+                    self._valid_until = valid_until
+                    return True
+                if self._version or self._unanswered_writes:
+                    self._version = await cache._version_with(self._key, self._holder)
+                if not self._version:
+                    return False
+        raise OutcomeUnknown(f"no write of the lock {format_key(self._key)} was acknowledged")
+
+
+class BaseLock:
+    """The options and the state that Lock and SyncLock have in common."""
+
+    def __init__(
+        self, name: str, ttl: Duration, wait: Duration, on_lost: Callable[[], object] | None
+    ) -> None:
+        self.name = checked_key(name)
+        self._ttl = checked_milliseconds("ttl", ttl) / 1_000
+        if self._ttl < MIN_TTL_SECONDS:
+            raise InvalidArgument.of("ttl", f"at least {MIN_TTL_SECONDS}", f"{self._ttl:g}")
+        seconds = checked_wait(wait)
+        self._wait = math.inf if seconds is None else seconds
+        if not self._wait >= 0:
+            raise InvalidArgument.of("wait", "at least 0, or None for no limit", f"{self._wait:g}")
+        if on_lost is not None and (not callable(on_lost) or iscoroutinefunction(on_lost)):
+            raise TypeError("on_lost must be a function that is not async")
+        self._on_lost = on_lost
+        self._claim: Claim | None = None
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is higher than that of every earlier holder; 0 unless acquired."""
+        claim = self._claim
+        return 0 if claim is None else claim.token
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is still held, by this process's clock and the last renewal. Calls no node."""
+        claim = self._claim
+        return claim is not None and claim.remaining() > 0
+
+    def check(self) -> None:
+        """Raises LockLost unless the lock is `held`."""
+        if not self.held:
+            raise self._lost_error()
+
+    def _new_claim(self) -> Claim:
+        claim = Claim(self.name, self._ttl, self._wait)
+        if self._claim is not None:
+            raise RuntimeError("this lock is in use and not reentrant: call `lock` in each task or thread")
+        self._claim = claim
+        return claim
+
+    def _end_claim(self) -> Claim:
+        claim = self._claim
+        if claim is None or not claim.token:
+            raise RuntimeError("this lock has not been acquired")
+        claim.remaining()  # Notices if the lock has run out while the holder was working.
+        self._claim = None
+        return claim
+
+    def _report_loss(self) -> None:
+        _log.warning("%s", self._lost_error())
+        try:
+            if self._on_lost is not None:
+                self._on_lost()
+        except Exception:
+            _log.exception("on_lost of the lock %s failed", format_key(self.name))
+
+    def _lost_error(self) -> LockLost:
+        return LockLost(f"the lock {format_key(self.name)} was lost: it was deleted, or not renewed in time")
+
+    def _busy_error(self) -> LockBusy:
+        return LockBusy(f"another caller still holds the lock {format_key(self.name)} after {self._wait:g} s")
+
+
+class Lock(BaseLock):
+    """A distributed lock that a background task renews. `Client.lock` creates and describes it."""
+
+    def __init__(
+        self, cache: LockCalls, name: str, ttl: Duration, wait: Duration, on_lost: Callable[[], object] | None
+    ) -> None:
+        super().__init__(name, ttl, wait, on_lost)
+        self._cache = cache
+
+    async def __aenter__(self) -> Self:
+        if not await self.acquire():
+            raise self._busy_error()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not await self.release() and error is None:
+            raise self._lost_error()
+
+    async def acquire(self) -> bool:
+        """Acquires the lock. Returns False if another caller still holds it after `wait` seconds."""
+        claim = self._new_claim()
+        try:
+            while pause := await claim.attempt(self._cache):  # noqa: ASYNC110
+                await asyncio.sleep(pause)
+        finally:
+            if claim.token:
+                # Outlives the client, so that the holder also learns of a loss after `close`.
+                self._renewals = asyncio.create_task(self._renew(claim))
+            else:
+                self._claim = None
+                self._cache._spawn(claim.release(self._cache))
+        return claim.token > 0
+
+    async def release(self) -> bool:
+        """Releases the lock, even if this call is cancelled. Returns False if it had been lost."""
+        claim = self._end_claim()
+        self._renewals.cancel()
+        await asyncio.wait([self._cache._spawn(claim.release(self._cache))])
+        return not claim.is_lost
+
+    async def _renew(self, claim: Claim) -> None:
+        while claim.remaining():
+            await asyncio.sleep(claim.renewal_pause())
+            await claim.renew(self._cache)
+        self._report_loss()

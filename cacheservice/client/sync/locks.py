@@ -1,0 +1,84 @@
+"""Distributed locks for threads."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from types import TracebackType
+from typing import Any, Self
+
+from cacheservice.client.locks import BaseLock, Claim
+from cacheservice.client.values.arguments import Duration
+
+
+class SyncLock(BaseLock):
+    """Blocking variant of Lock. A thread of its own renews it, and calls `on_lost`.
+
+    Any thread may release it. After a fork, only the parent holds it.
+    """
+
+    def __init__(
+        self,
+        run: Callable[..., Any],
+        name: str,
+        ttl: Duration,
+        wait: Duration,
+        on_lost: Callable[[], object] | None,
+    ) -> None:
+        """`run` runs a coroutine with a SyncClient's asyncio client, which is replaced at each fork."""
+        super().__init__(name, ttl, wait, on_lost)
+        self._run = run
+        self._released = threading.Event()
+        self._renewing = threading.Lock()
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise self._busy_error()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self.release() and error is None:
+            raise self._lost_error()
+
+    def acquire(self) -> bool:
+        """Acquires the lock. Returns False if another caller still holds it after `wait` seconds."""
+        claim = self._new_claim()
+        released = self._released = threading.Event()
+        try:
+            while pause := self._run(claim.attempt):
+                time.sleep(pause)
+            if claim.token:
+                threading.Thread(
+                    target=self._renew, args=(claim, released), name="cacheservice lock", daemon=True
+                ).start()
+                return True
+        except BaseException:
+            released.set()
+            self._claim = None
+            self._run(claim.release)
+            raise
+        self._claim = None
+        return False
+
+    def release(self) -> bool:
+        """Releases the lock. Returns False if it had been lost, and in a forked child."""
+        released = self._released
+        claim = self._end_claim()
+        if claim.process != os.getpid():
+            return False
+        released.set()
+        with self._renewing:
+            self._run(claim.release)
+        return not claim.is_lost
+
+    def _renew(self, claim: Claim, released: threading.Event) -> None:
+        while claim.remaining() and not released.wait(claim.renewal_pause()):
+            with self._renewing:
+                if not released.is_set():
+                    self._run(claim.renew)
+        if not released.is_set():
+            self._report_loss()
