@@ -79,7 +79,7 @@ CALLS = [
     Probe("CacheService/Touch", K, WRITE),
     Probe("CacheService/Increment", K, BOTH),
     Probe("CacheService/Increment", {**K, "delta": 2**63 - 1}, BOTH),
-    Probe("CacheService/RateLimit", {**K, "limit": 1, "period_seconds": 1}, BOTH),
+    Probe("CacheService/RateLimit", {**K, "limit": 9, "period_seconds": 86_400}, BOTH),
     Probe("CacheService/BatchGet", {"keys": [KEY]}, READ),
     Probe("CacheService/BatchGet", {"keys": [KEY], "lease": {}}, BOTH),
     Probe("CacheService/BatchSet", {"requests": [{**K, "if_absent": True}]}, WRITE),
@@ -139,6 +139,7 @@ def secrets(word: str, number: int) -> list[ops.Operation]:
     return [
         ops.Set(KEY, digits, tags=("a:tag",)),
         ops.Set(KEY, word.encode()),
+        ops.RateLimit(KEY, 9, 86_400_000, 9, cost=number),
         codec.decode(
             typed.SortedSetAddRequest(key=KEY, members=[typed.ScoredMember(member=word, score=number)])
         ),
