@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from itertools import chain, islice
+from functools import lru_cache
 from typing import Final
 
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
@@ -171,6 +171,13 @@ class Ring:
             return ()
         return self._walk(self._start(position_of(key)), count, gone)
 
+    def owner_lists(self, count: int) -> set[tuple[str, ...]]:
+        """Returns every result that `owners` can have for this count."""
+        by_token = (self._tables.get(count) or self._table(count)).by_token
+        for start, found in enumerate(by_token):
+            by_token[start] = found or self._walk(start, count)
+        return {owners for owners in by_token if owners}
+
     def _table(self, count: int) -> _Table:
         table = self._tables[count] = _Table(len(self._tokens))
         return table
@@ -203,7 +210,8 @@ class Ring:
         zones: set[str] = set()
         domains: set[str | int] = set()
         limit = min(count, self.failure_domain_count)
-        for index in chain(islice(self._indices, start, None), islice(self._indices, start)):
+        for token in range(start - len(self._indices), start):
+            index = self._indices[token]
             if index in seen:
                 continue
             seen.add(index)
@@ -231,6 +239,16 @@ class Ring:
             shares[self.members[index].node_id] += (token - previous) / 2**64
             previous = token
         return shares
+
+
+@lru_cache(maxsize=8)
+def _cached_ring(members: tuple[RingMember, ...]) -> Ring:
+    return Ring(members)
+
+
+def shared_ring(members: tuple[RingMember, ...]) -> Ring:
+    """Returns the ring of these sorted members, reusing a recent one with its cache of owners."""
+    return _cached_ring(members)
 
 
 def position_of(key: str) -> int:

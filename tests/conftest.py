@@ -69,7 +69,7 @@ def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
 
     They would otherwise verify reads with their replicas, and refuse writes for a moment.
     """
-    monkeypatch.setattr("cacheservice.node.rebalancing.ownership.SUSPENSION_MS", 60_000)
+    monkeypatch.setattr("cacheservice.node.cluster.ownership.SUSPENSION_MS", 60_000)
 
 
 @pytest.fixture

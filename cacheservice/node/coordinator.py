@@ -13,6 +13,7 @@ from typing import Any
 
 from cacheservice.errors import AnswerTooLarge, WrongOwner
 from cacheservice.latency import CALL_WAITS, OWNERS, CallWaits
+from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T, then
@@ -26,9 +27,9 @@ from cacheservice.node.operations import (
     Set,
     ValueJoin,
     is_idempotent,
+    keys_of,
 )
 from cacheservice.node.primary import Primary
-from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.routing import MAX_HOPS, Router, result_after_failure, result_from_peer
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.shard import Shard
@@ -97,8 +98,8 @@ class Coordinator:
         brings its own `hops_left`, and in `unreachable` the nodes that its sender has tried in vain.
         """
         budget = self._router.new_budget(timeout_ms, hops_left)
-        if self._ownership.owns([operation.key for operation in operations]):
-            return self._primary.apply(budget, operations, unreachable)
+        if self._ownership.may_serve(keys_of(operations)):
+            return self._primary.apply(budget, operations)
         if len(operations) == 1 and hops_left == MAX_HOPS and not unreachable:
             node_id = self._router.next_node(budget, operations[0], NOWHERE)
             if node_id is not None and node_id != self._router.node_id:
@@ -137,7 +138,7 @@ class Coordinator:
         if not lease and self._router.can_read_locally(keys):
             reads = self._shard.get_many(keys, values_only=values_only, keep_compressed=keep_compressed)
             if not values_only:
-                reads.from_replica = [not self._router.is_primary(key) for key in keys]
+                reads.from_replica = [not self._router.is_first_owner(key) for key in keys]
             return reads
         operations = [Get(key, nearest=nearest, lease=lease) for key in keys]
         return self.spawn(

@@ -1,4 +1,4 @@
-"""Splits requests by owner, sends the parts concurrently, and fails over to the next owner.
+"""Splits requests by primary, sends the parts concurrently, and retries them when the term changes.
 
 This is the part of `Coordinator` that needs coroutines. `execute` handles every case. `get_many` and
 `set_many` try each primary once with columns, and pass the remaining keys to `execute`.
@@ -11,15 +11,22 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from cacheservice.clock import Clock
-from cacheservice.errors import AnswerTooLarge, DeadlineExceeded, NoOwnerReachable, WrongOwner, format_key
+from cacheservice.errors import (
+    AnswerTooLarge,
+    DeadlineExceeded,
+    NotReady,
+    WrongOwner,
+    format_key,
+)
 from cacheservice.latency import OWNERS, WaitingFor
-from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import T
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, is_idempotent
+from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, is_idempotent, keys_of
 from cacheservice.node.primary import Primary
-from cacheservice.node.replication.repair import Repair
 from cacheservice.node.routing import MAX_HOPS, Router, result_after_failure, result_from_peer
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.response_size import (
@@ -34,32 +41,32 @@ from cacheservice.node.shard.response_size import (
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 
-WRONG_OWNER_RETRY_MS = (20, 40, 80, 160, 320, 640)
-"""Pauses before a request is rerouted that reached a node with a different ring. Gossip is usually faster."""
+RETRY_MS = (10, 20, 40, 80, 160, 250, 250, 250, 250, 250)
+"""Longest pauses before an operation without a reachable primary is routed again. A new term ends a pause."""
 
 
 class Forwarder:
-    """Executes requests that involve several nodes, a retry, or read repair."""
+    """Executes requests that involve several nodes, a retry, or waiting for the next term."""
 
     def __init__(
         self,
         shard: Shard,
         clock: Clock,
-        peers: Peers,
+        ownership: Ownership,
         router: Router,
         transport: Transport,
         primary: Primary,
-        repair: Repair,
+        agreement: Agreement,
         max_lease_waiters: int,
     ) -> None:
-        self._node_id = peers.node_id
+        self._node_id = router.node_id
         self._shard = shard
         self._clock = clock
-        self._peers = peers
+        self._ownership = ownership
         self._router = router
         self._transport = transport
         self._primary = primary
-        self._repair = repair
+        self._agreement = agreement
         self.lease_waits = LeaseWaits(self._get_one, shard, clock, max_lease_waiters)
 
     async def execute(
@@ -70,10 +77,8 @@ class Forwarder:
         hops_left: int = MAX_HOPS,
         unreachable: frozenset[str] = NOWHERE,
     ) -> list[Result]:
-        """Executes each operation on its primary, failing over to the replicas; see `Coordinator.route`."""
+        """Executes each operation on its primary; see `Coordinator.route`."""
         budget = self._router.new_budget(timeout_ms, hops_left)
-        if len(operations) == 1 and self._router.is_primary(operations[0].key):
-            return await self._apply_locally(budget, operations, unreachable)
         # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
         # parts, each with as many pops as would fit into the response if they emptied the largest lists.
         results: list[Result] = []
@@ -94,8 +99,11 @@ class Forwarder:
     ) -> list[Result]:
         results: list[Result | None] = [None] * len(operations)
         pending = list(range(len(operations)))
-        pauses = iter(WRONG_OWNER_RETRY_MS if budget.hops_left == MAX_HOPS else ())
+        pauses = iter(RETRY_MS)
+        # Part of the time is kept for the response, so that the caller learns that nothing was executed.
+        gives_up_at = budget.deadline - (budget.deadline - self._clock.now_ms()) // 10
         while pending:
+            term = self._ownership.term
             by_node: dict[str | None, list[int]] = {}
             for row in pending:
                 node_id = self._router.next_node(budget, operations[row], unreachable)
@@ -108,18 +116,32 @@ class Forwarder:
             for (node_id, rows), part in zip(by_node.items(), parts, strict=True):
                 for row, result in zip(rows, part, strict=True):
                     results[row] = result
-                if node_id is not None and any(result is None for result in part):
+                if (
+                    node_id is not None
+                    and node_id != self._node_id
+                    and any(result is None for result in part)
+                ):
                     unreachable |= {node_id}
             pending = [row for row in pending if results[row] is None]
-            misrouted = [row for row, result in enumerate(results) if isinstance(result, WrongOwner)]
-            if not pending and misrouted:
-                pause = next(pauses, None)
-                if pause is None or self._clock.now_ms() + pause >= budget.deadline:
-                    break
-                await asyncio.sleep(pause / 1_000)
-                pending = misrouted
-                unreachable = NOWHERE
+            if not pending or None not in by_node:
+                continue
+            pause = min(next(pauses, 0), gives_up_at - self._clock.now_ms())
+            if pause > 0 and term == self._ownership.term:
+                with WaitingFor(OWNERS):
+                    await self._agreement.changed(pause)
+            # Without a quorum, waiting longer would only keep the caller from trying another node.
+            is_hopeless = pause == RETRY_MS[-1] and not self._agreement.has_quorum
+            if pause <= 0 or is_hopeless:
+                for row in pending:
+                    results[row] = self._unavailable(operations[row].key)
+                break
+            unreachable = NOWHERE
         return [result for result in results if result is not None]
+
+    def _unavailable(self, key: str) -> Result:
+        if self._ownership.is_serving():
+            return self._ownership.no_primary(key)
+        return NotReady(f"{self._node_id} cannot reach most of the cluster; try another node")
 
     async def _attempt(
         self,
@@ -128,13 +150,13 @@ class Forwarder:
         operations: Sequence[Operation],
         unreachable: frozenset[str],
     ) -> Sequence[Result | None]:
-        """Tries the operations on one node. An operation that must go to the next owner gets None."""
+        """Tries the operations on one node. An operation that must be routed again gets None."""
         if node_id is None:
-            return [_no_owner(operation, unreachable) for operation in operations]
+            return [None] * len(operations)
         if self._clock.now_ms() >= budget.deadline:
             return [DeadlineExceeded("the owner did not answer in time")] * len(operations)
         if node_id == self._node_id:
-            return await self._apply_locally(budget, operations, unreachable)
+            return await self._apply_locally(budget, operations)
         if not budget.hops_left:
             return [_wrong_owner(self._node_id, operation) for operation in operations]
         results = await self._forward(budget, node_id, operations, unreachable, alone=False)
@@ -147,13 +169,16 @@ class Forwarder:
         return results
 
     async def _apply_locally(
-        self, budget: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
-    ) -> list[Result]:
-        await self._repair.read_repair(budget, operations)
-        results = await resolve(self._primary.apply(budget, operations, unreachable))
+        self, budget: RequestBudget, operations: Sequence[Operation]
+    ) -> Sequence[Result | None]:
+        # The term may have ended since the operations were routed.
+        if any(self._router.next_node(budget, each, NOWHERE) != self._node_id for each in operations):
+            return [None] * len(operations)
+        self._ownership.drop_stale(keys_of(operations))
+        results = await resolve(self._primary.apply(budget, operations))
         for operation, result in zip(operations, results, strict=True):
             if isinstance(result, GetResult):
-                result.from_replica = not self._router.is_primary(operation.key)
+                result.from_replica = not self._router.is_first_owner(operation.key)
         return results
 
     async def _forward(
@@ -182,7 +207,7 @@ class Forwarder:
             results = await self._call(node_id, 0 if alone else len(operations), timeout_ms, request)
         except PeerUnreachable as failure:
             return [result_after_failure(operation, failure) for operation in operations]
-        return list(map(result_from_peer, results))
+        return [None if isinstance(result, WrongOwner) else result_from_peer(result) for result in results]
 
     async def _call(
         self, node_id: str, count: int, timeout_ms: int, request: Callable[..., Awaitable[T]]
@@ -262,13 +287,9 @@ class Forwarder:
         self, keys: Sequence[str], send: Callable[[str, list[int]], Awaitable[list[int]]]
     ) -> list[int]:
         """Calls `send` for each primary with the positions of its keys; returns the positions that failed."""
-        ring = self._peers.view.ring
         by_primary: dict[str, list[int]] = {}
         for row, key in enumerate(keys):
-            for primary in ring.owners(key, 1):
-                by_primary.setdefault(primary, []).append(row)
-        if not by_primary:
-            return list(range(len(keys)))
+            by_primary.setdefault(self._ownership.holders(key).primary, []).append(row)
         failed = await asyncio.gather(*(send(primary, rows) for primary, rows in by_primary.items()))
         return sorted(row for rows in failed for row in rows)
 
@@ -281,20 +302,13 @@ class Forwarder:
         sent_bytes: int = 0,
     ) -> T | None:
         """Sends an idempotent batch. Returns None if the primary does not respond or is not up to date."""
-        if self._peers.is_avoided(primary):
+        if not primary or primary in self._agreement.unreachable:
             return None
         timeout_ms = self._router.attempt_timeout_ms(left_ms, sent_bytes, idempotent=True)
         try:
             return await self._call(primary, count, timeout_ms, request)
         except PeerUnreachable:
             return None
-
-
-def _no_owner(operation: Operation, unreachable: frozenset[str]) -> NoOwnerReachable:
-    tried = ", ".join(sorted(unreachable)) or "none known"
-    return NoOwnerReachable(
-        f"no node that holds {format_key(operation.key)} could be reached (tried: {tried})"
-    )
 
 
 def _wrong_owner(node_id: str, operation: Operation) -> WrongOwner:

@@ -6,32 +6,37 @@ Requests enter at `Node.coordinator`, and writes from other nodes at `Node.repli
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from cacheservice.clock import Clock
+from cacheservice.errors import NotReady
+from cacheservice.node.cluster.agreement import Agreement, VoteStorage
+from cacheservice.node.cluster.configuration import Configuration, Progress
+from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import (
     ClusterView,
     Peers,
     SettledRings,
 )
-from cacheservice.node.cluster.transport import Transport
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.forwarder import Forwarder
+from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
-from cacheservice.node.rebalancing.ownership import Ownership, Warmup
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
 from cacheservice.node.replication.invalidations import Invalidations
-from cacheservice.node.replication.repair import Repair
+from cacheservice.node.replication.repair import HintedHandoff, Reconciliation
 from cacheservice.node.replication.replica import Replica
-from cacheservice.node.replication.replicator import ReplicatedWrites, Replicator
+from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import Router
 from cacheservice.node.shard.events import Events
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import TOMBSTONE_MS
+from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring
 
 CATCH_UP_PAUSE_MS = 250
@@ -45,7 +50,7 @@ class NodeConfig:
     min_members: int = 0
     """Minimum number of nodes in the ring; with fewer, writes are refused."""
     replication_timeout_ms: int = 500
-    """Time that a write waits for its replicas."""
+    """Time after which a replica that does not respond is excluded."""
     forward_timeout_ms: int = 1_000
     """Time to wait for an owner's response before the next owner is asked."""
     breaker_pause_ms: int = 1_000
@@ -68,7 +73,10 @@ class Node:
         view: ClusterView,
         on_peer_failed: Callable[[str], None] = lambda _: None,
         on_settled: Callable[[], object] = lambda: None,
+        process: int = 1,
+        storage: VoteStorage | None = None,
     ) -> None:
+        """`process` must differ at each start. `storage` is None for a node without a data directory."""
         self.shard = shard
         self.node_id = config.node_id
         self.forward_timeout_ms = config.forward_timeout_ms
@@ -77,89 +85,60 @@ class Node:
         self.peers = Peers(config.node_id, view, config.breaker_pause_ms, clock, on_peer_failed)
         self.settled_rings = SettledRings(view)
         shard.load_limits.ring_changed(view.ring, config.node_id)
-        self._warmup = Warmup(config.node_id, view)
-        self.ownership = Ownership(
-            config.node_id,
-            config.min_members,
-            shard,
-            clock,
-            self.peers,
-            self._warmup,
-        )
-        self.router = Router(clock, self.peers, shard, self.ownership, config.forward_timeout_ms)
-        self.stats = self.router.stats
-        self.ring_epoch = self.ownership.ring_epoch
-        """Returns the epoch of the ring that this node routes by. Compiled, as every response needs it."""
-        self._on_settled = on_settled
-        self.events = Events(config.node_id, shard, clock, self.ring_epoch)
-        self.sweeps = Sweeps(shard.store, shard.compression, clock)
-        transfer = Transfer(shard, transport, clock, config.handoff_bytes_per_second, self._warmup.had_latest)
-        self.handoff = Handoff(
-            config.node_id,
-            shard,
-            transport,
-            self._warmup,
-            transfer,
-            lambda node_id: self.invalidations.send_fences(node_id, config.forward_timeout_ms),
-        )
-        self.handoff.on_complete = self._on_handoff_complete
+        self.config = config
         self.on_view: Callable[[ClusterView], None] | None = None
         """Called with each new view."""
-        self._restored_until = 0
-        """Version up to which the restored snapshot has the writes; 0 unless the node has restored one."""
-        self.hot_replicas = HotReplicas(shard, self.peers, transfer)
-        self.replicator = Replicator(transport, self.peers)
-        self.config = config
+        self.is_restoring = False
+        """Whether a snapshot is being read. The handoff waits for its end."""
+        self._on_settled = on_settled
+        self._term_began = asyncio.Event()
+        self._drained = asyncio.Event()
+        node_id, peers, timeout_ms = config.node_id, self.peers, config.replication_timeout_ms
+        self.ownership = ownership = Ownership(config.min_members, shard, clock, peers)
+        self.ring_epoch = ownership.ring_epoch
+        """Returns the epoch of the ring that clients route by. Compiled, as every response needs it."""
+        self.events = Events(node_id, shard, clock, self.ring_epoch)
+        self.sweeps = Sweeps(shard.store, shard.compression, clock)
+        self.agreement = agreement = Agreement(
+            process, storage, shard, clock, peers, transport, ownership, self, timeout_ms
+        )
+
+        self.replicator = replicator = Replicator(shard, clock, transport, ownership, agreement, timeout_ms)
+        self.hinted_handoff = HintedHandoff(node_id, shard, transport, ownership, replicator)
+        self.reconciliation = Reconciliation(node_id, shard, clock, transport, ownership, replicator)
         self.invalidations = Invalidations(
-            config.node_id,
+            node_id,
             shard,
             self.sweeps,
             transport,
-            self.peers,
+            peers,
             clock,
-            self.replicator.hints,
-            self.handoff,
+            ownership,
+            agreement,
             config.forward_timeout_ms,
         )
-        self.repair = Repair(
-            shard,
-            transport,
-            self.peers,
-            self.replicator,
-            self.ownership,
-            config.replication_timeout_ms,
-            self.handoff.start_over,
-            self.invalidations.fetch_fences,
+
+        transfer = Transfer(
+            shard, transport, clock, config.handoff_bytes_per_second, agreement, replicator.hints.add
         )
-        writes = ReplicatedWrites(
-            config.replication_timeout_ms, shard, self.peers, self.replicator, self.repair.repair_replicas
+        self.handoff = Handoff(
+            node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress
         )
-        self.primary = Primary(shard, clock, self.peers, self.ownership, writes)
-        self.forwarder = Forwarder(
-            shard,
-            clock,
-            self.peers,
-            self.router,
-            transport,
-            self.primary,
-            self.repair,
-            config.max_lease_waiters,
-        )
-        self.coordinator = Coordinator(
-            shard, self.ownership, self.router, transport, self.primary, self.forwarder
-        )
+        self.hot_replicas = HotReplicas(node_id, shard, ownership, transfer)
         self._spare_replicas = SpareReplicas(shard, self.handoff.is_spare)
         self.replica = Replica(
-            config.node_id,
-            shard,
-            self.peers,
-            self.replicator.hints,
-            self.handoff.unowned_entry_stored,
-            self._spare_replicas,
-            self._warmup,
+            node_id, shard, ownership, agreement, self._spare_replicas, lambda: self.reconciliation.is_pending
         )
-        shard.leases.is_primary = self.router.is_primary
+
+        self.router = Router(clock, peers, shard, ownership, agreement, config.forward_timeout_ms)
+        self.stats = self.router.stats
+        self.primary = Primary(shard, clock, peers, ownership, replicator)
+        self.forwarder = Forwarder(
+            shard, clock, ownership, self.router, transport, self.primary, agreement, config.max_lease_waiters
+        )
+        self.coordinator = Coordinator(shard, ownership, self.router, transport, self.primary, self.forwarder)
         self.lease_waits = self.forwarder.lease_waits
+        self._update_drained()
 
     def now_ms(self) -> int:
         return self._clock.now_ms()
@@ -175,29 +154,53 @@ class Node:
 
     async def run_hinted_handoff(self) -> None:
         """Repeatedly sends other nodes the writes and invalidations that they missed; never returns."""
-        has_async_writes = self.replicator.has_async_writes
         while True:
-            has_async_writes.clear()
-            await self.catch_up()
-            try:
+            self._term_began.clear()
+            was_caught_up = self.progress().is_caught_up
+            await self.invalidations.propagate(self.forward_timeout_ms)
+            if not was_caught_up:
+                with suppress(PeerUnreachable):
+                    if self.reconciliation.is_pending:
+                        await self.reconciliation.deliver()
+                        self.handoff.wake()
+                    await self.hinted_handoff.deliver()
+                self.agreement.reconsider()
+            with suppress(TimeoutError):
                 async with asyncio.timeout(CATCH_UP_PAUSE_MS / 1_000):
-                    await has_async_writes.wait()
-            except TimeoutError:
-                continue
+                    await self._term_began.wait()
 
-    async def catch_up(self) -> None:
-        """Sends other nodes the writes and invalidations that they missed. Must be called often."""
-        await self.repair.replay_hints()
-        await self.invalidations.propagate(self.forward_timeout_ms)
+    async def accept_offers(self, offers: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+        """Applies and commits writes from the losing side of a partition. Raises NotReady if that fails."""
+        changes = self.reconciliation.apply(offers, adds=adds)
+        for ack in await resolve(self.primary.commit(self.router.new_budget(timeout_ms, 0), changes)):
+            if not isinstance(ack, int):
+                raise NotReady(ack.message)
 
     @property
     def is_settled(self) -> bool:
-        """Whether this node has received everything that it owns from the other nodes."""
-        return self._warmup.is_complete
+        """Whether this node is a member, and all members have received everything that they own."""
+        current = self.ownership.configuration
+        return self.ownership.joined > 0 and not (current.is_moving or current.is_lagging)
 
     def awaited(self) -> list[str]:
         """Returns the nodes that may still hold entries that this one owns but lacks."""
-        return self._warmup.awaited()
+        others = {*self.ownership.configuration.seats, *self.peers.view.membership_generations} - {
+            self.node_id
+        }
+        return [] if self.is_settled else sorted(others) or [self.node_id]
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether other nodes have taken over all keys of this one, or no node is left to do so."""
+        return self._drained.is_set()
+
+    async def drained(self) -> None:
+        """Waits until `is_drained`. The node must have announced that it leaves."""
+        await self._drained.wait()
+
+    def left_behind(self) -> int:
+        """Returns the number of entries that are not handed over yet, or that no node can take."""
+        return self.handoff.left_behind() if self.ring.members else len(self.shard.store)
 
     def lost_nodes(self) -> list[str]:
         """Returns the nodes that died recently, if they may have held all copies of an entry."""
@@ -205,72 +208,75 @@ class Node:
         return dead if len(dead) >= self.ring.replication_factor else []
 
     def set_view(self, view: ClusterView) -> None:
-        """Routes by `view` from now on. Requests in progress use it for their next attempts."""
+        """Takes note of the members that gossip knows now."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
-        self._spare_replicas.view_changed(is_moving=view.before is not None)
         self.settled_rings.view_changed(view, self.handoff.dropped_unowned)
         self.peers.set_view(view)
-        # A node that rejoins gets the writes that it missed from the handoff.
-        self.replicator.hints.retain(
-            {*view.membership_generations, *(member.node_id for member in view.ring.members)}
-        )
         self.router.ring_changed(view.ring)
-        self._warmup.view_changed(view)
-        self.handoff.view_changed(view)
         if self.on_view is not None:
             self.on_view(view)
-        self._check_settled()
+        self._on_progress()
 
     def begin_restoring(self) -> None:
-        """Pauses handoff and turns on read repair. Call it before restoring a snapshot, outside the ring.
+        """Pauses the handoff. Call it before restoring a snapshot, outside the ring."""
+        self.is_restoring = self.shard.fences.keeps_all = True
 
-        Read repair lasts as long as tombstones do, because other nodes may still return with later snapshots.
-        """
-        self._warmup.needs_read_repair = True
-        self.handoff.is_paused = True
-        self.shard.fences.keeps_all = True
-        self._restored_until = 0
-        self._update_retention()
-        asyncio.get_running_loop().call_later(TOMBSTONE_MS / 1_000, self._warmup.end_read_repair)
-
-    def serve_restored(self, until: int, *, has_rest: bool) -> None:
-        """Prepares to serve restored entries. Call it after `begin_restoring`, before entering the ring.
-
-        The snapshot has the writes up to version `until`. With `has_rest`, more of it is restored later.
-        """
+    def serve_restored(self, until: int) -> None:
+        """Prepares to serve while the rest of a snapshot, taken at version `until`, is read."""
         self.shard.fences.keeps_all = False
-        self._restored_until = until
-        self._warmup.is_restoring = has_rest
-        self._update_retention()
+        self.shard.tombstones.retain(until)
 
     def end_restoring(self) -> None:
-        """Resumes handoff once the whole snapshot has been restored. Call it after `serve_restored`."""
-        self.handoff.is_paused = False
-        # It is not known which other nodes have the same entries.
-        self.handoff.start_over()
+        """Resumes the handoff once the whole snapshot has been restored."""
+        self.is_restoring = False
+        self.shard.tombstones.release()
+        self.handoff.wake()
 
-    def handed_over(self, node_id: str, ring_epoch: int, absences: int) -> None:
-        """Records that a node has handed over everything that it held for this one; see Warmup."""
-        self._warmup.handed_over(node_id, ring_epoch, absences)
-        self._check_settled()
+    # The interface `Replication`, for `Agreement`.
 
-    def _on_handoff_complete(self) -> None:
-        if self._warmup.is_restoring and self.handoff.is_in_sync and not self.handoff.is_paused:
-            self._warmup.finish_restore()
-            self._check_settled()
+    def progress(self) -> Progress:
+        replicator, ownership = self.replicator, self.ownership
+        has_backlog = (
+            replicator.hints
+            or self.reconciliation.is_pending
+            or not ownership.configuration.members.isdisjoint(self.invalidations.lacking())
+            or (replicator.writes_in_flight and not ownership.is_serving())
+        )
+        dropped_hints = replicator.hints.has_gap or self.replica.borrowed.has_gap
+        return Progress(not has_backlog, self.handoff.completed, dropped_hints, replicator.forked.has_gap)
 
-    def _update_retention(self) -> None:
-        """Retains the versions of new writes for as long as any node may still be restoring a snapshot."""
-        warmup = self._warmup
-        if self._restored_until and (
-            warmup.is_restoring or (warmup.needs_read_repair and not warmup.is_complete)
-        ):
-            self.shard.tombstones.retain(self._restored_until)
-        else:
-            self.shard.tombstones.release()
+    async def finish_writes(self, node_ids: Collection[str]) -> None:
+        while requests := self.replicator.requests_to(node_ids):
+            await asyncio.wait(requests)
 
-    def _check_settled(self) -> None:
-        self._update_retention()
-        if self._warmup.is_complete:
-            self.handoff.has_settled()
+    def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:
+        ownership = self.ownership
+        is_new_handoff = ownership.configuration.handoff != before.handoff
+        if is_new_handoff and self.replicator.hints.has_gap:
+            self.replicator.hints.clear()
+        self.shard.leases.retain(lambda key: is_unbroken and ownership.is_primary(key))
+        self.reconciliation.term_began()
+        self.replicator.term_began(is_unbroken)
+        self.replica.term_began(is_new_handoff)
+        self.handoff.term_began(before)
+        self._spare_replicas.view_changed(is_moving=ownership.configuration.is_moving)
+        self._term_began.set()
+        self._on_progress()
+
+    def _is_handoff_paused(self) -> bool:
+        return self.is_restoring or self.reconciliation.is_pending
+
+    def _on_progress(self) -> None:
+        current = self.ownership.configuration
+        if self.handoff.verified == current.handoff and not current.is_lagging:
+            self.ownership.stale_below = 0
+        self._update_drained()
+        self.agreement.reconsider()
+        if self.is_settled:
             self._on_settled()
+
+    def _update_drained(self) -> None:
+        if self.ring.members and self.node_id in self.ownership.configuration.seats:
+            self._drained.clear()
+        else:
+            self._drained.set()

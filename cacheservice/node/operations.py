@@ -405,11 +405,19 @@ Result: TypeAlias = Success | CacheServiceError
 """Result of one operation in a batch, or its error."""
 
 
+WRITE: Final = 0
+"""Kind of change: a new entry, or a deletion."""
+ABSENCE: Final = 1
+"""Kind of change: the primary has no entry, so replicas must have none below this version."""
+CHECK: Final = 2
+"""Kind of change: asks whether a replica has the entry with this version, and changes nothing."""
+
+
 @mypyc_attr(acyclic=True)  # Thousands wait during a handoff, and the garbage collector need not see them.
 class Change:
     """A write as it is sent to replicas: the packed entry, or None if the key was deleted."""
 
-    __slots__ = ("_packed", "delta", "key", "patch", "version")
+    __slots__ = ("_packed", "delta", "key", "kind", "patch", "version")
 
     def __init__(
         self,
@@ -418,14 +426,16 @@ class Change:
         packed: Packed | CompressedEntry | None,
         patch: Patch | None = None,
         delta: Change | None = None,
+        kind: int = WRITE,
     ) -> None:
+        self.kind = kind
         self.key = key
         self.version = version
         self._packed = packed
         self.patch = patch
         """If set, `packed` has no value: applying the patch to the previous value produces it."""
         self.delta = delta
-        """This change as a patch, which is sent first because it is smaller."""
+        """This change as a patch or a CHECK, which is sent first because it is smaller."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Change) and self._fields() == other._fields()
@@ -434,7 +444,7 @@ class Change:
         return f"Change({self._fields()})"
 
     def _fields(self) -> list[object]:
-        return [self.key, self.version, self._packed, self.patch, self.delta]
+        return [self.key, self.version, self._packed, self.patch, self.delta, self.kind]
 
     @property
     def packed(self) -> Packed | None:
@@ -503,6 +513,17 @@ def is_idempotent(operation: Operation) -> bool:
             return operation.idempotent
         case Get() | Touch() | Release() | Renew() | ReadCollection():
             return True
+
+
+def is_read_modify_write(operation: Operation) -> bool:
+    """Whether the operation is a write whose effect or result depends on the key's entry."""
+    if isinstance(operation, (Set, WriteCollection)) and operation.lease_token:
+        return False
+    if isinstance(operation, Set):
+        return operation.if_absent or operation.if_present or operation.if_version > 0
+    if isinstance(operation, Delete):
+        return operation.if_version > 0
+    return not isinstance(operation, NO_WRITES)
 
 
 def keys_of(operations: Sequence[Operation]) -> list[str]:

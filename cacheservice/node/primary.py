@@ -1,41 +1,45 @@
 """Applies operations to this node's shard, and commits the writes among them.
 
-A node acts as a key's primary if it is the first of the key's owners, or if the owners before it cannot be
-reached. Every write of a key by a client ends in `Primary.commit`.
+A key's primary is the first of its owners that is a member and has missed no write.
+Every write of a key by a client ends in `Primary.commit`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TypeAlias
+from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CacheServiceError, NotOnDisk, OutcomeUnknown, TooFewReplicas, format_key
-from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
+from cacheservice.errors import (
+    CacheServiceError,
+    NotReady,
+    OutcomeUnknown,
+    TooFewReplicas,
+    Unavailable,
+    format_key,
+)
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.operations import (
     NO_WRITES,
     Change,
-    CollectionOutcome,
     CollectionRead,
     CollectionWritten,
     Get,
     GetOutcome,
     GetResult,
-    NotStored,
     Operation,
     ReadCollection,
-    ReleaseResult,
-    RenewResult,
     Result,
     Set,
     SetResult,
-    WriteCollection,
     is_idempotent,
+    is_read_modify_write,
+    keys_of,
 )
-from cacheservice.node.rebalancing.ownership import Ownership
-from cacheservice.node.replication.replicator import Ack, ReplicatedWrites
+from cacheservice.node.replication.replicator import Acks, Replicator
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.response_size import (
@@ -48,34 +52,34 @@ from cacheservice.node.shard.response_size import (
 )
 from cacheservice.node.shard.shard import Shard
 
-Acks: TypeAlias = list[Ack | NotOnDisk]
-"""The result of a commit: for each change its acknowledgement, or the reason why it is not durable."""
+MAX_ASYNC_WRITES: Final = 1_000
+MAX_ASYNC_BYTES: Final = 16 << 20
+"""With more batches or bytes in flight to the replicas, asynchronous writes wait for them too."""
 
 
 class Primary:
     """Executes operations on this node. Each method has changed the shard by the time it returns."""
 
     def __init__(
-        self, shard: Shard, clock: Clock, peers: Peers, ownership: Ownership, replication: ReplicatedWrites
+        self, shard: Shard, clock: Clock, peers: Peers, ownership: Ownership, replicator: Replicator
     ) -> None:
         self._shard = shard
         self._clock = clock
         self._peers = peers
         self._ownership = ownership
-        self._replication = replication
+        self._replicator = replicator
+        self._any_async = shard.namespaces.any_async
 
-    def apply(
-        self, budget: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str] = NOWHERE
-    ) -> MaybeDeferred[list[Result]]:
+    def apply(self, budget: RequestBudget, operations: Sequence[Operation]) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.
 
-        The caller must have made sure that this node has the latest version of every key. Replicas in
-        `unreachable` get hints instead of the changes.
+        The caller must have checked `Ownership.may_serve`. Strict reads, and read-modify-writes that change
+        nothing, commit the key's present state: the replicas confirm that this node is still its primary.
         """
         results: list[Result] = []
         changes: list[Change] = []
         positions: list[int] = []
-        fills: set[int] = set()
+        unchanged: set[int] = set()
         refusal = self._ownership.refusal()
         omitted: frozenset[int] = frozenset()
         sizes = [0]
@@ -106,48 +110,50 @@ class Primary:
                     if is_limited and used + result.size > room:
                         is_full = True
                         raise too_large()
-                    if result.copy_ttl_ms is not None and self._ownership.owns([operation.key]):
+                    if result.copy_ttl_ms is not None and self._peers.view.ring.owns(
+                        self._peers.node_id, [operation.key]
+                    ):
                         result.owner_epoch = self._ownership.ring_epoch()
                 used += result_bytes(operation, result)
             except CacheServiceError as error:
                 result = error.without_traceback()
             if change is not None:
-                if isinstance(operation, (Set, WriteCollection)) and operation.lease_token:
-                    fills.add(len(changes))
                 changes.append(change)
                 positions.append(position)
+            elif self._needs_confirmation(operation, result):
+                unchanged.add(position)
+                for key in keys_of((operation,)):
+                    changes.append(self._shard.confirmation(key))
+                    positions.append(position)
             results.append(result)
         if not changes:
             return results
-        synchronous = {each.key for each in operations if isinstance(each, Set) and each.min_replicas > 1}
-        acks = self.commit(budget, changes, unreachable, synchronous, fills)
-        return then(acks, partial(_complete_results, operations, results, positions))
+        is_async = self._any_async and all(self._may_be_async(operations[row]) for row in positions)
+        acks = self.commit(budget, changes, is_async)
+        return then(acks, partial(self._complete, operations, results, positions, unchanged))
 
     def commit(
-        self,
-        budget: RequestBudget,
-        changes: Sequence[Change],
-        unreachable: frozenset[str] = NOWHERE,
-        synchronous: Collection[str] = (),
-        fills: Collection[int] = (),
+        self, budget: RequestBudget, changes: Sequence[Change], is_async: bool = False
     ) -> MaybeDeferred[Acks]:
         """Replicates changes that were just applied, and waits until the journaled ones are durable.
 
-        Both waits overlap, and end before the budget's deadline. `ReplicatedWrites.replicate` describes the
-        last three arguments.
+        Both waits overlap, and end before the budget's deadline. With `is_async`, replicas are not awaited.
         """
-        acks: MaybeDeferred[Acks]
-        if self._ownership.has_replicas:
-            acks = Deferred(self._replication.replicate(budget, changes, unreachable, synchronous, fills))
-        else:
-            acks = [(change.version, 1) for change in changes]
+        timeout_ms, replicator = budget.deadline - self._clock.now_ms(), self._replicator
+        alone: Acks = [1] * len(changes)
+        acks: MaybeDeferred[Acks] = alone
+        if self._ownership.needs_replication:
+            if replicator.writes_in_flight > MAX_ASYNC_WRITES or replicator.bytes_in_flight > MAX_ASYNC_BYTES:
+                is_async = False
+            replicated = replicator.replicate(changes, timeout_ms, is_async)
+            if not is_async:
+                acks = Deferred(replicated)
         journal = self._shard.journal
         if journal is None:
             return acks
         keys = [change.key for change in changes]
         if not journal.needs_sync(keys):
             return acks
-        timeout_ms = budget.deadline - self._clock.now_ms()
         return journal.wait_durable(acks, timeout_ms, partial(_with_disk_errors, journal, keys))
 
     def get_many(
@@ -158,11 +164,11 @@ class Primary:
         lease: bool = False,
         keep_compressed: bool = False,
     ) -> Reads | None:
-        """Reads the keys as columns; returns None unless this node is their primary and up to date.
+        """Reads the keys as columns; returns None unless this node is their primary and none is strict.
 
         `Coordinator.get_many` describes the options.
         """
-        if not self._ownership.owns(keys):
+        if not self._ownership.may_read_locally(keys):
             return None
         return self._shard.get_many(
             keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
@@ -175,17 +181,59 @@ class Primary:
         """
         keys = [row[0] for row in rows]
         journal = self._shard.journal
-        if not self._ownership.may_write(keys) or (journal is not None and journal.refuses(keys)):
+        if not self._ownership.may_read_locally(keys) or self._ownership.refusal() is not None:
             return None
-        needs_commit = self._ownership.has_replicas or journal is not None
+        if journal is not None and journal.refuses(keys):
+            return None
+        needs_commit = self._ownership.needs_replication or journal is not None
         versions, errors, changes = self._shard.set_many(rows, with_changes=needs_commit)
         if not changes:
             return Writes(versions, [1 if version else 0 for version in versions], errors)
         budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0)
-        return then(self.commit(budget, changes), partial(_complete_writes, versions, errors))
+        is_async = self._any_async and all(self._shard.namespaces.of(key).is_async for key in keys)
+        return then(self.commit(budget, changes, is_async), partial(_complete_writes, versions, errors))
+
+    def _may_be_async(self, operation: Operation) -> bool:
+        is_plain = (
+            isinstance(operation, Set) and operation.min_replicas < 2 and not is_read_modify_write(operation)
+        )
+        return is_plain and self._shard.namespaces.of(operation.key).is_async
+
+    def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
+        if isinstance(result, Unavailable):
+            return False
+        if self._ownership.is_strict(operation.key):
+            return True
+        return not isinstance(result, (GetResult, CacheServiceError)) and is_read_modify_write(operation)
+
+    def _complete(
+        self,
+        operations: Sequence[Operation],
+        results: list[Result],
+        positions: list[int],
+        unchanged: set[int],
+        acks: Acks,
+    ) -> list[Result]:
+        """Updates the results at `positions` with the outcome of their commit."""
+        for position, outcome in zip(positions, acks, strict=True):
+            operation = operations[position]
+            ack = (
+                _contested() if self._ownership.is_contested and is_read_modify_write(operation) else outcome
+            )
+            if isinstance(ack, int):
+                results[position] = _acknowledged(operation, results[position], ack)
+            elif position in unchanged or (
+                is_idempotent(operation) and not self._ownership.is_strict(operation.key)
+            ):
+                results[position] = ack
+            else:
+                results[position] = OutcomeUnknown(f"{ack.message}; it may or may not have been done")
+        return results
 
     def _apply_one(self, operation: Operation) -> tuple[Result, Change | None]:
         shard, key = self._shard, operation.key
+        if self._ownership.is_contested and is_read_modify_write(operation):
+            raise _contested()
         if isinstance(operation, Set) and operation.min_replicas > 1:
             owners = len(self._peers.view.ring.owners(key, operation.min_replicas))
             if owners < operation.min_replicas:
@@ -235,46 +283,26 @@ def _complete_writes(versions: list[int], errors: Errors, acks: Acks) -> Writes:
     for row in range(len(versions)):
         if versions[row]:
             ack = next(remaining)
-            if isinstance(ack, tuple):
-                versions[row], replicas[row] = ack
+            if isinstance(ack, int):
+                replicas[row] = ack
             else:
                 versions[row], errors[row] = 0, ack
     return Writes(versions, replicas, errors)
 
 
-def _complete_results(
-    operations: Sequence[Operation], results: list[Result], positions: list[int], acks: Acks
-) -> list[Result]:
-    """Updates the results of the writes at `positions` with the outcome of their commit."""
-    for position, ack in zip(positions, acks, strict=True):
-        operation = operations[position]
-        if isinstance(ack, tuple):
-            results[position] = _acknowledged(operation, results[position], ack[0], ack[1])
-        else:
-            # The write has been applied, so the caller must not retry an increment or a condition.
-            results[position] = ack if is_idempotent(operation) else OutcomeUnknown(ack.message)
-    return results
-
-
-def _acknowledged(operation: Operation, result: Result, version: int, replicas: int) -> Result:
-    """Returns the result of a write that now has `version` on `replicas` nodes."""
-    if isinstance(result, (CacheServiceError, GetResult, ReleaseResult, RenewResult, CollectionRead)):
-        return result
+def _acknowledged(operation: Operation, result: Result, replicas: int) -> Result:
+    """Returns the result of a write that `replicas` nodes now hold."""
     if isinstance(result, CollectionWritten):
-        if isinstance(operation, WriteCollection) and operation.lease_token and version != result.version:
-            result.outcome = CollectionOutcome.LEASE_VOID
-        if result.version:
-            result.version = version
         result.replicas = replicas
-        return result
-    if not isinstance(result, SetResult) or not isinstance(operation, Set):
-        result.version = version
-        return result
-    if operation.lease_token and version != result.version:
-        return SetResult(False, version, reason=NotStored.LEASE_VOID)
-    if replicas < operation.min_replicas:
-        return _too_few_replicas(operation, replicas, "was written, but is only")
-    return SetResult(result.stored, version, replicas, result.reason)
+    elif isinstance(result, SetResult) and isinstance(operation, Set) and result.stored:
+        if replicas < operation.min_replicas:
+            return _too_few_replicas(operation, replicas, "was written, but is only")
+        result.replicas = replicas
+    return result
+
+
+def _contested() -> NotReady:
+    return NotReady("half of the nodes cannot be reached, and may be changing the same key")
 
 
 def _too_few_replicas(operation: Set, replicas: int, state: str) -> TooFewReplicas:

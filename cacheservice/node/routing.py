@@ -1,4 +1,4 @@
-"""The rules of routing: which owner is tried next, for how long, and whether a failure allows a retry."""
+"""The rules of routing: which node gets an operation, for how long, and whether a failure allows a retry."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady, OutcomeUnknown
-from cacheservice.node.cluster.peers import Peers, RequestBudget, attempt_ms
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Get, GetResult, Operation, Result, is_idempotent
-from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 
 MAX_HOPS: Final = 2
-"""Maximum number of times a request is forwarded: to the owner, and once more while two rings differ."""
+"""Maximum number of times a request is forwarded: to the owner, and once more after a change of the term."""
 
 
 @dataclass(slots=True)
@@ -30,10 +31,16 @@ class RoutingStats:
 
 
 class Router:
-    """Chooses among the owners of a key, by ring order, zone and the state of the circuit breaker."""
+    """Chooses the node for an operation: its key's primary, or a nearby replica if the caller allows it."""
 
     def __init__(
-        self, clock: Clock, peers: Peers, shard: Shard, ownership: Ownership, forward_timeout_ms: int
+        self,
+        clock: Clock,
+        peers: Peers,
+        shard: Shard,
+        ownership: Ownership,
+        agreement: Agreement,
+        forward_timeout_ms: int,
     ) -> None:
         self.stats = RoutingStats()
         self.node_id = peers.node_id
@@ -41,6 +48,7 @@ class Router:
         self._peers = peers
         self._shard = shard
         self._ownership = ownership
+        self._agreement = agreement
         self._forward_timeout_ms = forward_timeout_ms
         self._same_zone = _nodes_in_zone_of(self.node_id, peers.view.ring)
 
@@ -51,55 +59,53 @@ class Router:
         """Returns the deadline and hop limit of a request that starts now."""
         return RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, hops_left)
 
-    def is_primary(self, key: str) -> bool:
-        """Whether this node is the key's primary in the current ring."""
+    def is_first_owner(self, key: str) -> bool:
+        """Whether this node comes first for the key in the ring that clients route by."""
         return self._peers.view.ring.owns(self.node_id, (key,))
 
-    def can_read_locally(self, keys: Collection[str]) -> bool:
-        """Whether this node is up to date for all keys, as their primary or as a replica with an entry."""
-        ring = self._peers.view.ring
+    def can_read_locally(self, keys: Collection[str], min_version: int = 0) -> bool:
+        """Whether this node is in sync for all keys, as their primary or as a replica with an entry."""
         for key in keys:
-            owners = ring.owners(key, ring.replication_factor)
-            if self.node_id not in owners or not (owners[0] == self.node_id or self._shard.holds(key)):
+            holders = self._ownership.holders(key)
+            if self.node_id not in holders.in_sync or self._ownership.is_strict(key):
                 return False
-        return self._ownership.is_up_to_date_for(keys)
+            if holders.primary != self.node_id and not self._shard.holds(key, min_version):
+                return False
+        return self._ownership.is_serving()
 
     def next_node(
         self, budget: RequestBudget, operation: Operation, unreachable: frozenset[str]
     ) -> str | None:
-        """Returns the owner to try next, or None if all owners are in `unreachable`.
-
-        Owners are tried in ring order; suspected and recently failed ones come last. A request without hops
-        left stays on this node if it is an owner.
-        """
-        owners = self._peers.view.owners(operation.key)
-        if self.node_id in owners and (owners[0] == self.node_id or not budget.hops_left):
-            return self.node_id
+        """Returns the node to try next, or None if the operation must wait for the next term or lease."""
+        ownership = self._ownership
+        holders = ownership.holders(operation.key)
         if isinstance(operation, Get) and operation.nearest and not operation.lease:
-            nearest = self._nearest(budget, operation, owners, unreachable)
-            if nearest is not None:
-                return nearest
-        candidates = [node_id for node_id in owners if node_id not in unreachable]
-        for node_id in candidates:
-            if node_id == self.node_id or not self._peers.is_avoided(node_id):
-                return node_id
-        return candidates[0] if candidates else None
+            if self.can_read_locally((operation.key,), operation.known_version):
+                return self.node_id
+            # A replica in this zone needs a hop left to reach the primary.
+            if budget.hops_left == MAX_HOPS and self.node_id not in holders.in_sync:
+                near = self._first_reachable(
+                    [each for each in holders.in_sync if each in self._same_zone], unreachable
+                )
+                if near is not None:
+                    return near
+        primary = holders.primary
+        if primary == self.node_id:
+            return primary if ownership.is_serving() else None
+        if primary and primary not in unreachable and primary not in self._agreement.unreachable:
+            return primary
+        if primary and not ownership.joined and budget.hops_left == MAX_HOPS:
+            # An excluded node may lack only the link to the primary, which all members have.
+            return self._first_reachable(
+                sorted(ownership.configuration.members - {self.node_id}), unreachable
+            )
+        return None
 
-    def _nearest(
-        self, budget: RequestBudget, read: Get, owners: Sequence[str], unreachable: frozenset[str]
-    ) -> str | None:
-        """Returns the owner for a read that prefers a nearby replica, or None to use the primary.
-
-        An owner reads its own entry, if it has one. Other nodes choose an owner in their zone, but only
-        if that owner would still have a hop left to reach the primary.
-        """
-        if self.node_id in owners:
-            has_entry = self._shard.holds(read.key, read.known_version)
-            return self.node_id if has_entry and self._ownership.is_up_to_date_for((read.key,)) else None
-        if budget.hops_left < MAX_HOPS:
-            return None
-        near = (owner for owner in owners if owner in self._same_zone and owner not in unreachable)
-        return next((owner for owner in near if not self._peers.is_avoided(owner)), None)
+    def _first_reachable(self, node_ids: Sequence[str], unreachable: frozenset[str]) -> str | None:
+        down = self._agreement.unreachable
+        return next(
+            (node_id for node_id in node_ids if node_id not in unreachable and node_id not in down), None
+        )
 
     def attempt_timeout_ms(self, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
         """Returns how long to wait for one owner. An idempotent request keeps time to try the next one."""
@@ -108,13 +114,15 @@ class Router:
     def record_attempt(
         self, node_id: str, count: int, timeout_ms: int = 0, failure: PeerUnreachable | None = None
     ) -> None:
-        """Updates the statistics and the circuit breaker after forwarding `count` operations to a node."""
+        """Updates the statistics after forwarding `count` operations to a node, and reports a failure."""
         self.stats.forwarded += count
         if failure is None:
             self._peers.succeeded(node_id)
         else:
             self._peers.failed(failure, timeout_ms)
             self.stats.failovers += count
+            if timeout_ms >= MIN_FAILURE_WAIT_MS or not failure.maybe_executed:
+                self._agreement.suspect(node_id)
 
 
 def result_from_peer(result: Result) -> Result | None:

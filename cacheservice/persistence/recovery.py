@@ -32,7 +32,6 @@ from cacheservice.membership import MAX_OUTLIVED, Member, Phase, State
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.ownership import MAX_RINGS
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
@@ -66,6 +65,7 @@ _UNRESPONSIVE = (State.SUSPECT, State.DEAD)
 
 NEWER_SNAPSHOT_WAIT_SECONDS = 120.0
 """Maximum time that a starting node waits for peers with newer snapshots to enter the ring."""
+MAX_RINGS = 8
 POLL_SECONDS = 0.02
 JOURNAL_GAP_MS = 1
 """Snapshot time that a node announces if its journal has a gap, so that it enters the ring last."""
@@ -322,7 +322,7 @@ async def restore(
     finally:
         for part in strict:
             part.limit = part.max_bytes
-        node.serve_restored(until, has_rest=unread is not None)
+        node.serve_restored(until)
         if unread is None:
             node.end_restoring()
     return None if unread is None else BackgroundRestore(node, clock, unread, superseder, left_out)
@@ -381,7 +381,7 @@ async def _replay(
                 for change in changes:
                     node.shard.drop(change.key, min(change.version, node.shard.version(change.key)))
             else:
-                left_out.add_refused(node.shard, changes, node.replica.replay(changes))
+                left_out.add_refused(node.shard, changes, node.shard.merge_many(changes))
     return has_any
 
 

@@ -225,8 +225,6 @@ class Restorer:
         Call it before the node enters the ring. Entries that remain after restore_timeout_seconds are
         restored in the background. Raises UnusableFiles if a file is unreadable or damaged.
         """
-        if self._found is not None:
-            node.invalidations.expect_rejoins()
         is_restored = False
         while self._found is not None and self._folder is not None:
             found, self._found = self._found, None

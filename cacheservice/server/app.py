@@ -21,7 +21,6 @@ from cacheservice.frontends.grpc.pubsub import TopicServicer
 from cacheservice.frontends.http.endpoints import http_server
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
 from cacheservice.node.cluster.peers import ViewBuilder
-from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import JournalMode
@@ -115,7 +114,6 @@ class NodeServer:
         self._admission = Admission(settings.max_in_flight)
         self._loops: list[asyncio.Task[None]] = []
         self._draining: asyncio.Task[Drained] | None = None
-        self._has_served = False
         self._drains_until = 0.0
         self._drain_limit: asyncio.Timeout | None = None
         self._starts: dict[str, int] = {}
@@ -199,6 +197,7 @@ class NodeServer:
             self._views.view_of(core.members),
             self._gossip.peer_failed,
             self._settled,
+            process=random.SystemRandom().randrange(1, 1 << 61),
         )
         self._transport.route_by(self._node.ring_epoch())
         self._server.hold(START_SECONDS)
@@ -219,6 +218,7 @@ class NodeServer:
         await self._http_server.start()
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "store": partial(maintain_store, self._node.shard, clock),
+            "agreement": self._node.agreement.run,
             "catching up": self._node.run_hinted_handoff,
             "handoff": self._node.handoff.run,
             "hot copies": self._node.hot_replicas.run,
@@ -255,7 +255,6 @@ class NodeServer:
         await self._gossip.holds_id()
         await self._snapshots.restore(self._node, lambda: self._core.members)
         await self._gossip.holds_id()
-        self._has_served = True
         self._admission.is_open = True
         self._server.release()
         await self._gossip.enter()
@@ -399,29 +398,25 @@ class NodeServer:
         handoff = self._node.handoff
         await self._hand_over()
         if not self.name_taken.done():
-            was_complete = handoff.is_complete
+            was_complete = self._node.is_drained
             await self._snapshots.write_final(self._node, self._drains_until)
-            if was_complete and not handoff.is_complete:
+            if was_complete and not self._node.is_drained:
                 # Other nodes have started meanwhile.
                 await self._hand_over()
-        drained = Drained(handoff.handed_off, handoff.left_behind() + handoff.refused)
+        drained = Drained(handoff.handed_off, self._node.left_behind() + handoff.refused)
         await self._gossip.leave(final=True)
         _log.info("handed off %d entries, left %d behind", drained.handed_off, drained.left_behind)
         return drained
 
     async def _hand_over(self) -> None:
-        if self.name_taken.done() and not self._has_served:
-            return  # This node has only its snapshot, which may contain entries that were deleted since.
-        handoff = self._node.handoff
+        if self.name_taken.done():
+            return  # The cluster no longer counts this process's entries as up to date.
         try:
             async with asyncio.timeout_at(self._drains_until) as self._drain_limit:
-                await (handoff.send_to_successor() if self.name_taken.done() else handoff.completed())
-                await self._node.repair.replay_hints()
+                await self._node.drained()
         except TimeoutError:
             if self._settings.drain_seconds:  # With 0, no handoff is wanted.
                 _log.warning("drain timed out")
-        except PeerUnreachable as failure:
-            _log.warning("the process that holds this node's id does not accept its entries: %s", failure)
         self._drain_limit = None
 
     def _certificate_names(self) -> tuple[str, ...]:
@@ -437,8 +432,7 @@ class NodeServer:
         """Stops serving, because the process at `address` has won the conflict over this node's id."""
         self._admission.is_open = False
         self._admission.closed_because = f"the process at {address} has its id now"
-        addresses = {member.node_id: member.address for member in self._core.members if member.is_reachable}
-        self._transport.set_addresses({**addresses, self._settings.node_id: address})
+        self._node.agreement.retire()
         self.name_taken.set_result(address)
 
     def _settled(self) -> None:
@@ -451,7 +445,8 @@ class NodeServer:
         """Passes the members on to routing. Keys move when nodes join, leave or die, but not on suspicion."""
         reachable = [member for member in self._core.members if member.is_reachable]
         addresses = {member.node_id: member.address for member in reachable}
-        self._transport.set_addresses(addresses)
+        # Members that seem dead may be behind a partition, and are pinged as long as they have a vote.
+        self._transport.set_addresses({member.node_id: member.address for member in self._core.members})
         # Reconnects immediately to members that restarted at the same address, without gRPC's backoff.
         starts = {member.address: member.epoch for member in reachable}
         self._channels.retain({to for to, epoch in starts.items() if self._starts.get(to, epoch) == epoch})

@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 
 from cacheservice.errors import NotReady
 from cacheservice.node.budgets import UNRESTRICTED
+from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Get, GetResult, Operation, RenewResult, Result
-from cacheservice.node.rebalancing.ownership import Ownership
 from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
 from cacheservice.node.shard.stats.traffic import CALLER

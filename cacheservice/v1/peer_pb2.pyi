@@ -6,6 +6,7 @@ Node to node. Not for applications: its messages change with the nodes' needs.""
 from cacheservice.v1 import cache_pb2 as _cache_pb2
 from cacheservice.v1 import cluster_pb2 as _cluster_pb2
 from cacheservice.v1 import collections_pb2 as _collections_pb2
+from cacheservice.v1 import configuration_pb2 as _configuration_pb2
 from cacheservice.v1 import topics_pb2 as _topics_pb2
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
@@ -33,16 +34,17 @@ class PeerServiceExchangeRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORWARD_FIELD_NUMBER: _builtins.int
     REPLICATE_FIELD_NUMBER: _builtins.int
-    FETCH_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     HAND_OVER_FIELD_NUMBER: _builtins.int
-    HANDED_OVER_FIELD_NUMBER: _builtins.int
     READING_FIELD_NUMBER: _builtins.int
     INVALIDATE_FIELD_NUMBER: _builtins.int
     SCAN_FIELD_NUMBER: _builtins.int
-    FENCES_FIELD_NUMBER: _builtins.int
     OWNED_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
+    AGREE_FIELD_NUMBER: _builtins.int
+    HINTS_FIELD_NUMBER: _builtins.int
+    OFFER_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
@@ -50,6 +52,10 @@ class PeerServiceExchangeRequest(_message.Message):
     """Chosen by the caller, unique among its requests in flight on this stream."""
     timeout_ms: _builtins.int
     """Milliseconds until the caller gives up."""
+    term: _builtins.int
+    """With `replicate`, `held`, `hand_over` and `hints`: the sender's term. A receiver in another term refuses the
+    request with reason NOT_READY.
+    """
     deadline_ms: _builtins.int
     """As in ExchangeRequest. Applies to `forward` and `owned`."""
     @_builtins.property
@@ -63,20 +69,12 @@ class PeerServiceExchangeRequest(_message.Message):
         """Replicates the sender's writes. Idempotent: the higher version wins."""
 
     @_builtins.property
-    def fetch(self) -> Global___FetchRequest:
-        """Fetches the receiver's entries for read repair. Idempotent."""
-
-    @_builtins.property
     def held(self) -> Global___HeldRequest:
         """Asks which versions the receiver knows, to compare them. Idempotent."""
 
     @_builtins.property
     def hand_over(self) -> Global___HandOverRequest:
         """Hands entries off to their new owner after a ring change. Idempotent: the higher version wins."""
-
-    @_builtins.property
-    def handed_over(self) -> Global___HandedOverRequest:
-        """Reports that the handoff is complete. Idempotent."""
 
     @_builtins.property
     def reading(self) -> Global___ReadingRequest:
@@ -91,10 +89,6 @@ class PeerServiceExchangeRequest(_message.Message):
         """Lists the entries of which the receiver is the primary. Idempotent."""
 
     @_builtins.property
-    def fences(self) -> Global___FencesRequest:
-        """Asks for all invalidations that the receiver remembers. Idempotent."""
-
-    @_builtins.property
     def owned(self) -> Global___OwnedRequest:
         """Fast path for reads and plain writes of keys that the receiver owns. If it does not own them all, may be out
         of date, or accepts no writes, the batch is `refused` with reason WRONG_OWNER, and the sender uses `forward`.
@@ -103,6 +97,18 @@ class PeerServiceExchangeRequest(_message.Message):
     @_builtins.property
     def topics(self) -> Global___TopicsRequest:
         """Publish/subscribe traffic between nodes."""
+
+    @_builtins.property
+    def agree(self) -> Global___AgreeRequest:
+        """A heartbeat, or a step in agreeing on the next configuration. Idempotent."""
+
+    @_builtins.property
+    def hints(self) -> Global___HintsRequest:
+        """Passes hints to their keys' primary. The response is empty. Idempotent."""
+
+    @_builtins.property
+    def offer(self) -> Global___OfferRequest:
+        """Offers writes from the losing side of a partition to their primary. The response is empty. Idempotent."""
 
     @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -122,25 +128,26 @@ class PeerServiceExchangeRequest(_message.Message):
         timeout_ms: _builtins.int = ...,
         forward: Global___ForwardRequest | None = ...,
         replicate: Global___ReplicateRequest | None = ...,
-        fetch: Global___FetchRequest | None = ...,
         held: Global___HeldRequest | None = ...,
         hand_over: Global___HandOverRequest | None = ...,
-        handed_over: Global___HandedOverRequest | None = ...,
         reading: Global___ReadingRequest | None = ...,
         invalidate: Global___InvalidateRequest | None = ...,
         scan: Global___ScanNodeRequest | None = ...,
-        fences: Global___FencesRequest | None = ...,
         owned: Global___OwnedRequest | None = ...,
         topics: Global___TopicsRequest | None = ...,
+        agree: Global___AgreeRequest | None = ...,
+        hints: Global___HintsRequest | None = ...,
+        offer: Global___OfferRequest | None = ...,
+        term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "deadline_ms", b"deadline_ms", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "fetch", "held", "hand_over", "handed_over", "reading", "invalidate", "scan", "fences", "owned", "topics"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -155,16 +162,14 @@ class PeerServiceExchangeResponse(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     FORWARD_FIELD_NUMBER: _builtins.int
     REPLICATE_FIELD_NUMBER: _builtins.int
-    FETCH_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     HAND_OVER_FIELD_NUMBER: _builtins.int
-    HANDED_OVER_FIELD_NUMBER: _builtins.int
     READING_FIELD_NUMBER: _builtins.int
     INVALIDATE_FIELD_NUMBER: _builtins.int
     SCAN_FIELD_NUMBER: _builtins.int
-    FENCES_FIELD_NUMBER: _builtins.int
     OWNED_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
+    AGREE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     TAKES_COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -186,20 +191,12 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `replicate`."""
 
     @_builtins.property
-    def fetch(self) -> Global___FetchResponse:
-        """The response to `fetch`."""
-
-    @_builtins.property
     def held(self) -> Global___HeldResponse:
         """The response to `held`."""
 
     @_builtins.property
     def hand_over(self) -> Global___HandOverResponse:
         """The response to `hand_over`."""
-
-    @_builtins.property
-    def handed_over(self) -> Global___HandedOverResponse:
-        """The response to `handed_over`."""
 
     @_builtins.property
     def reading(self) -> Global___ReadingResponse:
@@ -214,16 +211,16 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `scan`."""
 
     @_builtins.property
-    def fences(self) -> Global___FencesResponse:
-        """The response to `fences`."""
-
-    @_builtins.property
     def owned(self) -> _cache_pb2.ExchangeResponse:
         """The response to `owned`."""
 
     @_builtins.property
     def topics(self) -> Global___TopicsResponse:
         """The response to `topics`."""
+
+    @_builtins.property
+    def agree(self) -> _configuration_pb2.NodeStatus:
+        """The response to `agree`."""
 
     @_builtins.property
     def error(self) -> _status_pb2.Status:
@@ -235,26 +232,24 @@ class PeerServiceExchangeResponse(_message.Message):
         request_id: _builtins.int = ...,
         forward: Global___ForwardResponse | None = ...,
         replicate: Global___ReplicateResponse | None = ...,
-        fetch: Global___FetchResponse | None = ...,
         held: Global___HeldResponse | None = ...,
         hand_over: Global___HandOverResponse | None = ...,
-        handed_over: Global___HandedOverResponse | None = ...,
         reading: Global___ReadingResponse | None = ...,
         invalidate: Global___InvalidateResponse | None = ...,
         scan: _cache_pb2.ScanResponse | None = ...,
-        fences: Global___FencesResponse | None = ...,
         owned: _cache_pb2.ExchangeResponse | None = ...,
         topics: Global___TopicsResponse | None = ...,
+        agree: _configuration_pb2.NodeStatus | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "error", b"error", "fences", b"fences", "fetch", b"fetch", "forward", b"forward", "hand_over", b"hand_over", "handed_over", b"handed_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "fetch", "held", "hand_over", "handed_over", "reading", "invalidate", "scan", "fences", "owned", "topics", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
@@ -563,6 +558,8 @@ class ReplicaEntry(_message.Message):
     STALE_IF_ERROR_MS_FIELD_NUMBER: _builtins.int
     ABSENT_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    IS_ABSENCE_FIELD_NUMBER: _builtins.int
+    IS_CHECK_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     version: _builtins.int
@@ -589,6 +586,10 @@ class ReplicaEntry(_message.Message):
     """Milliseconds past the time to live during which it is kept for the case that its value cannot be loaded."""
     absent: _builtins.bool
     """True for a negative entry."""
+    is_absence: _builtins.bool
+    """With `removed`: the primary has no entry, for instance after its expiry. The receiver drops any older one."""
+    is_check: _builtins.bool
+    """With `removed`: nothing changes. The receiver only reports the version of its entry."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
@@ -615,10 +616,12 @@ class ReplicaEntry(_message.Message):
         stale_if_error_ms: _builtins.int = ...,
         absent: _builtins.bool = ...,
         collection: Global___CollectionCopy | None = ...,
+        is_absence: _builtins.bool = ...,
+        is_check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "key", b"key", "load_ms", b"load_ms", "removed", b"removed", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "removed", b"removed", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -797,8 +800,8 @@ class ReplicateResponse(_message.Message):
     VERSIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The receiver's version of each key afterwards. A higher version than the one sent shows that the sender missed
-        a write. 0 if the entry could not be stored, for instance because it is larger than the store.
+        """The receiver's version of each key afterwards. A higher version than the one sent is that of a later
+        write. 0 if the entry could not be stored, for instance because it is larger than the store.
         """
 
     def __init__(
@@ -813,66 +816,6 @@ class ReplicateResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplicateResponse: _TypeAlias = ReplicateResponse  # noqa: Y015
-
-@_typing.final
-class FetchRequest(_message.Message):
-    """Keys to look up."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: _builtins.int
-    KEYS_FIELD_NUMBER: _builtins.int
-    KNOWN_VERSIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
-    @_builtins.property
-    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """At most 10,000."""
-
-    @_builtins.property
-    def known_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The sender's version of each key; only newer entries are returned. Empty means 0 for all."""
-
-    def __init__(
-        self,
-        *,
-        header: Global___PeerHeader | None = ...,
-        keys: _abc.Iterable[_builtins.str] | None = ...,
-        known_versions: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys", b"keys", "known_versions", b"known_versions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
-
-@_typing.final
-class FetchResponse(_message.Message):
-    """The fetched entries."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    COPIES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def copies(self) -> Global___Copies:
-        """The receiver's entries and tombstones for the keys, as many as fit into a message."""
-
-    def __init__(
-        self,
-        *,
-        copies: Global___Copies | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FetchResponse: _TypeAlias = FetchResponse  # noqa: Y015
 
 @_typing.final
 class HeldRequest(_message.Message):
@@ -941,12 +884,9 @@ class HandOverRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     IF_ROOM_FIELD_NUMBER: _builtins.int
-    MAY_BE_OLD_FIELD_NUMBER: _builtins.int
     SENDER_ENTRIES_FIELD_NUMBER: _builtins.int
     if_room: _builtins.bool
     """True: skip entries that would cause evictions on the receiver."""
-    may_be_old: _builtins.bool
-    """True: the sender has not owned these keys all the time, so others may have later versions."""
     sender_entries: _builtins.int
     """The sender's number of entries, for which the receiver prepares its store; 0 if unknown."""
     @_builtins.property
@@ -963,12 +903,11 @@ class HandOverRequest(_message.Message):
         header: Global___PeerHeader | None = ...,
         copies: Global___Copies | None = ...,
         if_room: _builtins.bool = ...,
-        may_be_old: _builtins.bool = ...,
         sender_entries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header", "if_room", b"if_room", "may_be_old", b"may_be_old", "sender_entries", b"sender_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header", "if_room", b"if_room", "sender_entries", b"sender_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -999,49 +938,112 @@ class HandOverResponse(_message.Message):
 Global___HandOverResponse: _TypeAlias = HandOverResponse  # noqa: Y015
 
 @_typing.final
-class HandedOverRequest(_message.Message):
-    """Reports that the sender has finished its handoff for the header's ring_epoch."""
+class AgreeRequest(_message.Message):
+    """A message of the agreement protocol; see docs/consistency.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
-    ABSENCES_FIELD_NUMBER: _builtins.int
-    absences: _builtins.int
-    """The receiver's Member.absences, as known to the sender when the handoff began."""
+    TERM_FIELD_NUMBER: _builtins.int
+    BALLOT_FIELD_NUMBER: _builtins.int
+    PARTICIPANTS_FIELD_NUMBER: _builtins.int
+    PROPOSAL_FIELD_NUMBER: _builtins.int
+    term: _builtins.int
+    """The term of the sender's committed configuration."""
+    ballot: _builtins.int
+    """Above 0: asks the receiver to stop serving, and to promise to accept no lower term than this one."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
+
+    @_builtins.property
+    def participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `ballot`: the nodes that are asked to promise."""
+
+    @_builtins.property
+    def proposal(self) -> _configuration_pb2.Configuration:
+        """Present: asks the receiver to accept this configuration."""
 
     def __init__(
         self,
         *,
         header: Global___PeerHeader | None = ...,
-        absences: _builtins.int = ...,
+        term: _builtins.int = ...,
+        ballot: _builtins.int = ...,
+        participants: _abc.Iterable[_builtins.str] | None = ...,
+        proposal: _configuration_pb2.Configuration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "header", b"header", "participants", b"participants", "proposal", b"proposal", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandedOverRequest: _TypeAlias = HandedOverRequest  # noqa: Y015
+Global___AgreeRequest: _TypeAlias = AgreeRequest  # noqa: Y015
 
 @_typing.final
-class HandedOverResponse(_message.Message):
-    """Acknowledges a HandedOverRequest."""
+class HintsRequest(_message.Message):
+    """Keys whose owners may disagree. Their primary sends its state of each to the replicas."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    HEADER_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___PeerHeader:
+        """The sender and the intended receiver."""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 10,000."""
+
     def __init__(
         self,
+        *,
+        header: Global___PeerHeader | None = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys", b"keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandedOverResponse: _TypeAlias = HandedOverResponse  # noqa: Y015
+Global___HintsRequest: _TypeAlias = HintsRequest  # noqa: Y015
+
+@_typing.final
+class OfferRequest(_message.Message):
+    """Writes that were acknowledged without a majority. Of two writes of a key, the one with the lower age wins."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    ADDS_FIELD_NUMBER: _builtins.int
+    adds: _builtins.bool
+    """True: they come from a separately founded cluster, and count even for keys that the receiver lacks."""
+    @_builtins.property
+    def header(self) -> Global___PeerHeader:
+        """The sender and the intended receiver."""
+
+    @_builtins.property
+    def copies(self) -> Global___Copies:
+        """At most 10,000. A negative entry stands for a deletion."""
+
+    def __init__(
+        self,
+        *,
+        header: Global___PeerHeader | None = ...,
+        copies: Global___Copies | None = ...,
+        adds: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds", b"adds", "copies", b"copies", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferRequest: _TypeAlias = OfferRequest  # noqa: Y015
 
 @_typing.final
 class ReadingRequest(_message.Message):
@@ -1172,54 +1174,6 @@ class InvalidateResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InvalidateResponse: _TypeAlias = InvalidateResponse  # noqa: Y015
-
-@_typing.final
-class FencesRequest(_message.Message):
-    """Requests the receiver's recent invalidations."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
-    def __init__(
-        self,
-        *,
-        header: Global___PeerHeader | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FencesRequest: _TypeAlias = FencesRequest  # noqa: Y015
-
-@_typing.final
-class FencesResponse(_message.Message):
-    """The invalidations of the last ten minutes."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    FENCES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
-        """The latest fence of each tag or prefix."""
-
-    def __init__(
-        self,
-        *,
-        fences: _abc.Iterable[Global___Fence] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fences", b"fences"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FencesResponse: _TypeAlias = FencesResponse  # noqa: Y015
 
 @_typing.final
 class ScanNodeRequest(_message.Message):

@@ -173,7 +173,6 @@ class Disks:
 
     async def restore(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> str:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
-        node.invalidations.expect_rejoins()
         times = self._found(node.node_id)
         before = self.last_peers(node.node_id)
         done = "starts without a snapshot"

@@ -92,7 +92,9 @@ class Network:
         response = await outcome
         timer.cancel()
         if isinstance(response, str):
-            raise PeerUnreachable(destination, response, maybe_executed=response != "refused")
+            raise PeerUnreachable(
+                destination, response, maybe_executed=response != "refused", is_refused=response == "refused"
+            )
         return response.result()
 
 

@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, NotReady
 from cacheservice.membership import Member, Membership, MembershipConfig, Phase, State
 from cacheservice.membership.messages import (
     Enter,
@@ -20,6 +20,7 @@ from cacheservice.membership.messages import (
     Leave,
     MemberChanged,
     Output,
+    PeerDiffers,
     PeerFailed,
     Received,
     SeedsResolved,
@@ -28,6 +29,7 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
+from cacheservice.node.cluster.configuration import Configuration, Message, Status
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import MaybeDeferred
@@ -53,6 +55,24 @@ SAMPLE_BYTES = 1_500
 """From so much a dictionary is learned, because clients write little."""
 
 T = TypeVar("T")
+
+
+def _outline(configuration: Configuration) -> str:
+    placements = [
+        f"{each.name[0]} {placed.majority_term >> 20}/{placed.term >> 20} {placed.ranks} {[*placed.disks]}"
+        for each, placed in configuration.placements.items()
+    ]
+    states = " moving" * configuration.is_moving + " lagging" * configuration.is_lagging
+    return f"term {configuration.term >> 20} {sorted(configuration.members)}{states} {' '.join(placements)}"
+
+
+class TracedNode(Node):
+    """Notes each new term in the world's trace."""
+
+    def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:
+        assert isinstance(self.transport, SimNode)
+        self.transport.world.note(f"{self.node_id}: {_outline(self.ownership.configuration)}")
+        super().term_began(before, is_unbroken=is_unbroken)
 
 
 class SimNode:
@@ -91,7 +111,7 @@ class SimNode:
         self.core = Membership(local, config, Random(world.rng.random()), clock.now_ms())
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
         store = Store(world.max_bytes)
-        self.node = Node(
+        self.node = TracedNode(
             NodeConfig(node_id),
             Shard(
                 node_id,
@@ -106,6 +126,7 @@ class SimNode:
             self.views.view_of(self.core.members),
             lambda failed: self.handle(PeerFailed(failed)),
             lambda: asyncio.get_running_loop().call_soon(self._settled),
+            process=world.rng.randrange(1, 1 << 61),
         )
         self.addresses: dict[str, str] = {}
         self.is_open = False
@@ -117,7 +138,8 @@ class SimNode:
         world.network.hosts[address] = self
         self.handle(SeedsResolved(seeds))
         self.spawn(self._join())
-        self.spawn(self._catch_up())
+        self.spawn(self.node.agreement.run())
+        self.spawn(self.node.run_hinted_handoff())
         self.spawn(self.node.handoff.run())
         self.spawn(self.node.hot_replicas.run())
         self.spawn(self._keep_dictionaries())
@@ -165,25 +187,21 @@ class SimNode:
 
         return await self._call(node_id, timeout_ms, write)
 
-    async def replicate(self, node_id: str, changes: Sequence[Change], *, timeout_ms: int) -> list[int]:
-        epoch = self.node.ring_epoch()
+    async def replicate(
+        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
+    ) -> list[int]:
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda node: node.replica.apply_replicated(changes, self.node_id, epoch, timeout_ms),
+            lambda node: node.replica.apply_replicated(changes, self.node_id, term, timeout_ms),
         )
 
-    async def fetch(
-        self, node_id: str, keys: Sequence[str], versions: Sequence[int], *, timeout_ms: int
-    ) -> list[Change]:
-        def known(node: Node) -> list[Change]:
-            found = zip(map(node.shard.change, keys), versions, strict=True)
-            return [change for change, version in found if change is not None and change.version > version]
-
-        return await self._ask(node_id, timeout_ms, known)
-
-    async def held(self, node_id: str, keys: Sequence[str], *, are_used: bool, timeout_ms: int) -> list[int]:
-        versions = partial(Replica.versions, are_used=are_used, timeout_ms=timeout_ms)
+    async def held(
+        self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
+    ) -> list[int]:
+        versions = partial(
+            Replica.versions, sender=self.node_id, term=term, are_used=are_used, timeout_ms=timeout_ms
+        )
         return await self._ask(node_id, timeout_ms, lambda node: versions(node.replica, keys))
 
     async def hand_over(
@@ -192,14 +210,15 @@ class SimNode:
         changes: Sequence[Change],
         *,
         if_room: bool,
-        may_be_old: bool,
+        term: int,
         sender_entries: int,
         timeout_ms: int,
     ) -> list[int]:
         take = partial(
             Replica.accept_handoff,
             if_room=if_room,
-            may_be_old=may_be_old,
+            sender=self.node_id,
+            term=term,
             sender_entries=sender_entries,
             timeout_ms=timeout_ms,
         )
@@ -208,15 +227,29 @@ class SimNode:
     async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         return await self._ask(node_id, timeout_ms, lambda node: node.shard.next_version())
 
-    async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:
-        return await self._ask(node_id, timeout_ms, lambda node: list(node.shard.fences))
-
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
         return await self._call(node_id, timeout_ms, lambda node: node.invalidations.apply(fences))
 
-    async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
-        await self._ask(
-            node_id, timeout_ms, lambda node: node.handed_over(self.node_id, ring_epoch, absences)
+    async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
+        epoch = self.node.ring_epoch()
+
+        async def handle(node: Node) -> Status:
+            if epoch != node.ring_epoch() and node_id in self.world.nodes:
+                self.world.nodes[node_id].handle(PeerDiffers(self.node_id))
+            return await node.agreement.handle(self.node_id, message)
+
+        return await self._call(node_id, timeout_ms, handle)
+
+    async def pass_hints(self, node_id: str, keys: Sequence[str], *, term: int, timeout_ms: int) -> None:
+        def take_over(node: Node) -> None:
+            node.agreement.admit(self.node_id, term)
+            node.hinted_handoff.take_over(keys)
+
+        await self._ask(node_id, timeout_ms, take_over)
+
+    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+        await self._call(
+            node_id, timeout_ms, lambda node: node.accept_offers(changes, adds=adds, timeout_ms=timeout_ms)
         )
 
     async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Node], MaybeDeferred[T]]) -> T:
@@ -254,7 +287,10 @@ class SimNode:
         async def work_there(host: SimNode) -> T:
             return await work(host.node)
 
-        return await self.world.network.call(self.address, address, timeout_ms, work_there)
+        try:
+            return await self.world.network.call(self.address, address, timeout_ms, work_there)
+        except NotReady as error:
+            raise PeerUnreachable(node_id, error.message, maybe_executed=False) from None
 
     def finished(self, task: asyncio.Task[Any]) -> None:
         self.tasks.discard(task)
@@ -271,12 +307,11 @@ class SimNode:
         self.handle(Leave(final=False))
         try:
             async with asyncio.timeout(seconds):
-                await self.node.handoff.completed()
-                await self.node.repair.replay_hints()
+                await self.node.drained()
                 if self.world.disks.are_there:
                     await self.world.disks.write(self.node, self.clock)
                     # Others may have come back meanwhile.
-                    await self.node.handoff.completed()
+                    await self.node.drained()
         except TimeoutError:
             pass
         self.handle(Leave(final=True))
@@ -331,11 +366,6 @@ class SimNode:
             await asyncio.sleep(1)
             self.node.shard.compression.maintain()
 
-    async def _catch_up(self) -> None:
-        while True:
-            await asyncio.sleep(0.25)
-            await self.node.catch_up()
-
     def _perform(self, outputs: Sequence[Output]) -> None:
         for output in outputs:
             match output:
@@ -347,8 +377,7 @@ class SimNode:
                     self._changed()
 
     def _changed(self) -> None:
-        reachable = [member for member in self.core.members if member.is_reachable]
-        self.addresses = {member.node_id: member.address for member in reachable}
+        self.addresses = {member.node_id: member.address for member in self.core.members}
         self.node.set_view(self.views.view_of(self.core.members))
 
     async def _deliver(self, send: Send) -> None:
@@ -459,11 +488,12 @@ class World:
         given what it owns."""
         names = set(self.nodes)
         return all(
-            set(node.addresses) == names == node.members(State.ALIVE)
+            node.members(State.ALIVE, State.SUSPECT) == names == node.members(State.ALIVE)
             and {member.node_id for member in node.ring.members} == names
             and all(member.phase is Phase.SERVING for member in node.core.members if member.is_reachable)
             and node.node.is_settled
-            and node.node.handoff.is_complete
+            and node.node.ownership.configuration.members == names
+            and node.node.ownership.is_serving()
             for node in self.nodes.values()
         )
 
@@ -481,7 +511,7 @@ class World:
         lines = []
         for name, node in self.nodes.items():
             members = " ".join(f"{member.node_id}:{member.label}" for member in node.core.members)
-            state = f"settled={node.node.is_settled} complete={node.node.handoff.is_complete}"
+            state = f"{_outline(node.node.ownership.configuration)} {node.node.progress()}"
             lines.append(f"{name} at {node.address}: {members}; {state} ring={node.ring.epoch % 1000}")
         return "\n".join(lines)
 

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from cacheservice.clock import Clock
 from cacheservice.membership import Member, State
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.ring import DEFAULT_REPLICATION_FACTOR, Ring, RingMember
+from cacheservice.ring import DEFAULT_REPLICATION_FACTOR, Ring, RingMember, shared_ring
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """Which nodes own which keys, and which held them before. Immutable."""
+    """The nodes as gossip knows them. Clients and topics route by this ring; see `Ownership` for entries."""
 
     ring: Ring
     suspects: frozenset[str] = field(default_factory=frozenset)
@@ -31,39 +31,12 @@ class ClusterView:
 
     It changes whenever the node may have missed writes: it is new, has restarted, or had dropped out.
     """
-    absences: Mapping[str, int] = field(default_factory=dict)
-    """How often each node that holds keys has dropped out of the cluster, by its own count."""
+    left: frozenset[str] = field(default_factory=frozenset)
+    """Members that have announced that they stop."""
 
     def owners(self, key: str) -> tuple[str, ...]:
         """Returns the nodes that should hold `key`, the primary first."""
         return self.ring.owners(key, self.ring.replication_factor)
-
-    def holders(self, key: str) -> tuple[str, ...]:
-        """Returns the owners of `key` in order, then the nodes that owned it before."""
-        owners = self.owners(key)
-        if self.before is None:
-            return owners
-        before = self.before.owners(key, self.before.replication_factor)
-        return owners + tuple(node_id for node_id in before if node_id not in owners)
-
-    def other_holders(self, keys: Iterable[str], node_id: str) -> list[list[str]]:
-        """Returns the holders of each key, without `node_id`."""
-        others: dict[tuple[str, ...], list[str]] = {}
-        found: list[list[str]] = []
-        for key in keys:
-            holders = self.holders(key)
-            if holders not in others:
-                others[holders] = [holder for holder in holders if holder != node_id]
-            found.append(others[holders])
-        return found
-
-    def has_same_placement(self, other: ClusterView) -> bool:
-        """Whether both views assign keys to the same nodes, and none restarted or dropped out in between."""
-        return (
-            self.ring.epoch == other.ring.epoch
-            and self.ring.replication_factor == other.ring.replication_factor
-            and self.membership_generations == other.membership_generations
-        )
 
     def others(self, node_id: str) -> list[str]:
         """Returns all nodes that hold keys, except `node_id`."""
@@ -103,12 +76,14 @@ class ViewBuilder:
             None if self._before.members == self._ring.members else self._before,
             frozenset(member.node_id for member in members if member.state is State.DEAD),
             self._generations,
-            {node_id: member.absences for node_id, member in holding.items()},
+            frozenset(member.node_id for member in members if member.state is State.LEFT),
         )
 
     def _updated(self, ring: Ring, members: Iterable[Member]) -> Ring:
         found = tuple(sorted(map(self._in_ring, members)))
-        return ring if found == ring.members else Ring(found, self._virtual_nodes, self._replication_factor)
+        if found == ring.members:
+            return ring
+        return shared_ring(found) if found else Ring((), self._virtual_nodes, self._replication_factor)
 
     def _in_ring(self, member: Member) -> RingMember:
         return RingMember(

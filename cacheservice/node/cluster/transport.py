@@ -6,22 +6,30 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol
 
+from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Fence
 
 
 class PeerUnreachable(Exception):
-    """A peer did not respond. `maybe_executed`: it may have received and executed the request."""
+    """A peer did not respond. `maybe_executed`: it may have received and executed the request.
 
-    def __init__(self, node_id: str, why: str, *, maybe_executed: bool) -> None:
+    `is_refused`: its port is closed, so it serves no clients either.
+    """
+
+    def __init__(self, node_id: str, why: str, *, maybe_executed: bool, is_refused: bool = False) -> None:
         super().__init__(f"{node_id}: {why}")
         self.node_id = node_id
         self.maybe_executed = maybe_executed
+        self.is_refused = is_refused
 
 
 class Transport(Protocol):
-    """Requests to other nodes, by node id. All raise PeerUnreachable, and nothing else."""
+    """Requests to other nodes, by node id. All raise PeerUnreachable, and nothing else.
+
+    A request with a `term` also fails if the node is in another term; see `Agreement.admit`.
+    """
 
     def forward(
         self,
@@ -56,7 +64,7 @@ class Transport(Protocol):
         ...
 
     def replicate(
-        self, node_id: str, changes: Sequence[Change], *, timeout_ms: int
+        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
     ) -> Coroutine[Any, Any, list[int]] | asyncio.Future[list[int]]:
         """Sends changes to a replica; returns the version of each key that it holds afterwards.
 
@@ -64,13 +72,9 @@ class Transport(Protocol):
         """
         ...
 
-    async def fetch(
-        self, node_id: str, keys: Sequence[str], versions: Sequence[int], *, timeout_ms: int
-    ) -> list[Change]:
-        """Returns the node's entries and tombstones for the keys, where they are newer than `versions`."""
-        ...
-
-    async def held(self, node_id: str, keys: Sequence[str], *, are_used: bool, timeout_ms: int) -> list[int]:
+    async def held(
+        self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
+    ) -> list[int]:
         """Returns the version that the node knows of each key; 0 for unknown keys.
 
         With `are_used`, the node treats the keys as if they had been read there, so that it evicts them
@@ -84,14 +88,14 @@ class Transport(Protocol):
         changes: Sequence[Change],
         *,
         if_room: bool,
-        may_be_old: bool,
+        term: int,
         sender_entries: int,
         timeout_ms: int,
     ) -> list[int]:
         """Sends changes at low priority, for a handoff; returns the versions that the node holds afterwards.
 
-        With `if_room`, the node stores only entries that evict nothing. `may_be_old` means that other nodes
-        may have later versions. `sender_entries` is the number of entries on this node.
+        With `if_room`, the node stores only entries that evict nothing. `sender_entries` is the number of
+        entries on this node.
         """
         ...
 
@@ -104,13 +108,14 @@ class Transport(Protocol):
         primary."""
         ...
 
-    async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:
-        """Returns the recent tag and prefix invalidations that the node remembers."""
+    async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
+        """Sends a message of the agreement protocol. It must not queue behind other traffic."""
         ...
 
-    async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
-        """Notifies the node that this node's handoff to it is complete for the ring of that epoch.
+    async def pass_hints(self, node_id: str, keys: Sequence[str], *, term: int, timeout_ms: int) -> None:
+        """Asks the primary of the keys to send their current state to its replicas."""
+        ...
 
-        `absences` is how often the receiver had dropped out of the cluster when the handoff began.
-        """
+    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+        """Offers writes from the losing side of a partition to their primary; see `Reconciliation.apply`."""
         ...

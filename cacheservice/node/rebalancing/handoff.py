@@ -1,47 +1,38 @@
-"""Hands entries over to their new owners after a ring change, while the cluster keeps serving.
+"""Brings the owners in the target ring up to date, while the present primaries keep serving.
 
-Each holder of an entry compares its version with that of each new owner. It sends its own if it is newer, and
-fetches the other if that is newer. If there are several holders, the first of the former owners starts, so
-that most entries are sent once; at the end, each holder makes sure that every owner has all that it holds
-itself. After that, and once no node is joining or leaving, a node drops the entries that it does not own.
+Only a key's primary sends its entry. A node that may have missed writes drops every entry that differs from
+the primary's. When all nodes are done, a new term makes the target ring the present one, and each node drops
+the entries that it no longer owns.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.ownership import Warmup
-from cacheservice.node.rebalancing.plan import END, ByNode, HandoffProgress, NewOwners
+from cacheservice.node.rebalancing.plan import ByNode, add_receivers, sort_unverified
 from cacheservice.node.rebalancing.transfer import Transfer, prefetched
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 
 KEYS_PER_STEP = 512
 KEYS_PER_ROUND = 8_192
-"""Maximum number of entries in a round of the handoff, after which it waits for all responses.
-
-It then checks whether the ring has changed, and records its progress.
-"""
+"""Maximum number of entries in a round of the handoff, after which it records its progress."""
 BYTES_PER_ROUND = 16 << 20
 QUARTERS = 4
-"""Number of parts in which the entries are sent, the hottest part first.
-
-So the entries that are most likely to be read arrive first.
-"""
+"""Number of parts in which the entries are sent, so that those most likely to be read arrive first."""
 HOT_QUARTERS = 2
 """Number of quarters, from the hottest, whose entries may evict colder ones from a full new owner."""
-TIMEOUT_MS = 2_000
-RETRY_SECONDS = 0.5
+RETRY_SECONDS = 0.25
 PAUSE_SECONDS = 0.4
-"""Pause between a change of the ring and the handoff."""
-DROP_PAUSE_SECONDS = 1.0
-"""Pause between two searches through all keys for entries that do not belong on this node."""
+"""Pause before entries are sent, so that nodes that join or leave together cause one handoff."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,326 +42,207 @@ class _Pass:
     begin: float
     end: float
     """`begin` and `end` select the entries to send by hotness: 0.0 to 0.25 is the hottest quarter."""
-    as_first: bool
-    """Whether to send only those entries that this node should send before other holders do."""
     if_room: bool
     """Whether the entries must not evict others."""
 
 
+_LAST_PASS = _Pass(0.0, 1.0, if_room=True)
+"""Compares all entries, because some move from one quarter to another while the quarters are sent."""
 _PASSES = (
     *(
-        _Pass(part / QUARTERS, (part + 1) / QUARTERS, as_first=True, if_room=part >= HOT_QUARTERS)
+        _Pass(part / QUARTERS, (part + 1) / QUARTERS, if_room=part >= HOT_QUARTERS)
         for part in range(QUARTERS)
     ),
-    _Pass(0.0, 1.0, as_first=False, if_room=True),
+    _LAST_PASS,
 )
 
 
-class Handoff:
-    """Hands entries over after each change of the ring.
+class _Interrupted(Exception):
+    """The term has ended. The work resumes at its last position, unless another handoff has begun."""
 
-    `run` must run in the background all the time; `view_changed` must be called after every change of the
-    view.
-    """
+
+class Handoff:
+    """Does this node's part of each handoff. `run` must run in the background all the time."""
 
     def __init__(
         self,
         node_id: str,
         shard: Shard,
-        transport: Transport,
-        warmup: Warmup,
+        ownership: Ownership,
         transfer: Transfer,
-        send_fences: Callable[[str], Awaitable[bool]],
+        is_paused: Callable[[], bool],
+        on_progress: Callable[[], None],
     ) -> None:
-        """`send_fences` sends a node the invalidations that it lacks, and returns whether it responded."""
-        self._send_fences = send_fences
+        """No entry is sent or dropped while `is_paused()`; call `wake` when that ends."""
         self.dropped_unowned = 0
-        """Number of entries dropped because other nodes own them now, and have them."""
+        """Number of entries dropped because other nodes own them now."""
         self.refused = 0
-        """Number of entries that none of their owners accepted in the current handoff, for lack of room."""
-        self.is_paused = False
-        """Whether nothing may be handed over yet, because this node's entries may be out of date."""
-        self.on_complete: Callable[[], None] = lambda: None
-        """Called whenever the current owners have everything that this node holds."""
+        """Number of entries that no new owner accepted in the latest handoff, for lack of room."""
+        self.verified = 0
+        """The last `Configuration.handoff` in which this node has dropped its outdated entries."""
+        self.completed = 0
+        """The last `Configuration.handoff` in which this node has sent all its entries."""
+        self.has_unowned = False
+        """Whether this node may have entries of keys whose writes it no longer receives."""
         self._node_id = node_id
         self._shard = shard
-        self._transport = transport
-        self._warmup = warmup
+        self._ownership = ownership
         self._transfer = transfer
-        self._view: ClusterView | None = None
-        self._completed_view: ClusterView | None = None
-        """The last view for which the handoff was completed."""
-        self._progress = HandoffProgress()
-        self._new_owners: NewOwners | None = None
-        """The receivers computed for the last pass; the next pass can often reuse their cache."""
+        self._is_paused = is_paused
+        self._on_progress = on_progress
         self._passes_done = 0
-        self._has_begun = False
+        self._position = 0
+        """The position in the store at which the current pass resumes."""
         self._compares_first = False
         """Whether to compare versions first: after an interrupted handoff, owners have many entries."""
-        self._notified: set[str] = set()
-        self._may_have_unowned = True
-        self._has_just_searched = False
-        """Whether the next search for unowned entries has to wait for DROP_PAUSE_SECONDS."""
-        self._starts_over = False
         self._wake = asyncio.Event()
-        self._complete = asyncio.Event()
+        self.wake = self._wake.set
 
     @property
     def handed_off(self) -> int:
-        """Number of entries and tombstones sent to other nodes, including copies of hot entries."""
+        """Number of entries sent to other nodes, including copies of hot entries."""
         return self._transfer.accepted
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether the current owners have all entries of this node, and have been notified of that."""
-        return self._complete.is_set()
-
-    @property
-    def is_in_sync(self) -> bool:
-        """Whether the handoff is complete, and no owner lacks a change whose hint was dropped."""
-        return self.is_complete and not self._starts_over
-
-    def view_changed(self, view: ClusterView) -> None:
-        before, self._view = self._view, view
-        if before is None and not len(self._shard.store):
-            self._progress.advance(0, END, view)
-        if before is None or not before.has_same_placement(view):
-            self._compares_first = self._has_begun
-            self._passes_done = 0
-            self.refused = 0
-            self._notified.clear()
-            self._may_have_unowned = True
-            self._complete.clear()
-        self._wake.set()
-
-    def unowned_entry_stored(self) -> None:
-        """Schedules a cleanup. Must be called when this node has stored an entry that it does not own."""
-        self._may_have_unowned = True
-        self._wake.set()
-
-    def start_over(self) -> None:
-        """Schedules a full comparison with the other owners, for example because a hint was dropped."""
-        self._starts_over = True
-        self._wake.set()
-
-    def has_settled(self) -> None:
-        self._wake.set()
-
-    async def completed(self) -> None:
-        """Waits until the handoff for the current view is complete."""
-        await self._complete.wait()
-
-    async def send_to_successor(self) -> None:
-        """Sends everything to the process that has taken over this node's id, and so owns the same keys.
-
-        Raises PeerUnreachable if it does not respond.
-        """
-        self._complete.clear()
-        self._progress = HandoffProgress()
-        self.refused = 0
-        await self._transfer.anti_entropy(self._node_id, self._shard.removals(), pulls=False)
-        begin = 0
-        for position, found in self._shard.store.walk():
-            changes = self._shard.changes_in(found)
-            self.refused += len(await self._transfer.anti_entropy(self._node_id, changes, pulls=False))
-            if self._view is not None:
-                self._progress.advance(begin, position, self._view)
-                begin = position
-        self._complete.set()
+    def term_began(self, before: Configuration) -> None:
+        current = self._ownership.configuration
+        if current.handoff != before.handoff:
+            if self.has_unowned:  # This node may own some of these keys again.
+                self._ownership.stale_below = current.first_version
+            self.has_unowned |= before.is_moving and before.target != current.target
+            is_interrupted = before.is_moving and self._passes_done + self._position > 0
+            self._compares_first = is_interrupted or before.seats.keys() == current.seats.keys()
+            self._passes_done = self._position = self.refused = 0
+        if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
+            self.has_unowned, self.verified, self._position = True, current.handoff, 0
+        self.wake()
 
     def is_spare(self, key: str) -> bool:
-        """Whether the primary of the key is another node, which has received the entry from here."""
-        view, before = self._view, self._completed_view
-        if view is None or before is None or not view.ring.members:
-            return False
-        [primary] = view.ring.owners(key, 1)
+        """Whether the key's entry here is a volatile replica, both before and after the handoff."""
+        holders = self._ownership.holders(key)
         return (
-            primary != self._node_id
-            and before.membership_generations.get(primary) == view.membership_generations.get(primary)
-            and primary in before.owners(key)
+            holders.primary not in ("", self._node_id)
+            and holders.targets[:1] != [self._node_id]
+            and self._shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
         )
 
     def left_behind(self) -> int:
-        """Returns the number of entries that are not handed over yet, or that no node can take."""
-        if self._view is not None and not self._view.ring.members:
-            return len(self._shard.store)
-        if self._view is None or self.is_complete:
+        """Returns the number of entries that the current handoff has yet to compare with their new owners."""
+        current = self._ownership.configuration
+        if not current.is_moving or not self._ownership.joined or self.completed == current.handoff:
             return 0
-        remaining = self._progress.remaining(self._view)
-        return sum(
-            count
-            for start, end, _ in remaining
-            for position, count in self._shard.store.counts(start)
-            if position <= end
-        )
+        start = self._position if self._passes_done == QUARTERS else 0
+        return sum(count for _, count in self._shard.store.counts(start))
 
     async def run(self) -> None:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            await self._debounce()
             try:
-                await self._work()
-            except PeerUnreachable:
-                # Gossip will detect the failure of that node; completed parts stay completed.
-                await asyncio.sleep(RETRY_SECONDS)
-                self._wake.set()
-
-    async def _debounce(self) -> None:
-        """Waits for further changes of the ring, to handle nodes that join or leave together at once."""
-        view = self._view if len(self._shard.store) else None
-        while view is not None and self._passes_done == 0 and self._progress.remaining(view):
-            await asyncio.sleep(PAUSE_SECONDS)
-            if self._is_current(view):
-                return
-            view = self._view
-
-    async def _work(self) -> None:
-        view = self._view
-        if view is None or self.is_paused:
-            return
-        if self._starts_over:
-            self._starts_over = False
-            self._progress = HandoffProgress()
-            self._passes_done = 0
-            self.refused = 0
-        while self._passes_done < len(_PASSES):
-            if not await self._sweep(view, _PASSES[self._passes_done]):
-                self._wake.set()
-                return
-            self._passes_done += 1
-        for node_id in (member.node_id for member in view.ring.members):
-            if node_id != self._node_id and node_id not in self._notified:
-                if not await self._send_fences(node_id):
-                    raise PeerUnreachable(node_id, "did not accept the invalidations", maybe_executed=True)
-                await self._transport.handed_over(
-                    node_id, view.ring.epoch, view.absences[node_id], timeout_ms=TIMEOUT_MS
-                )
-                if not self._is_current(view):
-                    return
-                self._notified.add(node_id)
-        self._has_begun = False
-        self._completed_view = view
-        self._complete.set()
-        self.on_complete()
-        if self._may_have_unowned and not self._has_just_searched and self._may_drop_unowned(view):
-            self._may_have_unowned = False
-            self._has_just_searched = True
-            is_done = False
-            try:
-                is_done = await self._drop_unowned(view)
-            finally:
-                self._may_have_unowned |= not is_done
-                # A timer instead of a sleep, so that a ring change is handled without delay.
-                asyncio.get_running_loop().call_later(DROP_PAUSE_SECONDS, self._allow_search)
-
-    def _allow_search(self) -> None:
-        self._has_just_searched = False
-        self._wake.set()
-
-    def _is_current(self, view: ClusterView) -> bool:
-        return self._view is not None and self._view.has_same_placement(view)
-
-    def _may_drop_unowned(self, view: ClusterView) -> bool:
-        is_stable = view.before is None and not view.suspects
-        return is_stable and self._warmup.is_complete and self._node_id in view.membership_generations
-
-    async def _sweep(self, view: ClusterView, pass_: _Pass) -> bool:
-        """Runs one pass over the ranges not yet handed over; returns False if the view changes meanwhile."""
-        for start, end, before in self._progress.remaining(view):
-            self._has_begun = True
-            if pass_.as_first and before is None:
-                # If it is not known who has the entries, they are compared in the last pass.
+                await self._work(self._ownership.configuration)
+            except _Interrupted:
                 continue
-            if self._new_owners is None or not self._new_owners.is_for(view, before, as_first=pass_.as_first):
-                self._new_owners = NewOwners(self._node_id, view, before, as_first=pass_.as_first)
-            new_owners = self._new_owners
-            compares_first = self._compares_first or new_owners.leaves
-            begin = start
-            async with aclosing(prefetched(self._batches(new_owners, pass_, start, end))) as batches:
-                async for by_node, position in batches:
-                    await self._hand_over(by_node, pass_, compares_first=compares_first)
-                    if not self._is_current(view):
-                        return False
-                    if pass_ is _PASSES[-1]:
-                        self._progress.advance(begin, position, view)
-                    begin = position
-        return True
+            except PeerUnreachable:
+                await asyncio.sleep(RETRY_SECONDS)
+                self.wake()
 
-    async def _batches(
-        self, new_owners: NewOwners, pass_: _Pass, start: int, end: int
-    ) -> AsyncGenerator[tuple[ByNode, int]]:
+    async def _work(self, current: Configuration) -> None:
+        # While a node lags, other nodes stand in as its keys' primaries, and would send only some of them.
+        if not self._ownership.joined or current.is_lagging or self._is_paused():
+            return
+        if not current.is_moving:
+            if self.has_unowned:
+                await self._purge(current.term, verifies=False)
+            return
+        if self.verified != current.handoff:
+            if self._ownership.stale_below:
+                await self._purge(current.term, verifies=True)
+            self.verified = current.handoff
+            self._on_progress()
+        if len(self._shard.store) and not self._passes_done + self._position:
+            await asyncio.sleep(PAUSE_SECONDS)
+        while self._passes_done < len(_PASSES):
+            await self._send_all(current.term, _PASSES[self._passes_done])
+            self._passes_done, self._position = self._passes_done + 1, 0
+        self.completed = current.handoff
+        self._on_progress()
+
+    def _check(self, term: int) -> None:
+        if term != self._ownership.term:
+            raise _Interrupted
+
+    async def _purge(self, term: int, *, verifies: bool) -> None:
+        """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
+        shard = self._shard
+        for position, found in shard.store.walk(self._position):
+            for batch in _slices(shard.changes_in(found)):
+                unowned, by_primary = sort_unverified(self._node_id, self._ownership, batch)
+                self.dropped_unowned += sum(shard.drop_unowned(each.key, each.version) for each in unowned)
+                self._ownership.drop_stale(each.key for each in by_primary.pop(self._node_id, ()))
+                for primary, changes in by_primary.items() if verifies else ():
+                    differing = await self._transfer.differing(primary, changes, term)
+                    self._check(term)
+                    for change in differing:
+                        if shard.version(change.key) == change.version:
+                            shard.discard(change.key)
+                await asyncio.sleep(0)
+                self._check(term)
+            self._position = position
+        self._position, self.has_unowned = 0, False
+
+    async def _send_all(self, term: int, pass_: _Pass) -> None:
+        self._check(term)
+        async with aclosing(prefetched(self._rounds(pass_))) as rounds:
+            async for by_node, position in rounds:
+                self._check(term)
+                await self._send(term, by_node, pass_)
+                self._check(term)
+                self._position = position
+        self._check(term)
+
+    async def _rounds(self, pass_: _Pass) -> AsyncGenerator[tuple[ByNode, int]]:
         """Yields each round's changes by receiving node, and the store position that the round reaches."""
+        store, position = self._shard.store, self._position
+        average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
+        round_size = min(KEYS_PER_ROUND, BYTES_PER_ROUND // (average or 1))
         by_node: ByNode = {}
-        if pass_ is _PASSES[-1]:
-            await self._assign(new_owners, self._shard.removals(), by_node)
-        round_size = self._round_size()
-        for position, found in self._shard.store.walk(start, pass_.begin, pass_.end):
-            await self._assign(new_owners, self._shard.changes_in(found), by_node)
-            if position >= end:
-                break
+        if pass_ is _LAST_PASS and len(self._ownership.configuration.placements) > 1:
+            holders = self._ownership.holders
+            await self._assign(
+                [each for each in self._shard.removals() if holders(each.key).is_merging], by_node
+            )
+        for position, found in store.walk(self._position, pass_.begin, pass_.end):
+            await self._assign(self._shard.changes_in(found), by_node)
             if sum(map(len, by_node.values())) >= round_size:
                 yield by_node, position
                 by_node = {}
-        yield by_node, end
+        yield by_node, position
 
-    def _round_size(self) -> int:
-        """Returns how many entries to hand over per round, given their average size."""
-        store = self._shard.store
-        average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
-        return min(KEYS_PER_ROUND, BYTES_PER_ROUND // (average or 1))
-
-    async def _assign(self, new_owners: NewOwners, changes: Sequence[Change], by_node: ByNode) -> None:
-        """Adds the changes to the lists of the nodes to which this pass sends them."""
+    async def _assign(self, changes: Sequence[Change], by_node: ByNode) -> None:
         for batch in _slices(changes):
-            new_owners.sort(batch, by_node)
+            add_receivers(self._node_id, self._ownership, batch, by_node)
             await asyncio.sleep(0)
 
-    async def _hand_over(self, by_node: ByNode, pass_: _Pass, *, compares_first: bool) -> None:
-        """Sends each node its changes; with `compares_first`, only the changes that it lacks.
-
-        Raises PeerUnreachable if a node does not respond, but only in the last pass, which must be complete.
-        """
-        if pass_ is _PASSES[-1]:
-            sends = [self._transfer.anti_entropy(*item) for item in by_node.items()]
-        elif compares_first:
-            sends = [
-                self._transfer.anti_entropy(node_id, batch, pulls=False, if_room=pass_.if_room)
-                for node_id, batch in by_node.items()
-            ]
-        else:
-            sends = [
-                self._transfer.send(node_id, batch, if_room=pass_.if_room)
-                for node_id, batch in by_node.items()
-            ]
+    async def _send(self, term: int, by_node: ByNode, pass_: _Pass) -> None:
+        """Sends each node its changes. Raises PeerUnreachable if one is silent or refuses a strict key."""
+        has_entries = self._ownership.configuration.volatile.disks
+        sends = []
+        for node_id, changes in by_node.items():
+            compares = pass_ is _LAST_PASS or self._compares_first or node_id in has_entries
+            send = self._transfer.send_missing if compares else self._transfer.send
+            sends.append(send(node_id, changes, term, if_room=pass_.if_room))
         refusals: Counter[str] = Counter()
-        for outcome in await asyncio.gather(*sends, return_exceptions=True):
-            if not isinstance(outcome, BaseException):
-                refusals.update(outcome)
-            elif pass_ is _PASSES[-1] or not isinstance(outcome, PeerUnreachable):
+        for node_id, outcome in zip(
+            by_node, await asyncio.gather(*sends, return_exceptions=True), strict=True
+        ):
+            if isinstance(outcome, BaseException):
                 raise outcome
-        if refusals and pass_ is _PASSES[-1]:
-            asked = Counter(change.key for batch in by_node.values() for change in batch)
-            self.refused += sum(asked[key] == count for key, count in refusals.items())
-
-    async def _drop_unowned(self, view: ClusterView) -> bool:
-        """Drops entries that other nodes own, once they have them; returns False if the view has changed."""
-        new_owners = NewOwners(self._node_id, view, None)
-        for _, found in self._shard.store.walk():
-            for batch in _slices(self._shard.changes_in(found)):
-                by_node: ByNode = {}
-                unowned = [change for change in batch if self._node_id not in view.owners(change.key)]
-                new_owners.sort(unowned, by_node)
-                await asyncio.gather(
-                    *(self._transfer.anti_entropy(*item, pulls=False) for item in by_node.items())
-                )
-                if not self._is_current(view) or self._view is None or self._view.before is not None:
-                    return False
-                self.dropped_unowned += sum(
-                    self._shard.drop_unowned(change.key, change.version) for change in unowned
-                )
-                await asyncio.sleep(0)
-        return True
+            if any(map(self._ownership.is_strict, outcome)):
+                raise PeerUnreachable(node_id, "has no room for strict entries", maybe_executed=False)
+            refusals.update(outcome)
+        if pass_ is _LAST_PASS:
+            self.refused += sum(
+                count == len(self._ownership.holders(key).targets) for key, count in refusals.items()
+            )
 
 
 def _slices(changes: Sequence[Change]) -> Iterator[Sequence[Change]]:

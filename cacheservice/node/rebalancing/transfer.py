@@ -7,7 +7,9 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from typing import TypeVar
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import batches
@@ -31,10 +33,11 @@ class Transfer:
         transport: Transport,
         clock: Clock,
         bytes_per_second: int,
-        has_latest: Callable[[Sequence[str]], bool],
+        agreement: Agreement,
+        add_hint: Callable[[str], None],
     ) -> None:
-        """`has_latest(keys)` returns whether this node certainly has the latest versions of the keys."""
-        self._has_latest = has_latest
+        self._agreement = agreement
+        self._add_hint = add_hint
         self.accepted = 0
         """Number of entries and tombstones that other nodes have accepted."""
         self._shard = shard
@@ -43,103 +46,79 @@ class Transfer:
         self._bytes_per_ms = bytes_per_second / 1_000
         self._free_at = 0.0
 
-    async def send(self, node_id: str, changes: Sequence[Change], *, if_room: bool) -> list[str]:
-        """Sends the changes to the node, and returns the keys that it did not accept.
+    async def send(self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool) -> list[str]:
+        """Sends the node entries that were read in `term`, and returns the keys that it did not accept.
 
         With `if_room`, it accepts only entries that evict nothing.
         """
         outgoing = batches(changes)
         refused: list[str] = []
         senders = (
-            self._send_batches(node_id, outgoing, refused, if_room=if_room) for _ in range(BATCHES_IN_FLIGHT)
+            self._send_batches(node_id, outgoing, term, refused, if_room=if_room)
+            for _ in range(BATCHES_IN_FLIGHT)
         )
         await asyncio.gather(*senders)
         return refused
 
-    async def anti_entropy(
-        self,
-        node_id: str,
-        changes: Sequence[Change],
-        *,
-        pulls: bool = True,
-        if_room: bool = True,
-        are_used: bool = False,
+    async def send_missing(
+        self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool, are_used: bool = False
     ) -> list[str]:
-        """Compares versions with the node, and sends it newer entries; with `pulls`, also fetches newer ones.
-
-        Returns the keys that the node did not accept. With `if_room`, it accepts only entries that evict
-        nothing. With `are_used`, it marks the keys as recently used.
-        """
+        """Like `send`, but compares versions first. With `are_used`, the node marks the keys as used."""
         refused: list[str] = []
-        slices = (
-            changes[start : start + KEYS_PER_COMPARISON]
-            for start in range(0, len(changes), KEYS_PER_COMPARISON)
-        )
-        comparing = (
-            self._compare(node_id, slices, refused, pulls=pulls, if_room=if_room, are_used=are_used)
-            for _ in range(BATCHES_IN_FLIGHT)
-        )
-        await asyncio.gather(*comparing)
+        starts = iter(range(0, len(changes), KEYS_PER_COMPARISON))
+
+        async def compare() -> None:
+            for start in starts:
+                group = changes[start : start + KEYS_PER_COMPARISON]
+                if missing := await self.differing(node_id, group, term, are_used=are_used):
+                    refused.extend(await self.send(node_id, missing, term, if_room=if_room))
+
+        await asyncio.gather(*(compare() for _ in range(BATCHES_IN_FLIGHT)))
         return refused
 
-    async def _compare(
-        self,
-        node_id: str,
-        slices: Iterator[Sequence[Change]],
-        refused: list[str],
-        *,
-        pulls: bool,
-        if_room: bool,
-        are_used: bool,
-    ) -> None:
-        for group in slices:
-            keys = [change.key for change in group]
-            held = await self._transport.held(node_id, keys, are_used=are_used, timeout_ms=TIMEOUT_MS)
-            await self._pace(COMPARISON_BYTES * len(group))
-            own = [change.version for change in group]
-            if held == own:
-                continue
-            behind = [change for change, theirs in zip(group, held, strict=True) if theirs < change.version]
-            ahead = [(key, ours) for key, theirs, ours in zip(keys, held, own, strict=True) if theirs > ours]
-            if behind:
-                refused += await self.send(node_id, behind, if_room=if_room)
-            if ahead and pulls:
-                newer, known = zip(*ahead, strict=True)
-                for change in await self._transport.fetch(node_id, newer, known, timeout_ms=TIMEOUT_MS):
-                    self._shard.merge(change)
+    async def differing(
+        self, node_id: str, changes: Sequence[Change], term: int, *, are_used: bool = False
+    ) -> list[Change]:
+        """Returns the entries of which the node has another version, or none."""
+        keys = [change.key for change in changes]
+        held = await self._transport.held(node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS)
+        await self._pace(COMPARISON_BYTES * len(keys))
+        return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
 
     async def _send_batches(
         self,
         node_id: str,
         outgoing: Iterator[tuple[list[Change], int]],
+        term: int,
         refused: list[str],
         *,
         if_room: bool,
     ) -> None:
         for batch, size in outgoing:
             await self._pace(size)
-            for group, may_be_old in self._by_certainty(batch):
-                versions = await self._transport.hand_over(
+            keys, held = [change.key for change in batch], [change.version for change in batch]
+            try:
+                held = await self._transport.hand_over(
                     node_id,
-                    group,
+                    batch,
+                    term=term,
                     if_room=if_room,
-                    may_be_old=may_be_old,
                     sender_entries=len(self._shard.store),
-                    timeout_ms=TIMEOUT_MS,
+                    timeout_ms=timeout_for_size_ms(TIMEOUT_MS, size),
                 )
-                self.accepted += len(versions) - versions.count(0)
-                if 0 in versions:
-                    refused += [change.key for change, held in zip(group, versions, strict=True) if not held]
-
-    def _by_certainty(self, batch: list[Change]) -> list[tuple[list[Change], bool]]:
-        """Splits the batch into (changes, may_be_old) groups, by whether peers may have later versions."""
-        if self._has_latest([change.key for change in batch]):
-            return [(batch, False)]
-        latest: list[Change] = []
-        others: list[Change] = []
-        for change in batch:
-            (latest if self._has_latest((change.key,)) else others).append(change)
-        return [(group, may_be_old) for group, may_be_old in ((latest, False), (others, True)) if group]
+            except PeerUnreachable as failure:
+                if failure.maybe_executed:
+                    self._agreement.end_term(term, node_id)
+                    held = [-1] * len(keys)
+                raise
+            finally:
+                # A later write may have overtaken an entry, and expired on the node before the entry arrived.
+                for change, theirs, ours in zip(batch, held, self._shard.versions(keys), strict=True):
+                    if theirs < 0 or theirs == change.version != ours:
+                        self._add_hint(change.key)
+            self.accepted += len(held) - held.count(0)
+            if 0 in held:
+                refused += [key for key, version in zip(keys, held, strict=True) if not version]
 
     async def _pace(self, size: int) -> None:
         """Waits until `size` more bytes may be sent."""
@@ -173,9 +152,10 @@ class HotReplicas:
     be lost if the primary died. `run` must run in the background all the time.
     """
 
-    def __init__(self, shard: Shard, peers: Peers, transfer: Transfer) -> None:
+    def __init__(self, node_id: str, shard: Shard, ownership: Ownership, transfer: Transfer) -> None:
         self._shard = shard
-        self._peers = peers
+        self._node_id = node_id
+        self._ownership = ownership
         self._transfer = transfer
         self._evictions = 0
         """Number of evictions when the replicas were last updated."""
@@ -199,23 +179,22 @@ class HotReplicas:
         Raises PeerUnreachable if a replica does not respond.
         """
         by_node: dict[str, list[Change]] = {}
+        term = self._ownership.term
         for _, found in self._shard.store.walk(end=1 / HOT_PART):
-            owners = self._peers.view.owners
+            if not self._ownership.is_stable:
+                return
             for change in self._shard.changes_in(found):
-                primary, *replicas = owners(change.key) or ("",)
-                if primary == self._peers.node_id:
-                    for node_id in replicas:
+                holders = self._ownership.holders(change.key)
+                if holders.primary == self._node_id:
+                    for node_id in holders.replicas:
                         by_node.setdefault(node_id, []).append(change)
             for node_id, hot in by_node.items():
                 if len(hot) >= KEYS_PER_COMPARISON:
                     by_node[node_id] = []
-                    await self._refresh_on(node_id, hot)
+                    await self._transfer.send_missing(node_id, hot, term, if_room=False, are_used=True)
             await asyncio.sleep(0)
         for node_id, hot in by_node.items():
-            await self._refresh_on(node_id, hot)
-
-    async def _refresh_on(self, node_id: str, changes: list[Change]) -> None:
-        await self._transfer.anti_entropy(node_id, changes, pulls=False, if_room=False, are_used=True)
+            await self._transfer.send_missing(node_id, hot, term, if_room=False, are_used=True)
 
 
 Item = TypeVar("Item")

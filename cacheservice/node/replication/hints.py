@@ -1,76 +1,54 @@
-"""Hinted handoff: remembers which replicas missed which writes.
+"""A bounded set of keys that other nodes must still hear about (hinted handoff).
 
 DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store", SOSP 2007.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Iterable
 from itertools import islice
+from typing import Final
 
-MAX_HINTS = 20_000
+from cacheservice.node.budgets import text_bytes
+
+MAX_HINT_BYTES = 8 << 20
+HINT_BYTES: Final = 120
+"""Approximate size of a hint without its key."""
 
 
 class Hints:
-    """Keys of missed writes for each node, the oldest first; at most `limit` in total.
+    """Keys, the oldest first, each with the time of its last write. The value is looked up when it is sent.
 
-    A hint is only a key: the node later receives the key's state at that time. Beyond the limit, the oldest
-    hint of the node that has the most is dropped, and counted in `dropped`. `take_gap` reports this, so that
-    anti-entropy can bring the node up to date.
+    Keys beyond `max_bytes` are counted in `dropped`, and set `has_gap` until `clear` is called.
     """
 
-    def __init__(self, limit: int = MAX_HINTS) -> None:
+    def __init__(self, max_bytes: int = MAX_HINT_BYTES) -> None:
         self.dropped = 0
-        self._gaps: set[str] = set()
-        self._limit = limit
-        self._keys: dict[str, dict[str, None]] = {}
-        self._count = 0
+        self.has_gap = False
+        self.times: dict[str, int] = {}
+        self._max_bytes = max_bytes
+        self._bytes = 0
 
-    def add(self, node_id: str, key: str) -> None:
-        keys = self._keys.setdefault(node_id, {})
-        if key in keys:
-            return
-        keys[key] = None
-        self._count += 1
-        if self._count > self._limit:
-            most = max(self._keys, key=lambda other: len(self._keys[other]))
-            self.take(most, 1)
-            self.dropped += 1
-            self._gaps.add(most)
+    def add(self, key: str, now: int = 0) -> None:
+        if key not in self.times:
+            size = HINT_BYTES + text_bytes(key)
+            if self._bytes + size > self._max_bytes:
+                self.dropped += 1
+                self.has_gap = True
+                return
+            self._bytes += size
+        self.times[key] = now
 
-    def take(self, node_id: str, count: int) -> Sequence[str]:
-        """Removes and returns up to `count` of the node's hints, the oldest first.
+    def oldest(self, count: int) -> list[str]:
+        return list(islice(self.times, count))
 
-        They are removed before they are sent. So if the node misses another write of a key meanwhile, that
-        creates a new hint.
-        """
-        keys = self._keys.get(node_id, {})
-        taken = list(islice(keys, count))
-        for key in taken:
-            del keys[key]
-        self._count -= len(taken)
-        if not keys:
-            self._keys.pop(node_id, None)
-        return taken
+    def remove(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            if self.times.pop(key, None) is not None:
+                self._bytes -= HINT_BYTES + text_bytes(key)
 
-    def retain(self, node_ids: Collection[str]) -> None:
-        """Forgets the hints for all nodes except `node_ids`."""
-        self._keys = {node_id: keys for node_id, keys in self._keys.items() if node_id in node_ids}
-        self._gaps &= set(node_ids)
-        self._count = sum(map(len, self._keys.values()))
-
-    def take_gap(self, node_id: str) -> bool:
-        """Returns whether hints for the node were dropped since the last call."""
-        is_gap = node_id in self._gaps
-        self._gaps.discard(node_id)
-        return is_gap
-
-    def holds(self, key: str) -> bool:
-        """Whether any node missed a write of the key."""
-        return any(key in keys for keys in self._keys.values())
-
-    def nodes(self) -> list[str]:
-        return list(self._keys)
+    def clear(self) -> None:
+        self.times, self._bytes, self.has_gap = {}, 0, False
 
     def __len__(self) -> int:
-        return self._count
+        return len(self.times)

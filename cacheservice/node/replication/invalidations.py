@@ -12,17 +12,18 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from cacheservice.clock import Clock
+from cacheservice.errors import NoOwnerReachable
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.rebalancing.handoff import Handoff
-from cacheservice.node.replication.hints import Hints
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import FENCE_MS, TOMBSTONE_MS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 
 FENCES_PER_REQUEST = 1_000
-MAX_FETCH_ATTEMPTS = 3
 VERSION_TIMEOUT_MS = 1_000
 """Time that a node has to report its version clock."""
 
@@ -51,13 +52,13 @@ class Invalidations:
         transport: Transport,
         peers: Peers,
         clock: Clock,
-        hints: Hints,
-        handoff: Handoff,
+        ownership: Ownership,
+        agreement: Agreement,
         forward_timeout_ms: int,
     ) -> None:
         self._version_timeout_ms = max(VERSION_TIMEOUT_MS, forward_timeout_ms)
-        self._hints = hints
-        self._handoff = handoff
+        self._ownership = ownership
+        self._agreement = agreement
         self._clock = clock
         self._dead_since: dict[str, int] = {}
         self._node_id = node_id
@@ -69,17 +70,8 @@ class Invalidations:
         self._last_number = 0
         self._own: dict[int, Fence] = {}
         """Fences that were made or restored here, by number, until all nodes have them."""
-        self._rejoins_until = 0
-        """Until this time, other nodes may rejoin with old entries from their snapshots."""
-        self._acknowledged: dict[str, tuple[int, int]] = {}
+        self._acknowledged: dict[str, tuple[object, int]] = {}
         """By node: its membership generation, and the number of the last fence in `_own` that it has."""
-
-    def expect_rejoins(self) -> None:
-        """Records that other nodes may soon rejoin with old entries from their snapshots.
-
-        Must be called at startup if persistence is enabled, even if this node has no files.
-        """
-        self._rejoins_until = self._clock.now_ms() + TOMBSTONE_MS
 
     def record(self, fence: Fence) -> None:
         """Records a fence that was made or restored here, so that the other nodes get it, too."""
@@ -93,7 +85,7 @@ class Invalidations:
         Returns within `timeout_ms`, even if some nodes do not respond.
         """
         deadline = self._clock.now_ms() + timeout_ms
-        others = self._peers.view.others(self._node_id)
+        others = self._generations()
         version_timeout_ms = min(self._version_timeout_ms, max(1, timeout_ms // 3))
         versions = await asyncio.gather(
             *(self._peer_version(node_id, version_timeout_ms) for node_id in others)
@@ -116,6 +108,7 @@ class Invalidations:
         if durable is not None:
             await durable.future
             unreachable += [self._node_id] if durable.result() else []
+        self._check_disks(fence)
         return InvalidationResult((local or 0) + sum(filter(None, remote)), tuple(unreachable))
 
     async def apply(self, fences: Iterable[Fence]) -> int:
@@ -150,76 +143,61 @@ class Invalidations:
         return asyncio.shield(sweep)
 
     async def _sweep(self, fence: Fence) -> int:
-        view = self._peers.view
-        # A node that rejoins lacks the writes that it missed until the handoff is complete.
-        is_stable = self._handoff.is_in_sync and not (
-            view.suspects
-            or view.before is not None
-            or self.recently_dead()
-            or self._clock.now_ms() < self._rejoins_until
-        )
-
-        def removed(key: str, version: int) -> bool:
-            if fence.kind is FenceKind.TAG and (not is_stable or self._hints.holds(key)):
-                # Another node may hold an older entry without this tag, and must learn of the removal. The
-                # tombstone has the version of the removed entry, so that a newer one which this node has
-                # missed survives.
-                self._shard.add_tombstone(key, version)
-            return self._peers.view.ring.owns(self._node_id, (key,))
-
         try:
-            return await self._sweeps.remove(fence, removed)
+            return await self._sweeps.remove(fence, lambda key, _: self._ownership.is_primary(key))
         finally:
             self._shard.changes.invalidated(fence)
 
-    async def fetch_fences(self, timeout_ms: int) -> bool:
-        """Fetches and applies another node's recent invalidations; returns False if none responds.
+    def _generations(self) -> dict[str, object]:
+        """Returns the other nodes that hold keys, each with a value that changes when it rejoins."""
+        seats, known = self._ownership.configuration.seats, self._peers.view.membership_generations
+        return {
+            node_id: (known.get(node_id), seats[node_id].process if node_id in seats else 0)
+            for node_id in sorted((seats.keys() | known.keys()) - {self._node_id})
+        }
 
-        Each node has them all, unless it has just entered the ring itself.
-        """
-        view = self._peers.view
-        new = {member.node_id for member in view.ring.members}
-        if view.before is not None:
-            new -= {member.node_id for member in view.before.members}
-        others = sorted(view.others(self._node_id), key=new.__contains__)
-        for node_id in others[:MAX_FETCH_ATTEMPTS]:
-            if not self._peers.is_avoided(node_id):
-                try:
-                    await self.apply(await self._transport.fences(node_id, timeout_ms=timeout_ms))
-                except PeerUnreachable as failure:
-                    self._peers.failed(failure, timeout_ms)
-                else:
-                    return True
-        return not others
+    def lacking(self) -> list[str]:
+        """Returns the nodes that may lack a fence that this node must send them."""
+        generations = self._generations() if len(self._shard.fences) else {}
+        return [
+            node_id
+            for node_id, generation in generations.items()
+            if self._acknowledged.get(node_id) != (generation, self._last_number)
+        ]
 
     async def propagate(self, timeout_ms: int) -> None:
         """Sends fences to the nodes that lack them. Must be called often."""
-        for node_id in self._peers.view.others(self._node_id):
-            if self._lacks_fences(node_id) and not self._peers.is_avoided(node_id):
-                await self._send(node_id, timeout_ms)
+        if reachable := [node_id for node_id in self.lacking() if node_id not in self._agreement.unreachable]:
+            await asyncio.gather(*(self._send(node_id, timeout_ms) for node_id in reachable))
         self._prune()
         self.recently_dead()
 
-    async def send_fences(self, node_id: str, timeout_ms: int) -> bool:
-        """Sends the node the fences that it lacks; returns False if it does not respond."""
-        return not self._lacks_fences(node_id) or await self._send(node_id, timeout_ms) is not None
-
-    def _lacks_fences(self, node_id: str) -> bool:
-        return self._acknowledged.get(node_id) != (
-            self._peers.view.membership_generations.get(node_id),
-            self._last_number,
+    def _check_disks(self, fence: Fence) -> None:
+        """Raises NoOwnerReachable if an absent disk could bring entries back after the fence expires."""
+        current, prefix = (
+            self._ownership.configuration,
+            fence.pattern if fence.kind is FenceKind.PREFIX else "",
         )
+        namespaces = self._shard.namespaces
+        covered = {namespaces.of(prefix).guarantee} if ":" in prefix else namespaces.guarantees
+        for guarantee, placed in current.placements.items():
+            is_covered = guarantee in covered and guarantee is not Guarantee.VOLATILE
+            if is_covered and (placed.term != current.term or placed.awaited(current.seats)):
+                raise NoOwnerReachable(
+                    "not invalidated everywhere: some journaled or strict keys are unavailable"
+                )
 
     async def _peer_version(self, node_id: str, timeout_ms: int) -> int | None:
         try:
             return await self._transport.next_version(node_id, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
+            self._agreement.suspect(node_id)
             return None
 
     async def _send(self, node_id: str, timeout_ms: int) -> int | None:
         """Sends the node the fences that it lacks; returns how many entries it removed, None on failure."""
-        generation = self._peers.view.membership_generations.get(node_id)
+        generation = self._generations().get(node_id)
         if generation is None:
             return None
         known, last = self._acknowledged.get(node_id, (0, 0))
@@ -236,19 +214,19 @@ class Invalidations:
                 removed += await self._transport.invalidate(node_id, batch, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
+            self._agreement.suspect(node_id)
             return None
         self._acknowledged[node_id] = (generation, last_number)
         return removed
 
     def _prune(self) -> None:
         """Forgets fences that all other nodes have, and nodes that have gone."""
-        generations = self._peers.view.membership_generations
+        generations = self._generations()
         self._acknowledged = {
             node_id: state for node_id, state in self._acknowledged.items() if node_id in generations
         }
-        others = self._peers.view.others(self._node_id)
         oldest = min(
-            (self._acknowledged.get(node_id, (0, 0))[1] for node_id in others), default=self._last_number
+            (self._acknowledged.get(node_id, (0, 0))[1] for node_id in generations), default=self._last_number
         )
         self._own = {
             number: fence

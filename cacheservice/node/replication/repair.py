@@ -1,195 +1,198 @@
-"""Brings diverged replicas back together: read repair, sloppy quorums and the replay of hints.
-
-All three follow Dynamo (DeCandia et al., SOSP 2007).
-"""
+"""Brings owners back together after an exclusion (hinted handoff) or a partition (reconciliation)."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
-from cacheservice.node.cluster.peers import Peers, RequestBudget, timeout_for_size_ms
+from cacheservice.clock import LOGICAL_BITS, Clock
+from cacheservice.errors import NotReady, ResourceExhausted
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import Change, Operation, bytes_in, keys_of
-from cacheservice.node.rebalancing.ownership import Ownership
-from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.operations import Change
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
 from cacheservice.node.replication.hints import Hints
-from cacheservice.node.replication.replicator import (
-    Ack,
-    InFlightWrite,
-    ReplicaStatus,
-    Replicator,
-)
+from cacheservice.node.replication.replicator import Replicator
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Entry, pack
 
-HINTS_PER_BATCH = 500
-
-
-def _current_changes(keys: dict[str, None], change_of: Callable[[str], Change | None]) -> Iterator[Change]:
-    """Yields the current state of each key. Removes keys without an entry or a tombstone from `keys`."""
-    for key in list(keys):
-        change = change_of(key)
-        if change is None:
-            del keys[key]
-        else:
-            yield change
+TIMEOUT_MS = 2_000
 
 
-async def replay(
-    node_id: str,
-    hints: Hints,
-    change_of: Callable[[str], Change | None],
-    transport: Transport,
-    peers: Peers,
-    timeout_ms: int,
-) -> None:
-    """Sends a node the current state of each key for which it has a hint. Stops at the first failure."""
-    while keys := hints.take(node_id, HINTS_PER_BATCH):
-        left = dict.fromkeys(keys)
-        try:
-            for batch, size in batches(_current_changes(left, change_of)):
-                await transport.replicate(node_id, batch, timeout_ms=timeout_for_size_ms(timeout_ms, size))
-                for change in batch:
-                    del left[change.key]
-        except (PeerUnreachable, asyncio.CancelledError) as failure:
-            for key in left:
-                hints.add(node_id, key)
-            if isinstance(failure, asyncio.CancelledError):
-                raise
-            peers.failed(failure, timeout_ms)
-            return
-        peers.succeeded(node_id)
+class HintedHandoff:
+    """Has the primary of each hinted key send its current state to all replicas.
+
+    The state is an entry or its absence, so a successor that has expired or was evicted still replaces the
+    value before it.
+    """
+
+    def __init__(
+        self, node_id: str, shard: Shard, transport: Transport, ownership: Ownership, replicator: Replicator
+    ) -> None:
+        self._node_id = node_id
+        self._shard = shard
+        self._transport = transport
+        self._ownership = ownership
+        self._replicator = replicator
+        self._hints = replicator.hints
+
+    async def deliver(self) -> None:
+        """Delivers the hints, once no node is excluded. Raises PeerUnreachable; the rest is then kept."""
+        ownership = self._ownership
+        while self._hints and ownership.is_serving() and ownership.configuration.is_whole:
+            keys = self._hints.oldest(MAX_BATCH_KEYS)
+            primary = ownership.holders(keys[0]).primary
+            keys = [key for key in keys if ownership.holders(key).primary == primary]
+            if primary == self._node_id:
+                ownership.drop_stale(keys)
+                batch, size = next(batches(map(self._shard.state_of, keys)))
+                self._hints.remove(change.key for change in batch)
+                acks = await self._replicator.replicate(batch, timeout_for_size_ms(TIMEOUT_MS, size))
+                if not all(isinstance(ack, int) for ack in acks):
+                    return
+                continue
+            if primary:  # A key without one gets a full comparison when it has one again.
+                await self._transport.pass_hints(primary, keys, term=ownership.term, timeout_ms=TIMEOUT_MS)
+            self._hints.remove(keys)
+
+    def take_over(self, keys: Iterable[str]) -> None:
+        """Adds hints from another node. Raises NotReady if this node may have reported that it has none."""
+        if not self._ownership.is_serving():
+            raise NotReady("the cluster's configuration is changing")
+        for key in keys:
+            self._hints.add(key)
 
 
-class Repair:
-    """Repairs this node and its replicas after one of them has missed writes."""
+class Reconciliation:
+    """Offers the writes of the losing side of a partition to the winning side's primaries.
+
+    The more recent write of a key wins. Ages are compared, not versions, so clocks need not agree. A deleted,
+    expired or evicted entry is offered as a negative entry.
+    """
 
     def __init__(
         self,
+        node_id: str,
         shard: Shard,
+        clock: Clock,
         transport: Transport,
-        peers: Peers,
-        replicator: Replicator,
         ownership: Ownership,
-        timeout_ms: int,
-        on_hints_dropped: Callable[[], None],
-        fetch_fences: Callable[[int], Awaitable[bool]],
+        replicator: Replicator,
     ) -> None:
-        """`timeout_ms` limits each request to a peer. `on_hints_dropped` must start a full comparison."""
-        self._node_id = peers.node_id
+        self.served_under = Configuration()
+        """The last configuration under which this node's entries were written."""
+        self._node_id = node_id
         self._shard = shard
+        self._clock = clock
         self._transport = transport
-        self._peers = peers
-        self._replicator = replicator
         self._ownership = ownership
-        self._timeout_ms = timeout_ms
-        self._on_hints_dropped = on_hints_dropped
-        self._fetch_fences = fetch_fences
+        self._replicator = replicator
+        self._diverged_at = 0
+        """The version from which the cluster lacks this node's writes; 0 if it has them all."""
+        self._knows_keys = False
+        """Whether `Replicator.forked` has the keys of all these writes."""
 
-    async def repair_replicas(self, write: InFlightWrite, statuses: list[ReplicaStatus]) -> list[Ack]:
-        """Completes a write whose replicas did not respond, or hold a later version.
+    @property
+    def is_pending(self) -> bool:
+        """Whether this node has writes to offer. They must not be overwritten or dropped until then."""
+        return self._diverged_at > 0 or len(self._replicator.stranded) > 0
 
-        A later version shows that this node missed a write while it was unreachable. Its own write happened
-        afterwards, so it gets a higher version and is sent again. A value in `write.fills` may have been
-        loaded before the missed write, so it is dropped instead.
-        """
-        changes, targets = write.changes, write.targets
-        if any(status.missed for status in statuses):
-            await self._write_to_fallbacks(write, statuses)
-        voided: list[int] = []
-        newer: dict[int, Change] = {}
-        versions = [change.version for change in changes]
-        for position, (change, status) in enumerate(zip(changes, statuses, strict=True)):
-            if status.latest > change.version and position in write.fills:
-                versions[position] = status.latest
-                self._shard.drop(change.key, change.version)
-                voided.append(position)
-            elif status.latest > change.version:
-                bumped = self._shard.bump_version(change, status.latest)
-                if bumped is not None:
-                    newer[position] = bumped
-                    versions[position] = bumped.version
-        # Only now: a fetched entry would replace a later write of the batch before its version is bumped.
-        for position in voided:
-            keys, timeout_ms = [changes[position].key], write.budget.attempt_ms(self._timeout_ms)
-            await asyncio.gather(*(self._fetch(node_id, keys, timeout_ms) for node_id in targets[position]))
-        if newer:
-            again = [targets[position] for position in newer]
-            resent = list(newer.values())
-            timeout_ms = write.budget.attempt_ms(self._timeout_ms, bytes_in(resent))
-            second = await self._replicator.replicate(resent, again, timeout_ms, write.unreachable)
-            for position, status in zip(newer, second, strict=True):
-                statuses[position] = status
-        return [(version, 1 + status.count) for version, status in zip(versions, statuses, strict=True)]
-
-    async def replay_hints(self) -> None:
-        """Sends nodes that can be reached again the writes that they missed. Must be called often."""
-        self._ownership.note_activity()
-        for node_id in self._replicator.hints.nodes():
-            if not self._peers.is_avoided(node_id):
-                await replay(
-                    node_id,
-                    self._replicator.hints,
-                    self._shard.change,
-                    self._transport,
-                    self._peers,
-                    self._timeout_ms,
-                )
-                if self._replicator.hints.take_gap(node_id):
-                    self._on_hints_dropped()
-
-    async def read_repair(self, budget: RequestBudget, operations: Sequence[Operation]) -> None:
-        """Read repair: fetches newer versions from the other holders, if this node may have missed some.
-
-        Owners that did not respond recently are asked all the same, because a miss costs the caller a query;
-        only those that gossip suspects are skipped.
-        """
-        if self._ownership.is_up_to_date():
+    def term_began(self) -> None:
+        current, own = self._ownership.configuration, self.served_under.placements
+        if not self._ownership.joined:
             return
-        by_node: dict[str, list[str]] = {}
-        keys = [key for key in keys_of(operations) if not self._ownership.knows(key)]
-        for key, node_ids in zip(keys, self._peers.view.other_holders(keys, self._node_id), strict=True):
-            for node_id in node_ids:
-                if node_id not in self._peers.view.suspects:
-                    by_node.setdefault(node_id, []).append(key)
-        timeout_ms = budget.attempt_ms(self._timeout_ms)
-        if self._ownership.lacks_fences and by_node:
-            self._ownership.lacks_fences = not await self._fetch_fences(timeout_ms)
-        await asyncio.gather(*(self._fetch(*item, timeout_ms) for item in by_node.items()))
+        points = [
+            own[each].diverged_at(current.placements[each]) for each in own if each in current.placements
+        ]
+        self._diverged_at = min(filter(None, [self._diverged_at, *points]), default=0)
+        self.served_under = current
+        if not self._diverged_at:
+            self._knows_keys = self._ownership.is_minority
+            if not self._knows_keys:
+                self._replicator.forked.clear()
 
-    async def _fetch(self, node_id: str, keys: list[str], timeout_ms: int) -> None:
-        known = list(map(self._shard.version, keys))
-        try:
-            changes = await self._transport.fetch(node_id, keys, known, timeout_ms=timeout_ms)
-        except PeerUnreachable as failure:
-            self._peers.failed(failure, timeout_ms)
-            return
-        self._peers.succeeded(node_id)
-        self._shard.merge_many(changes)
+    async def deliver(self) -> None:
+        """Offers the pending writes. Raises PeerUnreachable or NotReady; it must then be called again."""
+        forked, stranded = self._replicator.forked, self._replicator.stranded
+        await self._offer_keys(stranded)
+        if since := self._diverged_at:
+            await self._offer_keys(forked)
+            if since == 1 or forked.has_gap or not self._knows_keys:
+                await self._offer(self._recent_deletions(since))
+                for _, found in self._shard.store.walk():
+                    until = self._ownership.stale_below
+                    await self._offer(
+                        each for each in self._shard.changes_in(found) if since <= each.version < until
+                    )
+                    await asyncio.sleep(0)
+            forked.clear()
+            self._diverged_at, self._knows_keys = 0, self._ownership.is_minority
 
-    async def _write_to_fallbacks(self, write: InFlightWrite, statuses: list[ReplicaStatus]) -> None:
-        """Sends changes whose replica did not respond to the next nodes of the ring.
+    async def _offer_keys(self, hints: Hints) -> None:
+        keys = list(hints.times)
+        for start in range(0, len(keys), MAX_BATCH_KEYS):
+            part = keys[start : start + MAX_BATCH_KEYS]
+            states = map(self._shard.state_of, part)
+            await self._offer(
+                each if each.size else _deletion(each, hints.times[each.key]) for each in states
+            )
+            hints.remove(part)
 
-        They will own these keys if that replica is dead.
-        """
-        ring = self._peers.view.ring
-        count = ring.replication_factor
-        lost = write.unreachable | self._peers.view.suspects
-        positions: list[int] = []
-        targets: list[list[str]] = []
-        for position, (change, status) in enumerate(zip(write.changes, statuses, strict=True)):
-            lacking = min(len(status.missed), count - 1 - status.count)
-            if lacking > 0:
-                successors = ring.owners_without({*lost, *status.missed} - {self._node_id}, change.key, count)
-                before = {*write.targets[position], self._node_id}
-                useful = [node_id for node_id in successors if node_id not in before]
-                positions.append(position)
-                targets.append(useful[:lacking])
-        chosen = [write.changes[position] for position in positions]
-        timeout_ms = write.budget.attempt_ms(self._timeout_ms, bytes_in(chosen))
-        fallbacks = await self._replicator.replicate(
-            chosen, targets, timeout_ms, write.unreachable, hints=False
+    def _recent_deletions(self, since: int) -> Iterator[Change]:
+        offset = self._clock.now_ms() - self._clock.wall_ms()
+        removals = (
+            each for each in self._shard.removals() if since <= each.version < self._ownership.stale_below
         )
-        for position, status in zip(positions, fallbacks, strict=True):
-            statuses[position].count += status.count
-            statuses[position].latest = max(statuses[position].latest, status.latest)
+        return (_deletion(each, (each.version >> LOGICAL_BITS) + offset) for each in removals)
+
+    async def _offer(self, changes: Iterable[Change]) -> None:
+        adds = self._diverged_at == 1
+        for batch, size in batches(changes):
+            by_primary: dict[str, list[Change]] = {}
+            for change in batch:
+                by_primary.setdefault(self._ownership.holders(change.key).primary, []).append(change)
+            for primary, offers in by_primary.items():
+                if primary and primary != self._node_id:
+                    timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
+                    await self._transport.offer(primary, offers, adds=adds, timeout_ms=timeout_ms)
+                elif not primary and not self._ownership.configuration.is_whole:
+                    raise PeerUnreachable(offers[0].key, "has no primary yet", maybe_executed=False)
+
+    def apply(self, offers: Sequence[Change], *, adds: bool) -> list[Change]:
+        """Applies the offers that are more recent than this primary's entries; returns the changes to commit.
+
+        A missing entry may have had a later write, so it stays missing unless it is journaled, or the offers
+        come from a separately founded cluster (`adds`). Raises NotReady unless this node is the primary.
+        """
+        if not self._ownership.may_serve([offer.key for offer in offers]):
+            raise NotReady("this node is not the primary of these keys")
+        shard, changes = self._shard, []
+        for offer in offers:
+            key, theirs, ours = offer.key, offer.entry, shard.state_of(offer.key).entry
+            guarantee = shard.namespaces.of(key).guarantee
+            if theirs is None or guarantee is Guarantee.STRICT:
+                continue
+            if ours is not None and (ours.version == theirs.version or ours.created >= theirs.created):
+                continue
+            if ours is None and not (
+                (adds or guarantee is Guarantee.DURABLE) and shard.version(key) < offer.version
+            ):
+                shard.leases.settle(key)  # A load in progress may have read the origin before that write.
+                continue
+            is_deleted = theirs.absent or shard.fences.above(key, theirs.tags) >= offer.version
+            theirs.version = version = shard.next_version()
+            try:
+                stored = None if is_deleted else shard.put(key, version, pack(theirs))
+            except ResourceExhausted:
+                stored = None
+            if stored is None:
+                shard.remove(key, version)
+            changes.append(Change(key, version, stored))
+        return changes
+
+
+def _deletion(removal: Change, time: int) -> Change:
+    return Change.of(removal.key, Entry(b"", removal.version, time, absent=True))

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from cacheservice.node.cluster.peers import Peers
+from cacheservice.errors import NotReady
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import Change, bytes_in
-from cacheservice.node.rebalancing.ownership import Warmup
+from cacheservice.node.operations import CHECK, Change, bytes_in
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.journal import Journal
@@ -22,59 +23,80 @@ A batch with this much free space per entry is accepted without checking each en
 
 
 class Replica:
-    """Stores entries from other nodes; calls `on_unowned` if some do not belong on this node."""
+    """Stores entries from their primaries. Methods with a `term` raise NotReady in any other term."""
 
     def __init__(
         self,
         node_id: str,
         shard: Shard,
-        peers: Peers,
-        hints: Hints,
-        on_unowned: Callable[[], None],
+        ownership: Ownership,
+        agreement: Agreement,
         spare_replicas: SpareReplicas,
-        warmup: Warmup,
+        has_offers: Callable[[], bool],
     ) -> None:
-        self._warmup = warmup
+        """`has_offers` returns `Reconciliation.is_pending`."""
+        self.borrowed = Hints()
+        """Keys that this node has stored as the fallback for an excluded owner."""
         self._node_id = node_id
         self._shard = shard
-        self._peers = peers
-        self._hints = hints
-        self._on_unowned = on_unowned
+        self._ownership = ownership
+        self._agreement = agreement
         self._spare_replicas = spare_replicas
+        self._has_offers = has_offers
 
     def apply_replicated(
-        self, changes: Sequence[Change], sender: str, ring_epoch: int, timeout_ms: int
+        self, changes: Sequence[Change], sender: str, term: int, timeout_ms: int
     ) -> MaybeDeferred[list[int]]:
-        """Stores another node's writes; returns the version of each key afterwards, like `Shard.merge`.
+        """Stores a primary's writes; returns the version of each key afterwards, like `Shard.merge`.
 
-        If the sender has a different ring, the other owners get hints for changes that are new here. A change
-        that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
+        A change that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
-        journal = self._shard.journal
-        self._check_ownership(changes)
-        if ring_epoch == self._peers.view.ring.epoch:
-            versions = self._shard.merge_many(changes)
-        else:
-            versions = self._merge_and_hint(changes, sender)
+        self._agreement.admit(sender, term)
+        ownership, journal = self._ownership, self._shard.journal
         keys = [change.key for change in changes]
+        if not ownership.is_stable:
+            for key in keys:
+                if self._node_id not in ownership.holders(key).owners:
+                    self.borrowed.add(key)
+        self._discard_unacknowledged(changes)
+        versions = self._shard.merge_many(changes)
+        for row, change in enumerate(changes):
+            if change.kind == CHECK and change.version < versions[row] < ownership.first_version:
+                versions[row] = 0  # Asks for the whole entry, which will replace the one here.
         if journal is None or not journal.needs_sync(keys):
             return versions
         return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
 
-    def _merge_and_hint(self, changes: Sequence[Change], sender: str) -> list[int]:
-        view = self._peers.view
-        versions: list[int] = []
+    def _discard_unacknowledged(self, changes: Sequence[Change]) -> None:
+        """Lets the primary's state replace an unacknowledged higher version of an earlier term."""
+        first_version = self._ownership.first_version
         for change in changes:
-            known = self._shard.version(change.key)
-            versions.append(self._shard.merge(change))
-            if known < change.version == versions[-1]:
-                for node_id in view.owners(change.key):
-                    if node_id not in (self._node_id, sender):
-                        self._hints.add(node_id, change.key)
-        return versions
+            if (
+                change.version < first_version
+                and change.kind != CHECK
+                and change.version <= self._shard.version(change.key) < first_version
+                and not self._ownership.holders(change.key).is_merging
+            ):
+                self._shard.discard(change.key)
 
-    def versions(self, keys: Sequence[str], *, are_used: bool, timeout_ms: int) -> MaybeDeferred[list[int]]:
+    def term_began(self, is_new_handoff: bool) -> None:
+        """Drops the entries that this node held as a fallback, once their owners have caught up."""
+        ownership, borrowed = self._ownership, self.borrowed
+        if ownership.joined and (is_new_handoff or not ownership.configuration.is_lagging):
+            for key in borrowed.times:
+                holders = ownership.holders(key)
+                if holders.primary and self._node_id not in holders.owners:
+                    self._shard.drop_unowned(key, self._shard.version(key))
+            if is_new_handoff and borrowed:
+                ownership.stale_below = ownership.first_version  # It was not a fallback all the time.
+            borrowed.clear()
+
+    def versions(
+        self, keys: Sequence[str], sender: str, term: int, *, are_used: bool, timeout_ms: int
+    ) -> MaybeDeferred[list[int]]:
         """Returns the known version of each key; with `are_used`, the keys count as read here."""
+        self._agreement.admit(sender, term)
+        self._ownership.drop_stale(keys)
         if are_used:
             for key in keys:
                 self._shard.store.warm(key)
@@ -83,20 +105,24 @@ class Replica:
     def accept_handoff(
         self,
         changes: Sequence[Change],
+        sender: str,
+        term: int,
         *,
         if_room: bool,
-        may_be_old: bool,
         sender_entries: int,
         timeout_ms: int,
     ) -> MaybeDeferred[list[int]]:
         """Stores entries from another node's handoff; returns each key's version afterwards, 0 if refused.
 
-        With `if_room`, or if this node is not the key's primary, an entry evicts only spare replicas.
-        `may_be_old` means that other nodes may have later versions. The store prepares for `sender_entries`
-        entries.
+        With `if_room`, or if this node will not be the key's primary, an entry evicts only spare replicas.
+        The store prepares for `sender_entries` entries.
         """
+        self._agreement.admit(sender, term)
+        if self._has_offers():
+            raise NotReady("this node has writes from a partition to offer first")
         self._shard.store.reserve(sender_entries)
-        versions = self.restore(changes, if_room=if_room, may_be_old=may_be_old)
+        self._discard_unacknowledged(changes)
+        versions = self.restore(changes, if_room=if_room)
         return self._when_durable([change.key for change in changes], versions, timeout_ms)
 
     def _when_durable(
@@ -108,24 +134,11 @@ class Replica:
             return versions
         return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
 
-    def replay(self, changes: Sequence[Change]) -> list[int]:
-        """Applies changes from this node's journal; returns the version of each key afterwards.
-
-        Unlike `restore`, it evicts if necessary, because an older value must not survive.
-        """
-        self._warmup.mark_unverified([change.key for change in changes])
-        return self._shard.merge_many(changes)
-
-    def restore(
-        self, changes: Sequence[Change], *, if_room: bool = True, may_be_old: bool = True
-    ) -> list[int]:
+    def restore(self, changes: Sequence[Change], *, if_room: bool = True) -> list[int]:
         """Stores entries from a snapshot or handoff; returns each key's version afterwards, 0 if refused.
 
-        See `accept_handoff` for `if_room` and `may_be_old`.
+        See `accept_handoff` for `if_room`.
         """
-        if may_be_old:
-            self._warmup.mark_unverified([change.key for change in changes])
-        self._check_ownership(changes)
         if not self._has_room(changes) or self._spare_replicas.are_refused(""):
             return [self._accept_one(change, if_room=if_room) for change in changes]
         return self._shard.merge_many(changes, cold=if_room)
@@ -147,25 +160,16 @@ class Replica:
 
     def _accept_one(self, change: Change, *, if_room: bool) -> int:
         key, packed = change.key, change.packed
-        if packed is None or self._shard.holds(key):
+        if packed is None or self._shard.holds(key) or self._ownership.is_strict(key):
             return self._shard.accept_handoff(change, if_room=if_room)
         # Even if the change is refused, a restore must not bring back an older entry of the key.
         self._shard.tombstones.written(key, change.version)
-        is_primary = self._peers.view.ring.owns(self._node_id, (key,))
+        is_primary = self._ownership.holders(key).targets[:1] == [self._node_id]
         if not is_primary and self._spare_replicas.are_refused(key):
             return 0
         if is_primary or not if_room:
             self._spare_replicas.make_room(key, len(packed))
         return self._shard.accept_handoff(change, if_room=if_room or not is_primary, cold=if_room)
-
-    def _check_ownership(self, changes: Sequence[Change]) -> None:
-        """Reports entries from nodes with a different view that do not belong on this node."""
-        view = self._peers.view
-        if view.before is not None:
-            return
-        keys = [change.key for change in changes]
-        if not view.ring.holds(self._node_id, keys, view.ring.replication_factor):
-            self._on_unowned()
 
 
 def _reject_not_durable(

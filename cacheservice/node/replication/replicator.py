@@ -1,270 +1,247 @@
-"""Copies every write to the replicas before it is acknowledged."""
+"""Copies every write to all replicas of the current term before it is acknowledged.
+
+A replica that is late is never skipped. It is reported to `Agreement`, and the write waits until the replica
+responds or a new term excludes it. So a primary that was itself excluded cannot acknowledge anything.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Final, TypeAlias
 
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError, NotReady, TooFewReplicas, format_key
 from cacheservice.latency import CALL_WAITS, REPLICAS
-from cacheservice.node.cluster.peers import NOWHERE, Peers, RequestBudget
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import Change, bytes_in
+from cacheservice.node.operations import CHECK, Change, bytes_in
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store.record import Record
+
+Acks: TypeAlias = list[int | CacheServiceError]
+"""For each change, the number of nodes that hold it, or the reason why it must not be acknowledged."""
+
+MAX_FORKED_BYTES = 32 << 20
+"""Memory limit for the keys that are written without a majority."""
+TIMEOUTS_PER_REQUEST: Final = 4
+"""Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""
+MIN_CHECK_MS: Final = 10
+"""Minimum time between two searches for late writes."""
 
 
-class ReplicaStatus(Record):
-    """The replicas' responses to one change.
+class _Write:
+    """Changes that wait for their replicas."""
 
-    `count` replicas hold the change or a later one, the nodes in `missed` did not respond, and `latest` is
-    the highest version reported.
-    """
-
-    def __init__(self, count: int = 0, missed: tuple[str, ...] = (), latest: int = 0) -> None:
-        self.count = count
-        self.missed = missed
-        self.latest = latest
+    def __init__(
+        self, changes: Sequence[Change], began: int, late_at: int, deadline: int, is_async: bool
+    ) -> None:
+        self.changes = changes
+        self.original = changes
+        """The changes as they were made. `changes` has the keys' later states once the term has changed."""
+        self.size = bytes_in(changes)
+        self.began = began
+        self.late_at = late_at
+        self.deadline = deadline
+        self.is_async = is_async
+        self.acks: Acks = [1] * len(changes)
+        self.requests: dict[str, asyncio.Future[list[int]]] = {}
+        """The request to each replica that has not confirmed the changes in this term."""
+        self.waits = None if is_async else CALL_WAITS.get()
+        self.done: asyncio.Future[Acks] = asyncio.get_running_loop().create_future()
 
 
 class Replicator:
-    """Sends changes to replicas, in one request per replica, and collects their responses.
+    """Sends a primary's changes to its replicas, in one request per replica.
 
-    A replica that does not respond in time, or is avoided, does not fail the write: it gets a hint, and
-    receives the write later (hinted handoff). Changes that have a patch are sent as such first, and as a
-    whole to replicas that lack the version before.
+    A change with a `delta` is sent in that form first, and as a whole to replicas that cannot use it.
     """
 
-    def __init__(self, transport: Transport, peers: Peers) -> None:
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        transport: Transport,
+        ownership: Ownership,
+        agreement: Agreement,
+        timeout_ms: int,
+    ) -> None:
+        """A replica is late after `timeout_ms`, or after half of the caller's time."""
         self.failures = 0
+        """Number of changes that a replica has missed or refused."""
         self.hints = Hints()
-        self.has_async_writes = asyncio.Event()
-        """Set when there are hints that can be sent at once."""
+        """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
+        self.forked = Hints(MAX_FORKED_BYTES)
+        """Keys of the writes that were acknowledged without a majority."""
+        self.stranded = Hints()
+        """Keys of asynchronous writes that this node acknowledged while it was being excluded."""
+        self.bytes_in_flight = 0
+        self._shard = shard
+        self._clock = clock
         self._transport = transport
-        self._peers = peers
+        self._ownership = ownership
+        self._agreement = agreement
+        self._timeout_ms = timeout_ms
+        self._writes: dict[_Write, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0
+        self._latest_confirmed = 0
+        """When the latest write began that a replica has responded to."""
+
+    @property
+    def writes_in_flight(self) -> int:
+        return len(self._writes)
 
     def replicate(
-        self,
-        changes: Sequence[Change],
-        targets: Sequence[Sequence[str]],
-        timeout_ms: int,
-        unreachable: Collection[str] = (),
-        *,
-        hints: bool = True,
-    ) -> asyncio.Future[list[ReplicaStatus]]:
-        """Sends each change to its targets; done when all have responded, after at most `timeout_ms`.
+        self, changes: Sequence[Change], timeout_ms: int, is_async: bool = False
+    ) -> asyncio.Future[Acks]:
+        """Replicates changes that this node has just made as the primary. Completes within `timeout_ms`.
 
-        Targets in `unreachable` are not tried. Without `hints`, missed changes are not remembered. The
-        changes are already applied here, so replication continues even if nobody waits for it any more.
+        `is_async` means that they were acknowledged already.
         """
+        now = self._clock.now_ms()
+        late_ms = max(MIN_FAILURE_WAIT_MS, attempt_ms(timeout_ms, self._timeout_ms))
+        write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10, is_async)
+        self._writes[write] = None
+        self.bytes_in_flight += write.size
+        if write.waits is not None:
+            write.waits.begin(REPLICAS)
+        self._start(write)
+        self._check_at(min(write.late_at, write.deadline), now)
+        return write.done
+
+    def requests_to(self, node_ids: Collection[str]) -> list[asyncio.Future[list[int]]]:
+        """Returns the requests to these nodes that are in flight."""
+        requests = [item for write in self._writes for item in write.requests.items()]
+        return [request for node_id, request in requests if node_id in node_ids and not request.done()]
+
+    def term_began(self, is_unbroken: bool) -> None:
+        """Sends the waiting writes to their new replicas, or fails them if another node has taken over."""
+        for write in list(self._writes):
+            changes = list(write.changes)
+            for row, change in enumerate(changes):
+                if is_unbroken and self._ownership.is_primary(change.key):
+                    # The key may have been written again since, and that state includes this write.
+                    changes[row] = self._shard.confirmation(change.key)
+                    if isinstance(write.acks[row], int):
+                        write.acks[row] = 1
+                else:
+                    self._fail(write, row, NotReady("another node has taken over the key"))
+            write.changes = changes
+            self._start(write)
+
+    def _start(self, write: _Write) -> None:
         by_node: dict[str, list[int]] = {}
-        for position, node_ids in enumerate(targets):
-            for node_id in node_ids:
-                by_node.setdefault(node_id, []).append(position)
-        sending = _Round(changes, timeout_ms, hints)
-        for node_id, positions in by_node.items():
-            if node_id in unreachable or self._peers.is_avoided(node_id):
-                self._missed(sending, node_id, positions)
-                continue
-            some = changes if len(positions) == len(changes) else [changes[row] for row in positions]
-            self._send(sending, node_id, positions, [change.delta or change for change in some])
-        if not sending.left:
-            sending.done.set_result(sending.statuses)
-        elif sending.waits is not None:
-            sending.waits.begin(REPLICAS)
-        return sending.done
+        for row, change in enumerate(write.changes):
+            if isinstance(write.acks[row], int):
+                holders = self._ownership.holders(change.key)
+                for node_id in holders.replicas:
+                    by_node.setdefault(node_id, []).append(row)
+                if holders.needs_hint:
+                    self.failures += 1
+                    self.hints.add(change.key)
+        write.requests = {}
+        for node_id, rows in by_node.items():
+            self._send(write, node_id, rows, [write.changes[row].delta or write.changes[row] for row in rows])
+        if not by_node:
+            self._finish(write)
 
-    def replicate_async(self, node_ids: Sequence[str], key: str) -> None:
-        """Replicates a key asynchronously: adds hints for the nodes, and wakes the hinted handoff."""
-        for node_id in node_ids:
-            self.hints.add(node_id, key)
-        self.has_async_writes.set()
-
-    def _send(self, sending: _Round, node_id: str, positions: list[int], changes: Sequence[Change]) -> None:
-        sending.left += 1
-        request = self._transport.replicate(node_id, changes, timeout_ms=sending.timeout_ms)
-        response = request if isinstance(request, asyncio.Future) else asyncio.create_task(request)
-        response.add_done_callback(partial(self._on_response, sending, node_id, positions, changes))
+    def _send(self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]) -> None:
+        term = self._ownership.term
+        timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self.bytes_in_flight)
+        sent = self._transport.replicate(node_id, changes, term=term, timeout_ms=timeout_ms)
+        request = write.requests[node_id] = (
+            sent if isinstance(sent, asyncio.Future) else asyncio.create_task(sent)
+        )
+        request.add_done_callback(partial(self._on_response, write, node_id, term, rows, changes))
 
     def _on_response(
         self,
-        sending: _Round,
+        write: _Write,
         node_id: str,
-        positions: list[int],
+        term: int,
+        rows: list[int],
         changes: Sequence[Change],
         response: asyncio.Future[list[int]],
     ) -> None:
-        error = asyncio.CancelledError() if response.cancelled() else response.exception()
-        versions = response.result() if error is None else []
-        if len(versions) == len(positions):
-            self._peers.succeeded(node_id)
-            self._confirmed(sending, node_id, positions, changes, versions)
-        else:
-            if isinstance(error, PeerUnreachable):
-                self._peers.failed(error, sending.timeout_ms)
-            elif error is not None and not sending.done.done():
-                sending.done.set_exception(error)
-            self._missed(sending, node_id, positions)
-        sending.left -= 1
-        if sending.left:
+        try:
+            versions = [] if response.cancelled() else response.result()
+        except PeerUnreachable:
+            versions = []
+        if len(versions) != len(rows):
+            self._agreement.end_term(term, node_id)
             return
-        if sending.waits is not None:
-            sending.waits.end(REPLICAS)
-        if not sending.done.done():
-            sending.done.set_result(sending.statuses)
-
-    def _missed(self, sending: _Round, node_id: str, positions: list[int]) -> None:
-        for position in positions:
-            sending.statuses[position].missed += (node_id,)
-            if sending.hints:
-                self.failures += 1
-                self.hints.add(node_id, sending.changes[position].key)
-
-    def _confirmed(
-        self,
-        sending: _Round,
-        node_id: str,
-        positions: list[int],
-        changes: Sequence[Change],
-        versions: list[int],
-    ) -> None:
-        unpatched: list[int] = []
-        for position, change, version in zip(positions, changes, versions, strict=True):
-            status = sending.statuses[position]
+        if write.began < self._latest_confirmed:
+            # A later write may have overtaken this one, and expired on the replica before it arrived.
+            for change in changes:
+                if change.size and not self._shard.knows(change.key):
+                    self.hints.add(change.key)
+        self._latest_confirmed = max(self._latest_confirmed, write.began)
+        if write.requests.get(node_id) is not response:
+            return
+        del write.requests[node_id]
+        again: list[int] = []
+        for row, change, version in zip(rows, changes, versions, strict=True):
+            count = write.acks[row]
             if version >= change.version:
-                status.count += 1
-                status.latest = max(status.latest, version)
-            elif change.patch is not None:
-                unpatched.append(position)
+                if isinstance(count, int):
+                    write.acks[row] = count + 1
+            elif change.patch is not None or change.kind == CHECK:
+                again.append(row)
+            elif self._ownership.is_strict(change.key):
+                self._fail(write, row, TooFewReplicas(f"{node_id} could not store {format_key(change.key)}"))
             else:
+                # The replica has dropped its older entry, as if it had evicted the new one.
                 self.failures += 1
-        if unpatched:
-            self._send(sending, node_id, unpatched, [sending.changes[position] for position in unpatched])
+        if again:
+            self._send(write, node_id, again, [self._shard.state_of(write.changes[row].key) for row in again])
+        elif not write.requests:
+            self._finish(write)
 
+    def _fail(self, write: _Write, row: int, error: CacheServiceError) -> None:
+        key = write.changes[row].key
+        write.acks[row] = error
+        self.failures += 1
+        self.hints.add(key)
+        if write.is_async:
+            self.stranded.add(key, write.began)
 
-class _Round:
-    """One round of requests to replicas, and the responses so far."""
+    def _finish(self, write: _Write) -> None:
+        del self._writes[write]
+        self.bytes_in_flight -= write.size
+        write.requests = {}
+        if self._ownership.is_minority:
+            for change in write.original:
+                if not (change.delta or change).kind:
+                    self.forked.add(change.key, write.began)
+        if write.waits is not None:
+            write.waits.end(REPLICAS)
+        if not write.done.done():
+            write.done.set_result(write.acks)
 
-    def __init__(self, changes: Sequence[Change], timeout_ms: int, hints: bool) -> None:
-        self.changes = changes
-        self.timeout_ms = timeout_ms
-        self.hints = hints
-        self.left = 0
-        """Number of replicas that have not responded yet."""
-        self.statuses = [ReplicaStatus() for _ in changes]
-        self.waits = CALL_WAITS.get()
-        """Latency accounting of the request that wrote the changes."""
-        self.done: asyncio.Future[list[ReplicaStatus]] = asyncio.get_running_loop().create_future()
+    def _check_at(self, due: int, now: int) -> None:
+        """Schedules `_check`. One timer serves all writes, because a timer for each would cost more."""
+        if self._timer is None or due < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = due
+            self._timer = asyncio.get_running_loop().call_later((due - now) / 1_000, self._check)
 
-
-Ack: TypeAlias = tuple[int, int]
-"""The final version of a write, and the number of nodes, this one included, that hold it or a later one."""
-
-
-class InFlightWrite:
-    """Changes that wait for their replicas. `targets` lists the replicas of each change."""
-
-    def __init__(
-        self,
-        budget: RequestBudget,
-        changes: Sequence[Change],
-        targets: list[list[str]],
-        unreachable: frozenset[str],
-        fills: Collection[int],
-    ) -> None:
-        self.budget = budget
-        self.changes = changes
-        self.targets = targets
-        self.unreachable = unreachable
-        self.fills = fills
-        self.acks: asyncio.Future[list[Ack]] = asyncio.get_running_loop().create_future()
-
-
-RepairReplicas = Callable[[InFlightWrite, list[ReplicaStatus]], Coroutine[Any, Any, list[Ack]]]
-
-
-class ReplicatedWrites:
-    """Chooses the replicas of each write and waits up to `timeout_ms` for them.
-
-    Calls `repair` if a replica fails or has a later version.
-    """
-
-    def __init__(
-        self,
-        timeout_ms: int,
-        shard: Shard,
-        peers: Peers,
-        replicator: Replicator,
-        repair: RepairReplicas,
-    ) -> None:
-        self._node_id = peers.node_id
-        self._timeout_ms = timeout_ms
-        self._namespaces = shard.namespaces
-        self._any_async = shard.namespaces.any_async
-        self._peers = peers
-        self._replicator = replicator
-        self._repair = repair
-        self._repairs: set[asyncio.Task[list[Ack]]] = set()
-
-    def replicate(
-        self,
-        budget: RequestBudget,
-        changes: Sequence[Change],
-        unreachable: frozenset[str] = NOWHERE,
-        synchronous: Collection[str] = (),
-        fills: Collection[int] = (),
-    ) -> asyncio.Future[list[Ack]]:
-        """Sends the changes to the replicas of their keys. Replicas in `unreachable` get hints instead.
-
-        In a namespace with asynchronous replication, it waits only for the keys in `synchronous`. `fills`
-        are the positions of the values that were loaded under a lease; see `Repair.repair_replicas`.
-        """
-        targets = self._targets([change.key for change in changes], synchronous)
-        write = InFlightWrite(budget, changes, targets, unreachable, fills)
-        timeout_ms = budget.attempt_ms(self._timeout_ms, bytes_in(changes))
-        replicated = self._replicator.replicate(changes, targets, timeout_ms, unreachable)
-        replicated.add_done_callback(partial(self._on_replicated, write))
-        return write.acks
-
-    def _on_replicated(self, write: InFlightWrite, replicated: asyncio.Future[list[ReplicaStatus]]) -> None:
-        error = replicated.exception()
-        if error is not None:
-            _fail(write.acks, error)
-            return
-        statuses = replicated.result()
-        acks: list[Ack] = []
-        for change, status in zip(write.changes, statuses, strict=True):
-            if status.missed or status.latest > change.version:
-                task = asyncio.create_task(self._repair(write, statuses))
-                self._repairs.add(task)
-                task.add_done_callback(partial(self._on_repaired, write))
-                return
-            acks.append((change.version, 1 + status.count))
-        if not write.acks.done():
-            write.acks.set_result(acks)
-
-    def _on_repaired(self, write: InFlightWrite, task: asyncio.Task[list[Ack]]) -> None:
-        self._repairs.discard(task)
-        if task.cancelled():
-            write.acks.cancel()
-        elif (error := task.exception()) is not None:
-            _fail(write.acks, error)
-        elif not write.acks.done():
-            write.acks.set_result(task.result())
-
-    def _targets(self, keys: Sequence[str], synchronous: Collection[str]) -> list[list[str]]:
-        """Returns the other holders of each key; none if it is replicated asynchronously, by hints."""
-        targets = self._peers.view.other_holders(keys, self._node_id)
-        if self._any_async:
-            for position, key in enumerate(keys):
-                if key not in synchronous and self._namespaces.of(key).is_async:
-                    self._replicator.replicate_async(targets[position], key)
-                    targets[position] = []
-        return targets
-
-
-def _fail(acks: asyncio.Future[list[Ack]], error: BaseException) -> None:
-    if not acks.done():
-        acks.set_exception(error)
+    def _check(self) -> None:
+        """Reports the replicas that are late, and fails the writes whose time has run out."""
+        now, self._timer = self._clock.now_ms(), None
+        for write in list(self._writes):
+            if write.late_at <= now:
+                for node_id in write.requests:
+                    self._agreement.suspect(node_id)
+            if write.deadline <= now:
+                error = NotReady(f"{', '.join(write.requests)} did not confirm the operation in time")
+                for row in range(len(write.changes)):
+                    self._fail(write, row, error)
+                self._finish(write)
+            else:
+                due = write.late_at if write.late_at > now else now + self._timeout_ms
+                self._check_at(max(now + MIN_CHECK_MS, min(due, write.deadline)), now)

@@ -80,6 +80,7 @@ class Journal:
         """Records that an entry was dropped after a handoff, if its namespace has a journal."""
         if self._namespaces.of(key).journal:
             self._pending.entries.pop(key, None)
+            self._pending.removals.pop(key, None)
             self._pending.dropped[key] = version
             self._pending.size += RECORD_BYTES
 

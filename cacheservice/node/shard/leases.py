@@ -96,8 +96,6 @@ class Leases:
         self.stats = LeaseStats()
         self.may_exist = False
         """False if there are no leases or failed loads, so that writes can skip `settle`."""
-        self.is_primary: Callable[[str], bool] = lambda _: True
-        """Returns whether this node is the primary of a key. Set by the node."""
         self._clock = clock
         self._random = random
         budgets = budgets or Budgets()
@@ -190,6 +188,11 @@ class Leases:
             self._end(key)
         self._failed.remove(key)
         self.may_exist = bool(self._held or self._failed.rows)
+
+    def retain(self, is_kept: Callable[[str], bool]) -> None:
+        """Ends the leases of all other keys, whose writes this node may have missed."""
+        for key in [key for key in self._held if not is_kept(key)]:
+            self._end(key)
 
     def release(self, key: str, token: bytes, error: str, retry_ms: int) -> bool:
         """Ends the lease, because the load failed with `error`, or was given up if `error` is empty.

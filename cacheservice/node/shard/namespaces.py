@@ -18,6 +18,17 @@ class JournalMode(IntEnum):
     """Writes become durable before they are acknowledged."""
 
 
+class Guarantee(IntEnum):
+    """What happens to a namespace's keys when many nodes are unreachable; see docs/consistency.md."""
+
+    VOLATILE = 0
+    """The remaining nodes go on. Keys whose holders are dead begin anew."""
+    DURABLE = 1
+    """Keys whose holders are away are refused, because their disks may return."""
+    STRICT = 2
+    """Like DURABLE, but only a majority ever serves, and reads are confirmed by the replicas."""
+
+
 @dataclass(frozen=True, slots=True)
 class NamespacePolicy:
     """Policy for the keys of a namespace. A duration or limit of 0 is disabled."""
@@ -51,6 +62,12 @@ class NamespacePolicy:
     """Whether all operations on a key are linearizable, and entries are never evicted."""
 
     @property
+    def guarantee(self) -> Guarantee:
+        if self.is_strict:
+            return Guarantee.STRICT
+        return Guarantee.DURABLE if self.journal is JournalMode.WRITE else Guarantee.VOLATILE
+
+    @property
     def spreads_hot_reads(self) -> bool:
         """Whether clients are told to read hot keys from replicas too."""
         return not (self.is_async or self.is_strict)
@@ -70,6 +87,11 @@ class Namespaces:
 
     default: NamespacePolicy = NamespacePolicy()
     by_name: Mapping[str, NamespacePolicy] = field(default_factory=dict)
+
+    @property
+    def guarantees(self) -> frozenset[Guarantee]:
+        """The guarantees of all namespaces."""
+        return frozenset([policy.guarantee for policy in (self.default, *self.by_name.values())])
 
     @property
     def any_async(self) -> bool:

@@ -30,6 +30,8 @@ from cacheservice.node.collections.stored import (
 )
 from cacheservice.node.counters import added
 from cacheservice.node.operations import (
+    ABSENCE,
+    CHECK,
     NO_WRITES,
     TO_LOAD,
     Change,
@@ -620,6 +622,13 @@ class Shard:
     def _merge(self, change: Change, now: int, has_fences: bool, cold: bool) -> int:
         key, version, packed = change.key, change.version, change.packed
         current = self.store.peek(key, now)
+        if change.kind:
+            stored = 0 if current is None else version_of(current)
+            if change.kind == CHECK:
+                return stored
+            if 0 < stored < version:
+                self.remove(key, stored)
+            return version
         if has_fences and self.fences.above(key, tags_of(packed) if packed else ()) >= version:
             if current is not None and version_of(current) < version:
                 # The entry here was overwritten before the newer one was invalidated.
@@ -678,6 +687,30 @@ class Shard:
             return Change(key, version_of(packed), self.compression.attach_dictionary(packed))
         removed_at = self.tombstones.version(key)
         return Change(key, removed_at, None) if removed_at else None
+
+    def state_of(self, key: str) -> Change:
+        """Returns the change that makes a replica equal to this node: the key's entry, or its absence."""
+        return self.change(key) or Change(key, self._versions.next(), None, kind=ABSENCE)
+
+    def confirmation(self, key: str) -> Change:
+        """Returns `state_of(key)` in a form that sends the value only to replicas that lack it."""
+        change = self.state_of(key)
+        if change.size:
+            change.delta = Change(key, change.version, None, kind=CHECK)
+        return change
+
+    def discard(self, key: str) -> None:
+        """Forgets the key's entry or tombstone, because it differs from the primary's."""
+        version = self.version(key)
+        self.tombstones.forget(key)
+        if self.journal is not None:
+            self.journal.dropped(key, version)
+        if self.store.drop(key):
+            self.changes.key_changed(key, self._versions.next())
+
+    def observe(self, version: int) -> None:
+        """Makes all versions that are assigned here from now on higher than `version`."""
+        self._versions.observe(version)
 
     @property
     def latest_version(self) -> int:
@@ -751,23 +784,6 @@ class Shard:
     def knows(self, key: str) -> bool:
         """Whether this node holds an entry or a tombstone for the key."""
         return self.version(key) > 0
-
-    def bump_version(self, change: Change, version: int) -> Change | None:
-        """Gives a change made here a version above `version`; returns None if it was overwritten since.
-
-        Used when a replica holds a later version: this node missed a write, and its own write, which was made
-        after that one, must not lose against it.
-        """
-        if self.version(change.key) != change.version:
-            return None
-        self._versions.observe(version)
-        newer = self._versions.next()
-        entry = change.entry
-        if entry is None:
-            self.remove(change.key, newer)
-            return Change(change.key, newer, None)
-        entry.version = newer
-        return Change(change.key, newer, self.put(change.key, newer, pack(entry)))
 
     def put(
         self, key: str, version: int, packed: Packed, cold: bool = False, sent: CompressedEntry | None = None
@@ -867,10 +883,7 @@ class Collections:
                 return written, self._remove(operation.key)
             return written, self._write_to_missing(operation, stored, now)
         if skipped is not None:
-            change = (
-                self._current_change(operation.key) if skipped is CollectionOutcome.ALREADY_DONE else None
-            )
-            return self._unchanged_result(operation.show(stored), skipped, stored), change
+            return self._unchanged_result(operation.show(stored), skipped, stored), None
         if operation.lease_token:
             stored = self._open(None, now)
         edit, response = operation.write(stored)
@@ -879,7 +892,7 @@ class Collections:
         if edit is None:
             change = None if stored.version else self._write_to_missing(operation, stored, now)
             done = self._unchanged_result(response, CollectionOutcome.DONE, stored)
-            return done, change or self._current_change(operation.key)
+            return done, change
         check_size(edit.size, self._max_bytes)
         ids = stored.ids_with(operation.request_id)
         if edit.parts or ids:
@@ -921,23 +934,12 @@ class Collections:
         A load in progress may have read the origin before the write, so the key gets a version above that of
         the lease. Watchers are always notified: near caches may still hold an evicted collection.
         """
-        if self._voids_load(operation):
+        if not operation.lease_token and self._shard.leases.is_held(operation.key):
             ids = stored.ids_with(b"")
             return self._put(operation, stored, ids, now)[0] if ids else self._remove(operation.key)
         if self._shard.changes.listeners:
             self._shard.changes.key_changed(operation.key, self._shard.next_version())
         return None
-
-    def _voids_load(self, operation: WriteCollection) -> bool:
-        """Whether a write to a missing collection must void a load that another caller may have begun."""
-        if operation.lease_token:
-            return False
-        leases = self._shard.leases
-        if leases.is_held(operation.key):
-            return True
-        # After a failover, a replica does not know the leases of the primary, which may be alive. But a
-        # caller whose version did not match will retry, and must not lose the primary's collection.
-        return operation.if_version is None and not leases.is_primary(operation.key)
 
     def _remove(self, key: str) -> Change:
         version = self._shard.next_version()
@@ -984,17 +986,6 @@ class Collections:
             expires = self._expires(operation.key, operation.ttl_ms, now)
         tags = tags_of(stored.packed) if stored.version else operation.tags
         return Entry(b"", version, now, expires, tags=tags, collection=True)
-
-    def _current_change(self, key: str) -> Change | None:
-        """Returns a change that replicates the key's current state, for a write that changed nothing.
-
-        Such a write may be the retry of one that has not reached the replicas yet.
-        """
-        change = self._shard.change(key)
-        if change is not None and change.packed is not None:
-            head, _ = split_value(change.packed)
-            change.delta = Change(key, change.version, head, Patch(change.version, [(0, 0)], [b""]))
-        return change
 
     def _unchanged_result(
         self, response: object, outcome: CollectionOutcome, stored: StoredCollection

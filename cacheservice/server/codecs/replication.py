@@ -14,7 +14,7 @@ from zstandard import ZstdError
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.operations import Change
+from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import are_plain, dictionaries_in, listed
 from cacheservice.store import (
@@ -127,7 +127,13 @@ def _checked(replica: peer_pb2.ReplicaEntry, now: int, bounds: decode.Bounds) ->
 def _entry_to_proto(change: Change, now: int) -> peer_pb2.ReplicaEntry:
     entry = change.entry
     if entry is None:
-        return peer_pb2.ReplicaEntry(key=change.key, version=change.version, removed=True)
+        return peer_pb2.ReplicaEntry(
+            key=change.key,
+            version=change.version,
+            removed=True,
+            is_absence=change.kind == ABSENCE,
+            is_check=change.kind == CHECK,
+        )
     return peer_pb2.ReplicaEntry(
         key=change.key,
         version=0 if entry.collection else change.version,
@@ -166,7 +172,8 @@ def _remaining_ms(entry: Entry, past_expiry_ms: int, now: int) -> int:
 
 def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
     if replica.removed:
-        return Change(replica.key, replica.version, None)
+        kind = CHECK if replica.is_check else ABSENCE if replica.is_absence else WRITE
+        return Change(replica.key, replica.version, None, kind=kind)
     is_collection = replica.HasField("collection")
     sent = replica.collection if is_collection else replica
     entry = Entry(

@@ -91,7 +91,7 @@ class AdminServicer:
             waiting=self._node.lease_waits.waiting,
             loads_delayed=leases.delayed,
             let_go=self._node.handoff.dropped_unowned,
-            left_to_hand_off=self._node.handoff.left_behind(),
+            left_to_hand_off=self._node.left_behind(),
             parts=[_part(namespace, store) for namespace, store in parts.items()],
             namespaces=_namespaces(usage, self._node.shard.traffic()),
             callers=[

@@ -10,7 +10,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import Context, MaybePending, MemoryBudget, OnSlow, Pipeline, PipelineContext
 from cacheservice.server.auth.access import Access
-from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import configuration, decode, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import PeerExchange
@@ -45,7 +45,13 @@ class PeerServicer:
         self._cluster_scan = cluster_scan
         self._node = node
         self._gossip = gossip
-        handlers = {"invalidate": self._invalidate, "scan": self._scan}
+        self._bounds = bounds
+        handlers = {
+            "agree": self._agree,
+            "invalidate": self._invalidate,
+            "offer": self._offer,
+            "scan": self._scan,
+        }
         self.requests = PeerExchange(node, gossip, clock, settings, bounds, gateway, handlers, topics)
         self._begin = observe(self.requests.begin)
 
@@ -68,6 +74,22 @@ class PeerServicer:
         response = self._gossip.receive(request)
         response.ring_epoch = self._node.ring_epoch()
         return response
+
+    async def _agree(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        self.requests.check(request.agree.header)
+        message = configuration.message_from_proto(request.agree)
+        status = await self._node.agreement.handle(request.agree.header.from_node, message)
+        return _Response(agree=configuration.status_to_proto(status))
+
+    async def _offer(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        offer = request.offer
+        self.requests.check(offer.header)
+        decode.batch_size("copies", range(replication.size_of(offer.copies)))
+        changes = replication.from_proto(offer.copies, self._node.now_ms(), self._bounds)
+        await self._node.accept_offers(
+            list(filter(None, changes)), adds=offer.adds, timeout_ms=request.timeout_ms
+        )
+        return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.invalidate.header)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from asyncio import create_task
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from itertools import chain, repeat
 from typing import Any
 
 from cachetools import LRUCache
@@ -27,12 +26,10 @@ from cacheservice.node.operations import Change, Result
 from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import Errors, Reads, Writes
-from cacheservice.node.shard.response_size import overflowing_positions
 from cacheservice.rpc.deadlines import clock_ms, remaining_ms
 from cacheservice.rpc.server import MaybePending, internal_error
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
-from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.exchange import pending_response
 from cacheservice.server.codecs.peer import operation_from_proto
@@ -44,9 +41,6 @@ from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
-
-MAX_COPY_OVERHEAD = 4 * 1024
-"""Maximum size that the key, tags and framing add to a value in a message between nodes."""
 
 _EXPIRING = frozenset(("forward", "owned", "scan", "topics"))
 """Kinds of requests that are of no use to anybody after their timeout."""
@@ -101,24 +95,20 @@ class PeerExchange:
                     return self._replicate(request, decompressor)
                 case "owned":
                     return self._begin_owned(request)
-                case "fetch":
-                    response = _Response(fetch=self._fetch(request.fetch))
                 case "held":
                     return self._held(request)
                 case "hand_over":
                     return self._hand_over(request, decompressor)
-                case "handed_over":
-                    response = _Response(handed_over=self._handed_over(request.handed_over))
+                case "hints":
+                    response = self._hints(request)
                 case "reading":
                     response = _Response(reading=self._reading(request.reading))
-                case "fences":
-                    response = _Response(fences=self._fences(request.fences))
                 case "forward":
                     return self._begin_forward(request)
                 case "topics":
                     self.check(request.topics.header)
                     response = _Response(topics=self._topics(request.topics))
-                case "invalidate" | "scan" as kind:
+                case "agree" | "invalidate" | "offer" | "scan" as kind:
                     deferred = Deferred[_Response](create_task(self._async_handlers[kind](request)))
                     return self._respond(request, deferred, lambda response: response)
                 case _:
@@ -211,7 +201,7 @@ class PeerExchange:
         held = _store_valid(
             self._changes(request, request.replicate.copies, decompressor),
             lambda changes: self._node.replica.apply_replicated(
-                changes, header.from_node, header.ring_epoch, timeout_ms
+                changes, header.from_node, request.term, timeout_ms
             ),
         )
         return self._respond(request, held, _replicate_response)
@@ -222,7 +212,9 @@ class PeerExchange:
         decode.batch_size("keys", asked.keys)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         keys = codec.listed(asked.keys)
-        held = self._node.replica.versions(keys, are_used=asked.are_used, timeout_ms=timeout_ms)
+        held = self._node.replica.versions(
+            keys, asked.header.from_node, request.term, are_used=asked.are_used, timeout_ms=timeout_ms
+        )
         return self._respond(request, held, _held_response)
 
     def _hand_over(
@@ -233,7 +225,8 @@ class PeerExchange:
         accept_handoff = partial(
             self._node.replica.accept_handoff,
             if_room=sent.if_room,
-            may_be_old=sent.may_be_old,
+            sender=sent.header.from_node,
+            term=request.term,
             sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
@@ -244,33 +237,14 @@ class PeerExchange:
         self.check(request.header)
         return peer_pb2.ReadingResponse(version=self._node.shard.next_version())
 
-    def _fences(self, request: peer_pb2.FencesRequest) -> peer_pb2.FencesResponse:
-        self.check(request.header)
-        fences = map(peer_codec.fence_to_proto, self._node.shard.fences)
-        return peer_pb2.FencesResponse(fences=fences)
-
-    def _handed_over(self, request: peer_pb2.HandedOverRequest) -> peer_pb2.HandedOverResponse:
-        self.check(request.header)
-        header = request.header
-        self._node.handed_over(header.from_node, header.ring_epoch, request.absences)
-        return peer_pb2.HandedOverResponse()
-
-    def _fetch(self, request: peer_pb2.FetchRequest) -> peer_pb2.FetchResponse:
-        self.check(request.header)
-        decode.batch_size("keys", request.keys)
-        held = map(self._node.shard.change, request.keys)
-        known = chain(request.known_versions, repeat(0))
-        found = [
-            change
-            for change, version in zip(held, known, strict=False)
-            if change is not None and change.version > version
-        ]
-        sizes = [MAX_COPY_OVERHEAD + change.size for change in found]
-        for position in reversed(overflowing_positions(sizes, self._max_response_bytes)):
-            del found[position]
-        response = peer_pb2.FetchResponse()
-        replication.fill(response.copies, found, self._clock.now_ms())
-        return response
+    def _hints(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        hints = request.hints
+        self.check(hints.header)
+        keys = codec.keys(hints.keys)
+        _raise_first(keys.refused)
+        self._node.agreement.admit(hints.header.from_node, request.term)
+        self._node.hinted_handoff.take_over(keys.keys)
+        return _Response()
 
     def _changes(
         self,

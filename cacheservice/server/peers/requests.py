@@ -123,7 +123,9 @@ def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
     """Converts errors that mean that the peer did not respond to PeerUnreachable, and returns all others."""
     match error:
         case StreamEnded():
-            return PeerUnreachable(node_id, str(error), maybe_executed=error.was_sent)
+            return PeerUnreachable(
+                node_id, str(error), maybe_executed=error.was_sent, is_refused="refused" in str(error).lower()
+            )
         case TimeoutError():
             return PeerUnreachable(node_id, "no answer in time", maybe_executed=was_sent)
         case NotReady() | ClusterIdMismatch() | NodeIdMismatch():
@@ -418,10 +420,6 @@ class PeerHeaders:
         header.ring_epoch = self.ring_epoch
 
 
-_REPLICATE = "replicate"
-"""Kind of the requests that replicate changes."""
-
-
 class ReplicateRequests:
     """Creates the requests that send changes to a replica."""
 
@@ -429,7 +427,7 @@ class ReplicateRequests:
         self._headers = headers
         self._clock = clock
 
-    def of(self, node_id: str, changes: Sequence[Change], timeout_ms: int) -> PeerRequest:
+    def of(self, node_id: str, changes: Sequence[Change], term: int, timeout_ms: int) -> PeerRequest:
         """Creates a request that replicates the changes to the node.
 
         Its future returns the version that the node then holds for each change, or 0 for a rejected one. It
@@ -438,11 +436,14 @@ class ReplicateRequests:
         size = 0
         for change in changes:
             size += change.size
-        request, failed = partial(self._request, node_id), partial(_failed, node_id)
-        return PeerRequest(_REPLICATE, list(changes), size, timeout_ms, request, _versions, failed, True)
+        request, failed = partial(self._request, node_id, term), partial(_failed, node_id)
+        return PeerRequest(
+            f"replicate {term}", list(changes), size, timeout_ms, request, _versions, failed, True
+        )
 
-    def _request(self, node_id: str, rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
+    def _request(self, node_id: str, term: int, rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
         request = peer_pb2.PeerServiceExchangeRequest()
+        request.term = term
         replicate = request.replicate
         self._headers.fill(replicate.header, node_id)
         replication.fill(replicate.copies, rows, self._clock.now_ms())
@@ -459,7 +460,7 @@ def _failed(node_id: str, request: PeerRequest, error: Exception) -> None:
         request.future.set_exception(converted)
     else:
         _log.warning("%s rejected replicated writes: %s", node_id, error)
-        request.future.set_result([0] * len(request.rows))
+        request.future.set_exception(PeerUnreachable(node_id, str(error), maybe_executed=True))
 
 
 MAX_ROUTES: Final = 1_000

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, cast
@@ -11,6 +10,7 @@ from typing import Any, cast
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.latency import OWNERS, REPLICAS, WaitingFor
+from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
@@ -19,8 +19,8 @@ from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import Fence
 from cacheservice.server.codecs import columns as column_codec
+from cacheservice.server.codecs import configuration, replication
 from cacheservice.server.codecs import peer as peer_codec
-from cacheservice.server.codecs import replication
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels
@@ -36,12 +36,11 @@ from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.v1.topics_pb2 import PublishRequest
 from cacheservice.wire import from_status
 
-_log = logging.getLogger(__name__)
-
 _NO_ADDRESS = "has no known address"
 FORWARDS = "forwards"
 REPLICATION = "copies"
 HANDOFF = "handoff"
+AGREEMENT = "agreement"
 TOPICS = "topics"
 """Traffic classes, each of which has a stream of its own per peer.
 
@@ -140,36 +139,20 @@ class GrpcTransport:
         return peer_pb2.PeerServiceExchangeRequest(owned=request)
 
     def replicate(
-        self, node_id: str, changes: Sequence[Change], *, timeout_ms: int
+        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
     ) -> asyncio.Future[list[int]]:
-        request = self._replicate_requests.of(node_id, changes, timeout_ms)
+        request = self._replicate_requests.of(node_id, changes, term, timeout_ms)
         if self._awaits_disk is not None:
             self._separate_durable(request, [change.key for change in changes])
         return self._send(node_id, REPLICATION, request)
 
-    async def fetch(
-        self, node_id: str, keys: Sequence[str], versions: Sequence[int], *, timeout_ms: int
-    ) -> list[Change]:
+    async def held(
+        self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
+    ) -> list[int]:
         def to_request(rows: list[str]) -> peer_pb2.PeerServiceExchangeRequest:
             return peer_pb2.PeerServiceExchangeRequest(
-                fetch=peer_pb2.FetchRequest(
-                    header=self._headers.to(node_id), keys=rows, known_versions=versions
-                )
-            )
-
-        request = PeerRequest("", list(keys), 0, timeout_ms, to_request, _fetch_rows)
-        try:
-            [found] = await self._call(node_id, REPLICATION, request)
-            changes = replication.from_proto(found, self._clock.now_ms(), self._bounds)
-        except CacheServiceError as error:
-            _log.warning("%s failed to return its entries: %s", node_id, error)
-            return []
-        return [change for change in changes if change is not None]
-
-    async def held(self, node_id: str, keys: Sequence[str], *, are_used: bool, timeout_ms: int) -> list[int]:
-        def to_request(rows: list[str]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                held=peer_pb2.HeldRequest(header=self._headers.to(node_id), keys=rows, are_used=are_used)
+                term=term,
+                held=peer_pb2.HeldRequest(header=self._headers.to(node_id), keys=rows, are_used=are_used),
             )
 
         request = PeerRequest("", list(keys), 0, timeout_ms, to_request, _held_rows)
@@ -181,7 +164,7 @@ class GrpcTransport:
         changes: Sequence[Change],
         *,
         if_room: bool,
-        may_be_old: bool,
+        term: int,
         sender_entries: int,
         timeout_ms: int,
     ) -> list[int]:
@@ -189,7 +172,7 @@ class GrpcTransport:
             request = peer_pb2.PeerServiceExchangeRequest()
             self._headers.fill(request.hand_over.header, node_id)
             request.hand_over.if_room = if_room
-            request.hand_over.may_be_old = may_be_old
+            request.term = term
             request.hand_over.sender_entries = sender_entries
             replication.fill(request.hand_over.copies, rows, self._clock.now_ms())
             return request
@@ -197,16 +180,39 @@ class GrpcTransport:
         request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows, has_changes=True)
         return await self._call_or_unreachable(node_id, request)
 
-    async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
+    async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
-            header = self._headers.to(node_id)
-            header.ring_epoch = ring_epoch
             return peer_pb2.PeerServiceExchangeRequest(
-                handed_over=peer_pb2.HandedOverRequest(header=header, absences=absences)
+                agree=configuration.message_to_proto(self._headers.to(node_id), message)
             )
 
-        request = PeerRequest("", [], 0, timeout_ms, to_request, _no_rows)
-        await self._call_or_unreachable(node_id, request)
+        request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.agree])
+        [status] = await self._call_or_unreachable(node_id, request, AGREEMENT)
+        try:
+            return configuration.status_from_proto(status, message.term)
+        except CacheServiceError as error:
+            raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
+
+    async def pass_hints(self, node_id: str, keys: Sequence[str], *, term: int, timeout_ms: int) -> None:
+        def to_request(rows: list[str]) -> peer_pb2.PeerServiceExchangeRequest:
+            hints = peer_pb2.HintsRequest(header=self._headers.to(node_id), keys=rows)
+            return peer_pb2.PeerServiceExchangeRequest(term=term, hints=hints)
+
+        await self._call_or_unreachable(
+            node_id, PeerRequest("", list(keys), 0, timeout_ms, to_request, _no_rows)
+        )
+
+    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+        def to_request(rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
+            request = peer_pb2.PeerServiceExchangeRequest()
+            self._headers.fill(request.offer.header, node_id)
+            request.offer.adds = adds
+            replication.fill(request.offer.copies, rows, self._clock.now_ms())
+            return request
+
+        await self._call_or_unreachable(
+            node_id, PeerRequest("", list(changes), 0, timeout_ms, to_request, _no_rows)
+        )
 
     async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
@@ -230,18 +236,6 @@ class GrpcTransport:
         )
         [removed] = await self._call_or_unreachable(node_id, request, REPLICATION)
         return int(removed)
-
-    async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:
-        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                fences=peer_pb2.FencesRequest(header=self._headers.to(node_id))
-            )
-
-        request = PeerRequest(
-            "", [], 0, timeout_ms, to_request, lambda response: list(response.fences.fences)
-        )
-        found = await self._call_or_unreachable(node_id, request, REPLICATION)
-        return list(map(peer_codec.fence_from_proto, found))
 
     async def scan(
         self,
@@ -308,10 +302,6 @@ class GrpcTransport:
 
 def _stream_for(purpose: str, request: PeerRequest) -> str:
     return purpose if request.size < LARGE_BYTES else f"large {purpose}"
-
-
-def _fetch_rows(response: peer_pb2.PeerServiceExchangeResponse) -> list[peer_pb2.Copies]:
-    return [response.fetch.copies]
 
 
 def _held_rows(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:

@@ -376,7 +376,7 @@ class NodeMetrics:
             "cacheservice.handoff.pending",
             "",
             "1 while other nodes may lack entries that this one holds and they own, otherwise 0.",
-            int(not handoff.is_complete),
+            int(not node.is_settled),
         )
         series.counter(
             "cacheservice.handoff.sent",

@@ -10,11 +10,11 @@ from random import Random
 import pytest
 
 from cacheservice.membership import Member, Phase, State
+from cacheservice.node.cluster.ownership import Warmup
 from cacheservice.node.cluster.peers import ClusterView, ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.rebalancing.handoff import Handoff
-from cacheservice.node.rebalancing.ownership import Warmup
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
 from cacheservice.node.rebalancing.transfer import Transfer
 from cacheservice.node.shard.namespaces import Namespaces

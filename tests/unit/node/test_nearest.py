@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cacheservice.node.cluster.ownership import READ_REPAIR_AFTER_PAUSE_MS, SUSPENSION_MS
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
-from cacheservice.node.rebalancing.ownership import READ_REPAIR_AFTER_PAUSE_MS, SUSPENSION_MS
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember

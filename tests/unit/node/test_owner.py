@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.errors import NotReady, TooFewMembers
+from cacheservice.node.cluster.ownership import READ_REPAIR_AFTER_PAUSE_MS, REFUSE_MS, SUSPENSION_MS
 from cacheservice.node.cluster.peers import ClusterView, RequestBudget
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import (
@@ -19,7 +20,6 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
-from cacheservice.node.rebalancing.ownership import READ_REPAIR_AFTER_PAUSE_MS, REFUSE_MS, SUSPENSION_MS
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import pytest
 
+from cacheservice.node.cluster.ownership import Warmup
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.rebalancing import ownership as settling_module
-from cacheservice.node.rebalancing.ownership import Warmup
 from cacheservice.ring import Ring, RingMember
 
 KEYS = list(map(str, range(100)))

@@ -1,0 +1,501 @@
+"""Makes the nodes agree on each configuration, and notices when a new one is needed.
+
+The configuration is one register that any node may change, as in CASPaxos (Rystsov, 2018). A proposer polls
+the nodes, and goes on only if there is something to change and a quorum for it. The participants then stop
+serving and promise, accept the successor, and serve again once all have accepted: two round trips.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import count
+from typing import Protocol
+
+from xxhash import xxh3_64_intdigest
+
+from cacheservice.clock import Clock
+from cacheservice.errors import NotReady
+from cacheservice.node.cluster.configuration import Configuration, Message, Progress, Status, Step, Vote
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.shard.shard import Shard
+from cacheservice.ring import RingMember
+
+_log = logging.getLogger(__name__)
+
+HEARTBEAT_MS = 250
+"""Interval at which a node pings one member, in turn, and all nodes that it could not reach."""
+LEASE_MS = 1_000
+"""How long a member serves after another has confirmed its term. It bounds the age of a default read."""
+OVERDUE_MS = 15_000
+"""Time after which an excluded node's keys get new owners, although gossip has not declared it dead."""
+STAGGER_MS = 3
+"""Delay of a proposal for each node with a lower id, so that proposers rarely compete."""
+SAVE_MS = 1_000
+"""Time that the disk has to store a vote."""
+PROPOSER_BITS = 20
+"""Number of low bits of a term that tell proposers apart. The other bits count the terms."""
+_FOR_EVER = 1 << 61
+
+
+@dataclass(frozen=True, slots=True)
+class VoteStorage:
+    """A data directory's identity (`Seat.disk`), and the vote that the node's last process left in it."""
+
+    disk: int
+    save: Callable[[Vote], Awaitable[bool]]
+    """Makes a vote durable, in the order of the calls, even if cancelled. Returns False if the disk fails."""
+    vote: Vote = field(default_factory=Vote)
+
+
+class Replication(Protocol):
+    """The parts of a node that work under a configuration."""
+
+    def progress(self) -> Progress: ...
+
+    async def finish_writes(self, node_ids: Collection[str]) -> None:
+        """Waits until the nodes have responded to all replicated writes in flight."""
+
+    def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:
+        """Called after `Ownership.adopt`. `is_unbroken`: this node has been a member since `before`."""
+
+
+class Agreement:
+    """A node's proposer and acceptor. `run` must run in the background all the time."""
+
+    def __init__(
+        self,
+        process: int,
+        storage: VoteStorage | None,
+        shard: Shard,
+        clock: Clock,
+        peers: Peers,
+        transport: Transport,
+        ownership: Ownership,
+        replication: Replication,
+        timeout_ms: int,
+    ) -> None:
+        """`process` is the node's `Seat.process`. A node has `timeout_ms` to respond to a ping."""
+        self.unreachable: dict[str, bool] = {}
+        """The nodes that did not respond to the last message, and for each whether its port is closed."""
+        self.has_quorum = True
+        """False if the last attempt to change the configuration found too few nodes."""
+        self.restored = 0
+        """See `Status.restored`. Recovery sets it and `has_journal_gap` before the node enters the ring."""
+        self.has_journal_gap = False
+        self._node_id = peers.node_id
+        self._process = process
+        self._storage = storage
+        self._shard = shard
+        self._clock = clock
+        self._peers = peers
+        self._transport = transport
+        self._ownership = ownership
+        self._replication = replication
+        self._timeout_ms = timeout_ms
+        self._vote = Vote() if storage is None else storage.vote
+        self._is_vote_saved = True
+        self._promised_at = -_FOR_EVER
+        self._proposer = ""
+        self._participants: frozenset[str] = frozenset()
+        """The participants of the promised term. Only their writes are still stored."""
+        self._suspects: set[str] = set()
+        self._ended_term = -1
+        self._excluded_since: dict[str, int] = {}
+        self._ticked_at = clock.now_ms()
+        self._was_suspended = False
+        self._has_clients = False
+        self._has_retired = False
+        self._pings: dict[str, asyncio.Task[Status | None]] = {}
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._needs_review = asyncio.Event()
+        self._reviewing = asyncio.Lock()
+        self._changed = asyncio.Event()
+
+    # Reports and requests from the rest of the node.
+
+    def suspect(self, node_id: str) -> None:
+        """Reports that a node is late. It is excluded unless it responds to a ping quickly."""
+        if node_id in self._ownership.configuration.members:
+            self._suspects.add(node_id)
+            self._needs_review.set()
+
+    def end_term(self, term: int, node_id: str) -> None:
+        """Reports that changes sent to a node in `term` got no response. A new term fences them off."""
+        if term == self._ownership.term:
+            self._ended_term = term
+            self.suspect(node_id)
+
+    def reconsider(self) -> None:
+        """Proposes a new configuration if one is due. Call it when the view or the `Progress` has changed."""
+        if self._is_change_due():
+            self._needs_review.set()
+
+    def retire(self) -> None:
+        """Stops serving and proposing for good, because another process has taken over the node's id."""
+        self._has_retired = True
+        self._ownership.lease_until = 0
+
+    async def changed(self, timeout_ms: int) -> None:
+        """Waits, for a client's request, until a term begins, the lease is renewed or a proposal fails."""
+        if not self.has_quorum:
+            self._has_clients = True
+            self._needs_review.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_ms / 1_000):
+                await self._changed.wait()
+
+    async def forget(self, node_ids: Iterable[str]) -> bool:
+        """Gives up the entries and votes on the nodes' missing disks. Returns False if it must be retried."""
+        return await self._review(frozenset(node_ids))
+
+    # The acceptor.
+
+    def admit(self, sender: str, term: int) -> None:
+        """Raises NotReady unless this node may store changes that `sender` made in `term`."""
+        promised, accepted, is_committed = self._vote
+        if not is_committed:
+            self._commit(term)
+        is_current = term == accepted.term == self._ownership.term and self._ownership.joined
+        if not (is_current and (promised == term or sender in self._participants)):
+            raise NotReady("the cluster's configuration has changed")
+
+    async def handle(self, sender: str, message: Message) -> Status:
+        """Responds to a message. The status shows whether this node has promised or accepted."""
+        self._commit(message.term)
+        if message.step is Step.PREPARE and message.ballot > self._vote.promised:
+            self._vote = self._vote._replace(promised=message.ballot)
+            self._proposer, self._participants = sender, message.participants
+            self._promised_at = self._clock.now_ms()
+            self._ownership.lease_until = 0
+            await self._save()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._timeout_ms / 2_000):
+                    await self._replication.finish_writes(message.participants)
+        elif message.step is Step.ACCEPT:
+            if self._vote.accepted.term < message.proposal.term == self._vote.promised:
+                self._vote = Vote(message.proposal.term, message.proposal)
+                await self._save()
+        elif sender in self.unreachable or message.term > self._ownership.term:
+            if message.term > self._ownership.term and sender in self._ownership.configuration.members:
+                self._ownership.lease_until = 0
+            self._ping(sender)
+        return self._status(message.term)
+
+    def _status(self, known_term: int) -> Status:
+        vote, place = self._vote, self._place()
+        floor = vote.accepted.first_version
+        if vote.accepted.term == known_term:
+            vote = vote._replace(accepted=Configuration(known_term))
+        return Status(
+            self._process,
+            self._process if self._storage is None else self._storage.disk,
+            place,
+            place is None and self._takes_part(),
+            self._shard.namespaces.guarantees,
+            vote,
+            self._is_vote_saved,
+            max(floor, self._shard.next_version()),
+            len(self._shard.store),
+            frozenset(self.unreachable),
+            self._was_suspended or self._clock.now_ms() - self._ticked_at > LEASE_MS,
+            self.restored,
+            self.has_journal_gap,
+            self._replication.progress(),
+        )
+
+    def _takes_part(self) -> bool:
+        return self._node_id in self._peers.view.membership_generations and not self._has_retired
+
+    def _place(self) -> RingMember | None:
+        return self._place_in(() if self._has_retired else self._peers.view.ring.members)
+
+    def _place_in(self, ring: Iterable[RingMember]) -> RingMember | None:
+        return next((place for place in ring if place.node_id == self._node_id), None)
+
+    async def _save(self) -> None:
+        if self._storage is not None:
+            try:
+                async with asyncio.timeout(SAVE_MS / 1_000):
+                    self._is_vote_saved = await self._storage.save(self._vote)
+            except TimeoutError:
+                self._is_vote_saved = False
+
+    def _commit(self, term: int) -> None:
+        """Adopts the accepted configuration, if `term`, which is known to be committed, is its term."""
+        if term and term == self._vote.accepted.term and not self._vote.is_committed:
+            self._vote = self._vote._replace(is_committed=True)
+            self._keep(asyncio.create_task(self._save()))
+            if term > self._ownership.term:
+                self._adopt(self._vote.accepted)
+
+    def _adopt(self, configuration: Configuration) -> None:
+        ownership, now = self._ownership, self._clock.now_ms()
+        before, joined = ownership.configuration, configuration.joined(self._node_id, self._process)
+        is_unbroken = joined > 0 and joined == ownership.joined
+        self._vote = self._vote._replace(promised=max(self._vote.promised, configuration.term))
+        excluded = sorted(configuration.seats.keys() - configuration.members)
+        self._excluded_since = {node_id: self._excluded_since.get(node_id, now) for node_id in excluded}
+        self.has_quorum = True
+        self._shard.observe(configuration.first_version)
+        ownership.adopt(configuration, joined)
+        ownership.lease_until = 0
+        self._renew_lease(_FOR_EVER if len(configuration.members) == 1 else self._promised_at)
+        _log_change(before, configuration)
+        self._replication.term_began(before, is_unbroken=is_unbroken)
+        self._notify()
+        self.reconsider()
+
+    def _renew_lease(self, confirmed_at: int) -> None:
+        ownership = self._ownership
+        if ownership.joined and self._vote.promised == ownership.term and not self._has_retired:
+            had_expired = not ownership.is_serving()
+            ownership.lease_until = max(ownership.lease_until, confirmed_at + LEASE_MS)
+            if ownership.is_serving():
+                self._was_suspended, self.has_quorum = False, True
+                if had_expired:
+                    self._notify()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    # Heartbeats.
+
+    async def run(self) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._review_on_demand())
+                for tick in count():
+                    self._tick(tick)
+                    await asyncio.sleep(HEARTBEAT_MS / 1_000)
+        finally:
+            for task in self._tasks:
+                task.cancel()
+
+    def _tick(self, tick: int) -> None:
+        now = self._clock.now_ms()
+        self._was_suspended |= now - self._ticked_at > LEASE_MS
+        self._ticked_at = now
+        known, members = self._known_nodes(), self._ownership.configuration.members
+        self.unreachable = {each: is_closed for each, is_closed in self.unreachable.items() if each in known}
+        # Each node starts its round after itself, so that all members are pinged equally often.
+        others = sorted(members - {self._node_id}, key=lambda each: (each < self._node_id, each))
+        for node_id in [*self.unreachable, *others[tick % max(1, len(others)) :][:1]]:
+            self._ping(node_id)
+        # Events start most proposals. This retry is rarer in large clusters, where each node makes it.
+        if tick % (1 + len(known) // 8) == 0:
+            if known - members - self.unreachable.keys() or self._ownership.is_contested:
+                self._needs_review.set()
+            self.reconsider()
+
+    def _known_nodes(self) -> set[str]:
+        """Returns the other nodes that hold keys or have a vote."""
+        known = set(self._peers.view.membership_generations)
+        for configuration in (self._vote.accepted, self._ownership.configuration):
+            known.update(
+                each for placed in configuration.placements.values() for each, _ in placed.voters[-1]
+            )
+        return known - {self._node_id}
+
+    def _ping(self, node_id: str) -> None:
+        if node_id not in self._pings and node_id != self._node_id:
+            task = asyncio.create_task(self._call(node_id, Message(0), self._timeout_ms))
+            self._pings[node_id] = task
+            task.add_done_callback(lambda _: self._pinged(node_id))
+            self._keep(task)
+
+    def _pinged(self, node_id: str) -> None:
+        task, members = self._pings.pop(node_id), self._ownership.configuration.members
+        if node_id in members and not task.cancelled():
+            status = task.result()
+            if status is None or status.unreachable & members or not self._is_in_term(node_id, status):
+                self._needs_review.set()
+
+    def _keep(self, task: asyncio.Task[object]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _call(self, node_id: str, message: Message, timeout_ms: int) -> Status | None:
+        """Sends a message with the current term, and learns from the response. Returns None without one."""
+        known, sent_at = self._ownership.configuration, self._clock.now_ms()
+        message = message._replace(term=known.term)
+        try:
+            if node_id == self._node_id:
+                status = await self.handle(node_id, message)
+            else:
+                status = await self._transport.agree(node_id, message, timeout_ms=timeout_ms)
+        except PeerUnreachable as failure:
+            if node_id not in self.unreachable:
+                self._peers.failed(failure, timeout_ms)
+            self.unreachable[node_id] = failure.is_refused
+            return None
+        if self.unreachable.pop(node_id, None) is not None:
+            self._peers.succeeded(node_id)
+        if status.vote.accepted.term == known.term:
+            status = replace(status, vote=status.vote._replace(accepted=known))
+        if node_id != self._node_id:
+            self._learn(node_id, status, sent_at)
+        return status
+
+    def _learn(self, node_id: str, status: Status, sent_at: int) -> None:
+        _, theirs, is_committed = status.vote
+        if is_committed:
+            self._commit(theirs.term)
+            if theirs.supersedes(self._ownership.configuration):
+                self._adopt(theirs)
+        members = self._ownership.configuration.members
+        if self._is_in_term(node_id, status) and members.isdisjoint(self.unreachable):
+            self._renew_lease(sent_at)
+
+    def _is_in_term(self, node_id: str, status: Status) -> bool:
+        """Whether the node is a member that has promised no other term than this node's."""
+        current = self._ownership.configuration
+        return status.vote.promised == current.term and current.joined(node_id, status.process) > 0
+
+    # The proposer.
+
+    def _is_change_due(self) -> bool:
+        current, place = self._ownership.configuration, self._place()
+        if not self._ownership.joined:
+            return place is not None or self._node_id in current.seats
+        progress = self._replication.progress()
+        has_finished = current.is_lagging or (current.is_moving and progress.handed_off == current.handoff)
+        return (
+            current.term != self._vote.promised
+            or current.term == self._ended_term
+            or place != self._place_in(current.target)
+            or not current.members.isdisjoint(self.unreachable)
+            or not current.members.isdisjoint(self._peers.view.left)
+            or not self._excluded_since.keys().isdisjoint(self._dead() | self._overdue())
+            or (current.is_whole and (progress.dropped_hints or (progress.is_caught_up and has_finished)))
+        )
+
+    def _dead(self) -> frozenset[str]:
+        return self._peers.view.dead | self._peers.view.left
+
+    def _overdue(self) -> frozenset[str]:
+        cutoff = self._clock.now_ms() - OVERDUE_MS
+        return frozenset(node_id for node_id, since in self._excluded_since.items() if since <= cutoff)
+
+    async def _review_on_demand(self) -> None:
+        while True:
+            await self._needs_review.wait()
+            ahead = sum(node_id < self._node_id for node_id in self._known_nodes())
+            await asyncio.sleep(STAGGER_MS * (1 + ahead) / 1_000)
+            self._needs_review.clear()
+            is_others_turn = (
+                self._vote.promised != self._ownership.term
+                and self._proposer not in (self._node_id, *self.unreachable)
+                and self._clock.now_ms() < self._promised_at + self._step_timeout_ms()
+            )
+            if self._takes_part() and not is_others_turn:
+                await self._review()
+
+    def _step_timeout_ms(self) -> int:
+        return self._timeout_ms + (0 if self._storage is None else SAVE_MS)
+
+    async def _review(self, forgotten: frozenset[str] = frozenset()) -> bool:
+        """Polls the nodes, and changes the configuration if needed. Returns False if that fails."""
+        async with self._reviewing:
+            promised_at, has_clients, self._has_clients = self._promised_at, self._has_clients, False
+            survey = replace(await self._poll(), forgotten=forgotten)
+            participants = choose_participants(survey)
+            if promised_at != self._promised_at or self._node_id not in participants:
+                return False
+            highest = max(status.vote.promised for status in survey.statuses.values())
+            own_bits = xxh3_64_intdigest(f"{self._node_id} {self._process}".encode()) % (1 << PROPOSER_BITS)
+            ballot = ((highest >> PROPOSER_BITS) + 1) << PROPOSER_BITS | own_bits
+            draft, current = successor(survey, participants, ballot), self._ownership.configuration
+            if draft is None or (self._is_isolated(draft) and not has_clients):
+                self.has_quorum = False
+                if draft is None:
+                    self._notify()
+                return False
+            is_in_force = all(self._is_in_term(each, survey.statuses[each]) for each in participants)
+            if is_in_force and current.term != self._ended_term and changes_nothing(current, draft):
+                return True
+            if await self._propose(survey, participants, ballot):
+                return True
+            self._needs_review.set()
+            return False
+
+    def _is_isolated(self, draft: Configuration) -> bool:
+        """Whether this member would go on alone beside silent nodes. Without clients, it has no reason to."""
+        others = self._ownership.configuration.members - {self._node_id}
+        return (
+            len(draft.members) == 1 < len(others)
+            and draft.volatile.is_minority
+            and self._ownership.joined > 0
+            and not all(self.unreachable.get(node_id, True) for node_id in others)
+        )
+
+    async def _poll(self) -> Survey:
+        """Asks the nodes for their statuses. A member that is already late gets a fifth of the usual time."""
+        late, self._suspects = (self._suspects | self.unreachable.keys()) - self._dead(), set()
+        asked = sorted(
+            self._known_nodes() - (self.unreachable.keys() - self._ownership.configuration.members)
+        )
+        calls = (
+            self._call(each, Message(0), self._timeout_ms // (5 if each in late else 1)) for each in asked
+        )
+        statuses = _responses(asked, await asyncio.gather(*calls))
+        statuses[self._node_id] = self._status(-1)
+        stopped = {each for each, is_closed in self.unreachable.items() if is_closed}
+        stopped.update(each for each, status in statuses.items() if not (status.place or status.is_leaving))
+        alive = frozenset((self._peers.view.membership_generations.keys() | statuses.keys()) - stopped)
+        return Survey(statuses, alive, self._dead() - alive, self._overdue())
+
+    async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
+        """Runs both phases. Each needs all participants, because they will hold each other's writes."""
+        promises = await self._broadcast(participants, Message(0, Step.PREPARE, ballot, participants))
+        if not all(
+            each in promises
+            and promises[each].vote.promised == ballot
+            and promises[each].process == survey.statuses[each].process
+            for each in participants
+        ):
+            return False
+        proposal = successor(replace(survey, statuses={**survey.statuses, **promises}), participants, ballot)
+        if proposal is None:
+            return False
+        accepts = await self._broadcast(participants, Message(0, Step.ACCEPT, proposal=proposal))
+        if not all(
+            each in accepts
+            and accepts[each].vote.accepted.term == ballot
+            and accepts[each].is_vote_saved >= promises[each].is_vote_saved
+            for each in participants
+        ):
+            return False
+        self._commit(ballot)
+        for node_id in sorted((participants | self._known_nodes()) - {self._node_id}):
+            self._keep(asyncio.create_task(self._call(node_id, Message(0), self._timeout_ms)))
+        return True
+
+    async def _broadcast(self, participants: frozenset[str], message: Message) -> dict[str, Status]:
+        node_ids, timeout_ms = sorted(participants), self._step_timeout_ms()
+        return _responses(
+            node_ids, await asyncio.gather(*(self._call(each, message, timeout_ms) for each in node_ids))
+        )
+
+
+def _responses(node_ids: list[str], statuses: list[Status | None]) -> dict[str, Status]:
+    return {node_id: status for node_id, status in zip(node_ids, statuses, strict=True) if status is not None}
+
+
+def _log_change(before: Configuration, after: Configuration) -> None:
+    if before.members != after.members:
+        excluded = ", ".join(sorted(after.seats.keys() - after.members))
+        _log.info(
+            "term %d: writes go to %s%s%s",
+            after.term >> PROPOSER_BITS,
+            ", ".join(sorted(after.members)),
+            excluded and f"; keeping hints for {excluded}",
+            "; these nodes are no majority" if after.volatile.is_minority else "",
+        )

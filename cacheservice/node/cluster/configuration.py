@@ -1,0 +1,228 @@
+"""The cluster's agreed record of which nodes take part in writes, and which are up to date for a key.
+
+Replication is primary-backup under numbered configurations, as in PacificA (Lin et al., 2008) and Vertical
+Paxos (Lamport, Malkhi and Zhou, PODC 2009). This module has the data, succession.py derives each
+configuration from the one before, and agreement.py makes the nodes adopt it. See docs/consistency.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import NamedTuple, TypeAlias
+
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.ring import Ring, RingMember, shared_ring
+
+MIN_STRICT_COPIES = 3
+MAX_STRICT_COPIES = 5
+MAX_FORKS = 64
+"""Maximum length of `Placement.forks`."""
+
+Voters: TypeAlias = frozenset[tuple[str, int]]
+"""The nodes among which a majority is counted, each as (node id, `Seat.disk`)."""
+
+
+class Seat(NamedTuple):
+    """A node in a configuration."""
+
+    process: int
+    """Identifies the node's process; 0 while the node is expected back after a restart of all nodes."""
+    disk: int
+    """Identifies the node's data directory. Equal to `process` if the node has none."""
+    joined: int
+    """The term since which the node has been a member without interruption; 0 while it is excluded."""
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where the entries of one `Guarantee` are, and which of their owners have all acknowledged writes."""
+
+    term: int
+    """The last term in which the placement had its quorum. In later terms, its keys are refused."""
+    majority_term: int
+    """The last term in which that quorum was a majority. It decides between the sides of a partition."""
+    forks: tuple[int, ...]
+    """The versions at which the cluster was founded, and later went on without a majority; oldest first."""
+    voters: tuple[Voters, ...]
+    """The next term needs a quorum of each set, or only of the last if `term` is known to be committed."""
+    members: frozenset[str]
+    """The members in `term`."""
+    ring: tuple[RingMember, ...]
+    """The ring of the last completed handoff."""
+    copies: int
+    """Number of owners of each key in `ring`."""
+    disks: Mapping[str, int]
+    """The `Seat.disk` of each node in `ring`. Nodes that have lost their entries are left out."""
+    ranks: Mapping[str, int]
+    """A rank for each node in `ring`. Of a key's owners, those with the lowest rank have missed no write."""
+    ranks_after_hints: Mapping[str, int]
+    """The ranks that apply once all hints are delivered."""
+    is_contested: bool = False
+    """Whether the members are exactly half of the live voters, so that the other half may be serving too."""
+
+    @property
+    def is_minority(self) -> bool:
+        return self.majority_term != self.term
+
+    @property
+    def precedence(self) -> tuple[int, int]:
+        """Of two placements in one cluster, the one with the higher precedence counts."""
+        return self.majority_term, self.term
+
+    def in_sync(self, owners: Sequence[str]) -> list[str]:
+        """Returns the owners of a key that have all its acknowledged writes, whether reachable or not."""
+        best = min(self.ranks[owner] for owner in owners)
+        return [owner for owner in owners if self.ranks[owner] == best and owner in self.disks]
+
+    def is_present(self, node_id: str, seats: Mapping[str, Seat]) -> bool:
+        """Whether a node of the ring is a member, and still has its entries."""
+        seat = seats.get(node_id)
+        return seat is not None and seat.joined > 0 and seat.disk == self.disks.get(node_id)
+
+    def awaited(self, seats: Mapping[str, Seat]) -> set[str]:
+        """Returns the absent nodes that have the only up-to-date copies of some keys."""
+        absent = {node_id for node_id in self.disks if not self.is_present(node_id, seats)}
+        awaited: set[str] = set()
+        for owners in shared_ring(self.ring).owner_lists(self.copies) if absent else ():
+            in_sync = self.in_sync(owners)
+            if absent.issuperset(in_sync):
+                awaited.update(in_sync or absent.intersection(owners))
+        return awaited
+
+    def diverged_at(self, winner: Placement) -> int:
+        """Returns the version from which `winner` lacks the writes under this placement; 0 if it has all."""
+        if self.forks[0] != winner.forks[0]:
+            return 1
+        forgotten = winner.forks[1] if len(winner.forks) == MAX_FORKS else 0
+        return next((fork for fork in self.forks if fork > forgotten and fork not in winner.forks), 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Configuration:
+    """The state of the cluster during one term. The default is that of a node that knows none."""
+
+    term: int = 0
+    first_version: int = 0
+    """Above the version of every write of earlier terms that a member holds, and below all new versions."""
+    seats: Mapping[str, Seat] = field(default_factory=dict)
+    """The members, and the excluded nodes for which they keep hints."""
+    target: tuple[RingMember, ...] = ()
+    """The ring by which the entries should be placed."""
+    placements: Mapping[Guarantee, Placement] = field(default_factory=dict)
+    """A placement for VOLATILE, and for each other guarantee that is in use."""
+    handoff: int = 0
+    """The term in which the latest handoff began."""
+    is_moving: bool = False
+    """Whether that handoff is still in progress."""
+    is_lagging: bool = False
+    """Whether a node is excluded, or has returned and waits for its hints."""
+
+    @property
+    def members(self) -> frozenset[str]:
+        """The nodes that take part in writes."""
+        return frozenset(node_id for node_id, seat in self.seats.items() if seat.joined)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether no node is excluded."""
+        return all(seat.joined for seat in self.seats.values())
+
+    @property
+    def volatile(self) -> Placement:
+        return self.placements[Guarantee.VOLATILE]
+
+    def joined(self, node_id: str, process: int) -> int:
+        """Returns the term since which the process has been a member; 0 if it is none."""
+        seat = self.seats.get(node_id)
+        return seat.joined if seat is not None and seat.process == process else 0
+
+    def supersedes(self, other: Configuration) -> bool:
+        """Whether this is a later configuration of the same cluster, or `other` is the empty one."""
+        return not other.term or (
+            self.volatile.forks[0] == other.volatile.forks[0]
+            and self.volatile.precedence > other.volatile.precedence
+        )
+
+
+def copies_in(ring: Ring, guarantee: Guarantee) -> int:
+    """Returns how many owners a key has. Any majority of up to ten failure domains has a strict one."""
+    if guarantee is not Guarantee.STRICT:
+        return ring.replication_factor
+    half = (ring.failure_domain_count + 1) // 2
+    return max(ring.replication_factor, MIN_STRICT_COPIES, min(half, MAX_STRICT_COPIES))
+
+
+class Vote(NamedTuple):
+    """A node's part in the agreement. It survives a restart if the node has a data directory."""
+
+    promised: int = 0
+    """The node accepts no configuration with a lower term."""
+    accepted: Configuration = Configuration()
+    is_committed: bool = False
+    """Whether all participants are known to have accepted that configuration."""
+
+
+class Progress(NamedTuple):
+    """How far a node is with bringing other nodes up to date."""
+
+    is_caught_up: bool = False
+    """Whether it has no hints, undelivered invalidations or unfinished writes."""
+    handed_off: int = 0
+    """The `Configuration.handoff` whose work it has completed."""
+    dropped_hints: bool = False
+    """Whether it had more hints than fit, so that a full comparison is needed."""
+    dropped_forked_keys: bool = False
+    """Whether it wrote more keys without a majority than it can remember."""
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """A node's response to every `Message`."""
+
+    process: int
+    disk: int
+    place: RingMember | None = None
+    """The place in the ring that the node asks for; None while it starts or leaves."""
+    is_leaving: bool = False
+    guarantees: frozenset[Guarantee] = frozenset()
+    """The guarantees of its namespaces."""
+    vote: Vote = field(default_factory=Vote)
+    """If the sender's term is the accepted one, that configuration has no field but `term`."""
+    is_vote_saved: bool = True
+    """False if its disk failed to store the vote, which then counts only for volatile entries."""
+    version: int = 0
+    """Above all versions that it has seen."""
+    entries: int = 0
+    unreachable: frozenset[str] = frozenset()
+    """The nodes that did not respond to its last message."""
+    was_suspended: bool = False
+    """Whether its process has stood still, and no member has confirmed its term since."""
+    restored: int = 0
+    """How recent the volatile entries are that it restored at its start (higher is later); 0 for none."""
+    has_journal_gap: bool = False
+    """Whether the journal that it replayed at its start may lack acknowledged writes."""
+    progress: Progress = field(default_factory=Progress)
+
+
+class Step(IntEnum):
+    PING = 0
+    """Asks for the status, and announces that the sender's term is committed."""
+    PREPARE = 1
+    """Asks the node to stop serving, and to promise to accept no lower term than `Message.ballot`."""
+    ACCEPT = 2
+    """Asks the node to store `Message.proposal`."""
+
+
+class Message(NamedTuple):
+    """A request of the agreement protocol."""
+
+    term: int
+    """The term of the sender's committed configuration."""
+    step: Step = Step.PING
+    ballot: int = 0
+    """The proposed term."""
+    participants: frozenset[str] = frozenset()
+    """The nodes that are asked to promise."""
+    proposal: Configuration = Configuration()

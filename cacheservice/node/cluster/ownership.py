@@ -1,0 +1,234 @@
+"""Looks up a key's primary and replicas in the configuration, and decides whether this node may serve it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError, NoOwnerReachable, TooFewMembers, format_key
+from cacheservice.node.cluster.configuration import MIN_STRICT_COPIES, Configuration, copies_in
+from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.shard import Shard
+from cacheservice.ring import shared_ring
+
+
+class Holders:
+    """The members that hold a key during one term. Keys with the same owners share one object."""
+
+    def __init__(self) -> None:
+        self.primary = ""
+        """The node that executes the key's operations; empty if the key must be refused."""
+        self.replicas: list[str] = []
+        """The other nodes that must have a write before it is acknowledged."""
+        self.in_sync: list[str] = []
+        """The holders that have all acknowledged writes. Empty if these writes were lost with their nodes."""
+        self.owners: list[str] = []
+        """The owners in the present or the target ring. Other replicas are fallbacks for excluded owners."""
+        self.targets: list[str] = []
+        """The owners in the target ring, in its order."""
+        self.needs_hint = False
+        """Whether an owner is excluded, and misses the writes."""
+        self.is_merging = False
+        """Whether the up-to-date disks are lost, and the highest version on any other node will count."""
+        self.refusal = ""
+        """Why there is no primary."""
+
+
+_UNKNOWN: Final = Holders()
+_UNKNOWN.refusal = "this node has not joined a cluster yet"
+
+
+class _Layout:
+    """Computes and caches the holders of the keys of one guarantee."""
+
+    def __init__(self, configuration: Configuration, guarantee: Guarantee) -> None:
+        self._configuration = configuration
+        self._guarantee = guarantee
+        self._members = members = configuration.members
+        self._placement = configuration.placements.get(guarantee, configuration.volatile)
+        self._copies: int = self._placement.copies
+        self._ring = shared_ring(self._placement.ring)
+        self._target = shared_ring(configuration.target)
+        self._reachable = shared_ring(
+            tuple([each for each in configuration.target if each.node_id in members])
+        )
+        self._target_copies = copies_in(self._target, guarantee)
+        self._has_one_ring = (
+            self._ring is self._target is self._reachable and self._copies == self._target_copies
+        )
+        self._known: dict[object, Holders] = {}
+
+    def holders(self, key: str) -> Holders:
+        placed = wanted = reachable = self._ring.owners(key, self._copies)
+        name: object = placed
+        if not self._has_one_ring:
+            wanted = reachable = self._target.owners(key, self._target_copies)
+            if self._reachable is not self._target:
+                reachable = self._reachable.owners(key, self._target_copies)
+            name = (placed, wanted, reachable)
+        found = self._known.get(name)
+        if found is None:
+            found = self._known[name] = self._compute(placed, wanted, reachable)
+        return found
+
+    def _compute(
+        self, placed: tuple[str, ...], wanted: tuple[str, ...], reachable: tuple[str, ...]
+    ) -> Holders:
+        placement, seats, holders = self._placement, self._configuration.seats, Holders()
+        if self._guarantee is Guarantee.STRICT and Guarantee.STRICT not in self._configuration.placements:
+            holders.refusal = f"a strict namespace needs nodes in {MIN_STRICT_COPIES} failure domains"
+            return holders
+        if placement.term != self._configuration.term:
+            voters = ", ".join(sorted([voter[0] for voter in placement.voters[-1]]))
+            holders.refusal = f"its namespace needs a majority of {voters}, with their data{_REMEDY}"
+            return holders
+        present = [each for each in placed if placement.is_present(each, seats)]
+        in_sync = placement.in_sync(placed)
+        holders.in_sync = [each for each in in_sync if each in present]
+        holders.targets = [each for each in wanted if each in self._members]
+        holders.owners = list(dict.fromkeys(present + holders.targets))
+        holders.needs_hint = any(each in seats and each not in self._members for each in placed + wanted)
+        is_volatile = self._guarantee is Guarantee.VOLATILE
+        if holders.in_sync:
+            holders.primary = holders.in_sync[0]
+        elif in_sync or not holders.targets:
+            away = ", ".join(in_sync or wanted)
+            holders.refusal = (
+                f"no node that holds it could be reached ({away}){'' if is_volatile else _REMEDY}"
+            )
+        elif is_volatile:
+            holders.primary = min(holders.targets, key=lambda each: seats[each].joined)
+        else:
+            holders.is_merging = True
+            holders.refusal = "a disk was lost, and the remaining copies are being merged"
+        everyone = dict.fromkeys(holders.owners + list(reachable))
+        holders.replicas = [each for each in everyone if each != holders.primary]
+        return holders
+
+
+_REMEDY: Final = "; start the missing nodes, or give their data up with `cacheservice forget`"
+
+
+class Ownership:
+    """This node's view of the committed configuration. `Agreement` keeps it current."""
+
+    def __init__(self, min_members: int, shard: Shard, clock: Clock, peers: Peers) -> None:
+        self.configuration = Configuration()
+        self.term = 0
+        self.first_version = 0
+        self.joined = 0
+        """The term since which this node has been a member; 0 if it is none."""
+        self.lease_until = 0
+        """The time until which this node may serve without hearing from another member; 0 between terms."""
+        self.stale_below = 0
+        """Entries below this version may have missed writes, unless this node is in sync for their keys."""
+        self.is_stable = False
+        """Whether every key is held by exactly its owners in the target ring, and all are in sync."""
+        self.is_minority = False
+        """Whether the members lack a majority, so that other nodes may be writing the same keys."""
+        self.is_contested = False
+        """See `Placement.is_contested`."""
+        self.needs_replication = False
+        """False if a write concerns no node but its primary."""
+        self._node_id = peers.node_id
+        self._min_members = min_members
+        self._shard = shard
+        self._clock = clock
+        self._peers = peers
+        self._namespaces = shard.namespaces
+        self._any_strict = Guarantee.STRICT in shard.namespaces.guarantees
+        self._ring = shared_ring(())
+        self._member_count = 0
+        self._layouts: dict[Guarantee, _Layout] = {}
+        self._only_layout: _Layout | None = None
+
+    def adopt(self, configuration: Configuration, joined: int) -> None:
+        """Switches to a committed configuration, in which this node has been a member since term `joined`."""
+        if joined and joined != self.joined:
+            self.stale_below = configuration.first_version
+        self.configuration, self.joined = configuration, joined
+        self.term, self.first_version = configuration.term, configuration.first_version
+        used, placements = self._namespaces.guarantees, configuration.placements
+        self._layouts = {guarantee: _Layout(configuration, guarantee) for guarantee in used}
+        self._only_layout = next(iter(self._layouts.values())) if len(used) == 1 else None
+        self._ring = ring = shared_ring(configuration.target)
+        self._member_count = len(configuration.members)
+        self.is_stable = (
+            not (configuration.is_moving or configuration.is_lagging)
+            and used.issubset(placements)
+            and all(
+                each.term == self.term
+                and each.ring == ring.members
+                and all(each.is_present(owner, configuration.seats) for owner in each.ranks)
+                for each in placements.values()
+            )
+        )
+        self.is_minority = any(each.is_minority for each in placements.values())
+        self.is_contested = configuration.volatile.is_contested
+        has_replicas = ring.failure_domain_count > 1 and (ring.replication_factor > 1 or self._any_strict)
+        self.needs_replication = has_replicas or self.is_minority or not self.is_stable
+
+    def ring_epoch(self) -> int:
+        """Returns the epoch of the ring that gossip gives, by which clients route."""
+        return self._peers.view.ring.epoch
+
+    def holders(self, key: str) -> Holders:
+        layout = self._only_layout or self._layouts.get(self._namespaces.of(key).guarantee)
+        return _UNKNOWN if layout is None else layout.holders(key)
+
+    def is_primary(self, key: str) -> bool:
+        return self.joined > 0 and self.holders(key).primary == self._node_id
+
+    def is_serving(self) -> bool:
+        """Whether this node is a member, and has recently heard that its term is the current one."""
+        return self._clock.now_ms() < self.lease_until
+
+    def may_serve(self, keys: Collection[str]) -> bool:
+        """Whether this node is the primary of all the keys, and holds its lease. See also `drop_stale`."""
+        if not self.is_serving():
+            return False
+        if self.is_stable:
+            return self._member_count == 1 or self._ring.owns(self._node_id, keys)
+        if not all(self.is_primary(key) for key in keys):
+            return False
+        self.drop_stale(keys)
+        return True
+
+    def may_read_locally(self, keys: Collection[str]) -> bool:
+        """Whether this node may serve the keys, and none is strict, which replicas would have to confirm."""
+        return self.may_serve(keys) and not (self._any_strict and any(self.is_strict(key) for key in keys))
+
+    def is_strict(self, key: str) -> bool:
+        return self._any_strict and self._namespaces.of(key).is_strict
+
+    def drop_stale(self, keys: Iterable[str]) -> None:
+        """Drops possibly outdated entries of keys that this node serves because their holders are lost."""
+        if self.stale_below:
+            for key in keys:
+                holders = self.holders(key)
+                is_orphan = holders.primary == self._node_id and not holders.in_sync
+                if is_orphan and 0 < self._shard.version(key) < self.stale_below:
+                    self._shard.discard(key)
+
+    def no_primary(self, key: str) -> NoOwnerReachable:
+        """Returns the error for a key whose primary is unknown or unreachable."""
+        holders = self.holders(key)
+        reason = holders.refusal or f"no node that holds it could be reached ({holders.primary})"
+        return NoOwnerReachable(f"{format_key(key)} is unavailable: {reason}")
+
+    def refusal(self) -> CacheServiceError | None:
+        """Returns the reason why this node currently refuses writes; None if it accepts them."""
+        members, required = len(self._peers.view.ring.members), self._min_members
+        if not members:
+            return NoOwnerReachable("all nodes are stopping")
+        if self.is_minority:
+            members = self._member_count
+        if members < required:
+            return TooFewMembers(
+                f"writes need {required} nodes in the ring (min_members), this node knows of {members}",
+                members=str(members),
+                min_members=str(required),
+            )
+        return None

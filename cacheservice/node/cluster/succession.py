@@ -1,0 +1,386 @@
+"""Derives the next configuration from the nodes' statuses. A pure function; these are all of its rules:
+
+1. The members are nodes that can all reach each other. They need a quorum of the previous voters.
+2. An owner that is not a member falls behind the members of its rank, because it misses their writes.
+3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
+4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
+   it, the entries are placed by the target ring, and all ranks are equal.
+
+Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import IntEnum
+
+from cacheservice.clock import LOGICAL_BITS
+from cacheservice.node.cluster.configuration import (
+    MAX_FORKS,
+    MIN_STRICT_COPIES,
+    Configuration,
+    Placement,
+    Seat,
+    Status,
+    Voters,
+    copies_in,
+)
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.ring import RingMember, shared_ring
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """A proposer's knowledge of the nodes, by node id."""
+
+    statuses: Mapping[str, Status]
+    """The responses, the proposer's own included."""
+    alive: frozenset[str] = frozenset()
+    """Nodes that may be serving clients: gossip has them as alive, and their ports are not closed."""
+    dead: frozenset[str] = frozenset()
+    """Nodes that have died or left, according to gossip."""
+    overdue: frozenset[str] = frozenset()
+    """Nodes that have been excluded for too long to wait for them."""
+    forgotten: frozenset[str] = frozenset()
+    """Nodes whose disks an operator has given up."""
+
+    def accepted(self) -> list[Configuration]:
+        """Returns the accepted configurations. Of separately founded clusters, the fullest one counts."""
+        entries: Counter[int] = Counter()
+        votes = [status.vote for status in self.statuses.values() if status.vote.accepted.term]
+        for status in self.statuses.values():
+            if status.vote.accepted.term:
+                entries[status.vote.accepted.volatile.forks[0]] += status.entries
+        ranked = [
+            (Guarantee.STRICT in vote.accepted.placements, entries[founded], vote.is_committed, -founded)
+            for vote in votes
+            for founded in vote.accepted.volatile.forks[:1]
+        ]
+        return [vote.accepted for vote in votes if vote.accepted.volatile.forks[0] == -max(ranked)[-1]]
+
+    def latest(self) -> Configuration:
+        """Returns the configuration that the next one must build on; the empty one in a new cluster."""
+        return max(self.accepted(), key=lambda each: each.volatile.precedence, default=Configuration())
+
+
+def choose_participants(survey: Survey) -> frozenset[str]:
+    """Returns nodes that can all reach each other, preferring the present members.
+
+    Only a member's complaint excludes another member. Otherwise the two ends of a cut link would take turns.
+    """
+    latest, statuses = survey.latest(), survey.statuses
+    members = {node_id for node_id, status in statuses.items() if latest.joined(node_id, status.process)}
+    accused = {other for node_id in members for other in statuses[node_id].unreachable}
+    if members and latest.members - statuses.keys() - accused:
+        return frozenset()
+    chosen = {
+        node_id
+        for node_id, status in statuses.items()
+        if status.place is not None or (status.is_leaving and node_id in latest.seats)
+    }
+    while cuts := [(one, other) for one in chosen for other in statuses[one].unreachable & chosen]:
+        counts = Counter(node_id for cut in cuts for node_id in cut)
+        chosen.remove(max((node_id not in members, count, node_id) for node_id, count in counts.items())[-1])
+    return frozenset(chosen)
+
+
+def successor(survey: Survey, participants: frozenset[str], term: int) -> Configuration | None:
+    """Returns the configuration for `term`; None if the participants have no quorum, or are all leaving."""
+    return _Succession(survey, participants, term).configuration()
+
+
+def changes_nothing(before: Configuration, after: Configuration) -> bool:
+    """Whether two successive configurations differ only in their terms."""
+
+    def outline(each: Configuration) -> object:
+        quorums = {
+            guarantee: (placed.term == each.term, placed.is_minority, placed.is_contested, placed.voters[-1])
+            for guarantee, placed in each.placements.items()
+        }
+        return each.seats, each.handoff, each.is_moving, each.is_lagging, quorums
+
+    return outline(before) == outline(after)
+
+
+class _Quorum(IntEnum):
+    NONE = 0
+    HALF = 1
+    """Exactly half of the voters that may be alive."""
+    SURVIVORS = 2
+    """Most of the voters that may be alive. The others seem dead, but may be behind a partition."""
+    MAJORITY = 3
+
+
+class _Succession:
+    """The computation of one successor."""
+
+    def __init__(self, survey: Survey, participants: frozenset[str], term: int) -> None:
+        self._survey = survey
+        self._term = term
+        self._present = {node_id: survey.statuses[node_id] for node_id in sorted(participants)}
+        self._last = last = survey.latest()
+        # The gap keeps the first versions apart from those that an excluded primary may still assign.
+        half = 1 << LOGICAL_BITS - 1
+        self._first_version = max(each.version for each in self._present.values()) + half + term % half
+        self._running = {
+            node_id
+            for node_id, status in self._present.items()
+            if node_id in last.seats and last.seats[node_id].process == status.process
+        }
+        """The participants that have not restarted since the last configuration."""
+        self._is_cold = all(self._present[node_id].is_leaving for node_id in self._running)
+        """Whether the whole cluster is restarting, so that snapshots are the best copies there are."""
+
+    def configuration(self) -> Configuration | None:
+        last, term = self._last, self._term
+        if not last.term:
+            return self._founding()
+        before = self._latest_placements()
+        quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
+        live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
+        diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
+        is_outdated = self._may_have_missed_terms(last.volatile) or any(
+            self._present[node_id].progress.dropped_forked_keys for node_id in diverged
+        )
+        unbroken = set() if is_outdated else self._running - diverged
+        seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
+        target = self._target(seats)
+        if Guarantee.VOLATILE not in live or not target:
+            return None
+        if is_outdated:
+            live[Guarantee.VOLATILE] = replace(live[Guarantee.VOLATILE], disks={})
+        live = {guarantee: self._ranked(guarantee, placed, seats) for guarantee, placed in live.items()}
+        next_ = replace(
+            last, term=term, first_version=self._first_version, seats=seats, target=target, placements=live
+        )
+        if diverged or self._needs_handoff(next_):
+            live = {each: replace(placed, ranks_after_hints=placed.ranks) for each, placed in live.items()}
+            next_ = replace(next_, placements=live, handoff=term, is_moving=True, is_lagging=False)
+        elif seats != last.seats:
+            next_ = replace(next_, is_lagging=True)
+        elif last.is_whole:
+            next_ = self._with_progress(next_)
+        elected = {
+            guarantee: self._elected(guarantee, placed, quorums[guarantee], next_)
+            for guarantee, placed in next_.placements.items()
+        }
+        return replace(next_, placements=before | elected, is_lagging=next_.is_lagging or not next_.is_whole)
+
+    def _founding(self) -> Configuration | None:
+        """Returns the first configuration of a cluster, unless a silent node may know an earlier one."""
+        if self._survey.alive - self._survey.statuses.keys():
+            return None
+        term, seats = self._term, self._seats(set())
+        target = self._target(seats)
+        empty = Placement(
+            term, term, (self._first_version,), (_voters(seats),), frozenset(seats), (), 0, {}, {}, {}
+        )
+        placements = {each: _placed_by(target, each, empty, seats) for each in self._guarantees(target)}
+        return Configuration(term, self._first_version, seats, target, placements, term)
+
+    def _guarantees(self, ring: tuple[RingMember, ...]) -> list[Guarantee]:
+        """Returns the guarantees that are in use. STRICT begins once the ring has enough failure domains."""
+        used = {Guarantee.VOLATILE}.union(*(each.guarantees for each in self._survey.statuses.values()))
+        has_begun = any(Guarantee.STRICT in each.placements for each in self._survey.accepted())
+        if not has_begun and shared_ring(ring).failure_domain_count < MIN_STRICT_COPIES:
+            used.discard(Guarantee.STRICT)
+        return sorted(used)
+
+    def _latest_placements(self) -> dict[Guarantee, Placement]:
+        """Returns the latest placement of each guarantee. A new guarantee starts from the volatile one."""
+        votes = [status.vote for status in self._survey.statuses.values()]
+        committed = {vote.accepted.term for vote in votes if vote.is_committed}
+        accepted, latest = self._survey.accepted(), {}
+        for guarantee in self._guarantees(self._last.target):
+            known = [each.placements[guarantee] for each in accepted if guarantee in each.placements]
+            placed = max(
+                known, key=lambda each: (each.precedence, -len(each.voters)), default=self._last.volatile
+            )
+            is_committed = placed.term in committed
+            latest[guarantee] = replace(placed, voters=placed.voters[-1:]) if is_committed else placed
+        return latest
+
+    def _quorum(self, guarantee: Guarantee, placed: Placement) -> _Quorum:
+        return min(self._quorum_of(guarantee, placed, voters) for voters in placed.voters)
+
+    def _quorum_of(self, guarantee: Guarantee, placed: Placement, voters: Voters) -> _Quorum:
+        counted = self._counted(guarantee, voters)
+        needs_disk = guarantee is not Guarantee.VOLATILE and len(counted) > 1
+        votes = sum(self._present[each].is_vote_saved or not needs_disk for each in self._attending(counted))
+        if 2 * votes > len(counted) or not counted:
+            return _Quorum.MAJORITY
+        rivals = sum(each in self._survey.alive and each not in self._present for each, _ in counted)
+        is_informed = not self._may_have_missed_terms(placed)
+        if guarantee is Guarantee.VOLATILE:
+            if votes > rivals or not rivals:
+                return _Quorum.SURVIVORS
+            return _Quorum.HALF if votes == rivals and is_informed else _Quorum.NONE
+        # Any later majority overlaps with a half, and learns of its writes. Two restarted halves would not.
+        is_running_half = 2 * votes == len(counted) and is_informed and not (rivals or self._is_cold)
+        continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
+        may_go_on = guarantee is Guarantee.DURABLE and (is_running_half or continues)
+        return _Quorum.SURVIVORS if may_go_on else _Quorum.NONE
+
+    def _attending(self, voters: Voters) -> set[str]:
+        """Returns the voters that take part, and remember their earlier votes."""
+        return {each for each, disk in voters if each in self._present and self._present[each].disk == disk}
+
+    def _counted(self, guarantee: Guarantee, voters: Voters) -> Voters:
+        return frozenset(voter for voter in voters if not self._is_disk_gone(guarantee, *voter))
+
+    def _is_disk_gone(self, guarantee: Guarantee, node_id: str, disk: int) -> bool:
+        """Whether a disk will never return. For strict entries, only an operator can say so."""
+        status = self._survey.statuses.get(node_id)
+        if status is not None and status.disk == disk:
+            return False
+        return node_id in self._survey.forgotten or (status is not None and guarantee is not Guarantee.STRICT)
+
+    def _may_have_missed_terms(self, placed: Placement) -> bool:
+        """Whether the participants stood still while other members, now gone, may have gone on writing."""
+        attending = self._attending(placed.voters[-1])
+        return (
+            2 * len(attending) <= len(placed.voters[-1])
+            and not placed.members <= attending
+            and bool(self._running)
+            and all(self._present[node_id].was_suspended for node_id in self._running)
+        )
+
+    def _seats(self, unbroken: set[str]) -> dict[str, Seat]:
+        """Returns the seats of the participants, and of the absent nodes that may still return."""
+        survey, seats = self._survey, {}
+        for node_id, seat in self._last.seats.items():
+            is_restarting = not seat.process or (self._is_cold and seat.disk != seat.process)
+            if node_id not in survey.overdue | survey.forgotten and (
+                is_restarting or node_id not in survey.dead
+            ):
+                seats[node_id] = Seat(0 if is_restarting else seat.process, seat.disk, 0)
+        for node_id, status in self._present.items():
+            joined = self._last.seats[node_id].joined if node_id in unbroken else 0
+            seats[node_id] = Seat(status.process, status.disk, joined or self._term)
+        return dict(sorted(seats.items()))
+
+    def _target(self, seats: Mapping[str, Seat]) -> tuple[RingMember, ...]:
+        """Returns the places that the participants ask for. Excluded nodes keep theirs."""
+        excluded = seats.keys() - self._present.keys()
+        places = [status.place for status in self._present.values() if status.place is not None]
+        return tuple(sorted(places + [place for place in self._last.target if place.node_id in excluded]))
+
+    def _has_entries(self, guarantee: Guarantee, node_id: str, disk: int, seats: Mapping[str, Seat]) -> bool:
+        """Whether a node still has the entries that it had in the last term."""
+        restarted = None if node_id in self._running else self._present.get(node_id)
+        if guarantee is not Guarantee.VOLATILE:
+            has_gap = restarted is not None and restarted.has_journal_gap
+            return not (has_gap or self._is_disk_gone(guarantee, node_id, disk))
+        if restarted is None:
+            return node_id in seats
+        is_expected = self._is_cold or not self._last.seats[node_id].process
+        return is_expected and restarted.disk == disk and restarted.restored > 0
+
+    def _ranked(self, guarantee: Guarantee, placed: Placement, seats: Mapping[str, Seat]) -> Placement:
+        """Splits each rank, so that the nodes that may miss writes come after those that do not."""
+        disks = {
+            each: disk
+            for each, disk in placed.disks.items()
+            if self._has_entries(guarantee, each, disk, seats)
+        }
+
+        def standing(node_id: str) -> tuple[int, ...]:
+            rank = placed.ranks[node_id]
+            if node_id not in disks:
+                return rank, 4
+            if not placed.is_present(node_id, seats):
+                return rank, 3
+            if guarantee is Guarantee.VOLATILE and node_id not in self._running:
+                return rank, 2, -self._present[node_id].restored
+            return rank, seats[node_id].joined == self._term
+
+        order = sorted(set(map(standing, placed.ranks)))
+        return replace(
+            placed, disks=disks, ranks={each: order.index(standing(each)) for each in placed.ranks}
+        )
+
+    def _needs_handoff(self, next_: Configuration) -> bool:
+        """Whether hints cannot bring all owners in the target ring up to date."""
+        last = self._last
+
+        def processes(each: Configuration) -> dict[str, int]:
+            return {node_id: seat.process for node_id, seat in each.seats.items()}
+
+        served = {each: placed.disks for each, placed in last.placements.items() if placed.term == last.term}
+        return (
+            next_.target != last.target
+            or processes(next_) != processes(last)
+            or any(placed.disks != served.get(each) for each, placed in next_.placements.items())
+            or (next_.is_whole and any(each.progress.dropped_hints for each in self._present.values()))
+        )
+
+    def _with_progress(self, next_: Configuration) -> Configuration:
+        """Applies rules 3 and 4, if all members report the work of the last term as done."""
+        reports = self._present.values()
+        if not all(
+            each.vote.accepted.term == self._last.term
+            and each.vote.is_committed
+            and each.progress.is_caught_up
+            for each in reports
+        ):
+            return next_
+        seats, target = next_.seats, next_.target
+        live = {
+            each: replace(placed, ranks=placed.ranks_after_hints) for each, placed in next_.placements.items()
+        }
+        if not next_.is_moving or any(each.progress.handed_off != next_.handoff for each in reports):
+            return replace(next_, placements=live, is_lagging=False)
+        live = {
+            each: placed if placed.awaited(seats) else _placed_by(target, each, placed, seats)
+            for each, placed in live.items()
+        }
+        needed = {node_id for placed in live.values() for node_id in placed.disks}
+        seats = {node_id: seat for node_id, seat in seats.items() if node_id in needed}
+        return replace(next_, seats=seats, placements=live, is_moving=False, is_lagging=False)
+
+    def _elected(
+        self, guarantee: Guarantee, placed: Placement, quorum: _Quorum, next_: Configuration
+    ) -> Placement:
+        """Records that the placement has its quorum in the new term, and chooses its next voters."""
+        voters, forks, previous = _voters(next_.seats), placed.forks, placed.voters[-1]
+        gone = sorted(
+            voter
+            for voter in self._counted(guarantee, previous)
+            if voter[0] not in next_.seats and voter[0] not in self._present
+        )
+        if guarantee is Guarantee.STRICT or quorum < _Quorum.MAJORITY:
+            # Dead nodes may be behind a partition, so each remains a voter until a new node replaces it.
+            voters = voters.union(gone[len(next_.seats.keys() - dict(previous).keys()) :])
+        if quorum < _Quorum.MAJORITY and not (placed.is_minority and placed.members <= self._running):
+            forks = (forks[0], *(*forks[1:], self._first_version)[1 - MAX_FORKS :])
+        return replace(
+            placed,
+            term=self._term,
+            majority_term=self._term if quorum is _Quorum.MAJORITY else placed.majority_term,
+            forks=forks,
+            voters=(*(each for each in placed.voters if each != voters), voters),
+            members=next_.members,
+            is_contested=quorum is _Quorum.HALF,
+        )
+
+
+def _voters(seats: Mapping[str, Seat]) -> Voters:
+    return frozenset((node_id, seat.disk) for node_id, seat in seats.items())
+
+
+def _has_diverged(status: Status, winners: Mapping[Guarantee, Placement]) -> bool:
+    """Whether the node was on the losing side of a partition, and may have acknowledged writes there."""
+    own = status.vote.accepted.placements
+    return any(own[each].diverged_at(winner) for each, winner in winners.items() if each in own)
+
+
+def _placed_by(
+    ring: tuple[RingMember, ...], guarantee: Guarantee, placed: Placement, seats: Mapping[str, Seat]
+) -> Placement:
+    """Returns the placement in which all owners in `ring` are up to date."""
+    ranks = {place.node_id: 0 for place in ring}
+    disks = {node_id: seats[node_id].disk for node_id in ranks}
+    copies = copies_in(shared_ring(ring), guarantee)
+    return replace(placed, ring=ring, copies=copies, disks=disks, ranks=ranks, ranks_after_hints=ranks)

@@ -1,0 +1,190 @@
+"""Converts the messages of the agreement protocol to and from protobuf. Decoders raise InvalidArgument."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import asdict
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.node.cluster.configuration import (
+    MAX_FORKS,
+    Configuration,
+    Message,
+    Placement,
+    Progress,
+    Seat,
+    Status,
+    Step,
+    Vote,
+)
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.ring import RingMember
+from cacheservice.v1 import configuration_pb2 as pb
+from cacheservice.v1 import peer_pb2
+
+MAX_TERM = 1 << 60
+MAX_TOKENS = 1 << 24
+"""Maximum number of virtual nodes in a ring."""
+
+
+def message_to_proto(header: peer_pb2.PeerHeader, message: Message) -> peer_pb2.AgreeRequest:
+    return peer_pb2.AgreeRequest(
+        header=header,
+        term=message.term,
+        ballot=message.ballot,
+        participants=sorted(message.participants),
+        proposal=_configuration_to_proto(message.proposal) if message.step is Step.ACCEPT else None,
+    )
+
+
+def message_from_proto(request: peer_pb2.AgreeRequest) -> Message:
+    if request.HasField("proposal"):
+        return Message(request.term, Step.ACCEPT, proposal=_configuration(request.proposal))
+    if request.ballot > MAX_TERM:
+        raise InvalidArgument.of("ballot", f"at most {MAX_TERM}", str(request.ballot))
+    step = Step.PREPARE if request.ballot else Step.PING
+    return Message(request.term, step, request.ballot, frozenset(request.participants))
+
+
+def status_to_proto(status: Status) -> pb.NodeStatus:
+    return pb.NodeStatus(
+        process=status.process,
+        disk=status.disk,
+        place=None if status.place is None else _place_to_proto(status.place),
+        is_leaving=status.is_leaving,
+        guarantees=sorted(status.guarantees),
+        vote=vote_to_proto(status.vote),
+        is_vote_saved=status.is_vote_saved,
+        version=status.version,
+        entries=status.entries,
+        unreachable=sorted(status.unreachable),
+        was_suspended=status.was_suspended,
+        restored=status.restored,
+        has_journal_gap=status.has_journal_gap,
+        **status.progress._asdict(),
+    )
+
+
+def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
+    """Decodes the response to a message whose sender had the configuration of `known_term`."""
+    return Status(
+        status.process,
+        status.disk,
+        _ring([status.place])[0] if status.HasField("place") else None,
+        status.is_leaving,
+        frozenset(each for each in Guarantee if each in status.guarantees),
+        vote_from_proto(status.vote, known_term),
+        status.is_vote_saved,
+        status.version,
+        status.entries,
+        frozenset(status.unreachable),
+        status.was_suspended,
+        status.restored,
+        status.has_journal_gap,
+        Progress(status.is_caught_up, status.handed_off, status.dropped_hints, status.dropped_forked_keys),
+    )
+
+
+def vote_to_proto(vote: Vote) -> pb.Vote:
+    accepted = _configuration_to_proto(vote.accepted)
+    return pb.Vote(promised=vote.promised, accepted=accepted, is_committed=vote.is_committed)
+
+
+def vote_from_proto(vote: pb.Vote, known_term: int = 0) -> Vote:
+    term = vote.accepted.term
+    accepted = Configuration(term) if term in (0, known_term) else _configuration(vote.accepted)
+    return Vote(vote.promised, accepted, vote.is_committed and term > 0)
+
+
+def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
+    return pb.Configuration(
+        term=configuration.term,
+        first_version=configuration.first_version,
+        seats={node_id: pb.Seat(**seat._asdict()) for node_id, seat in configuration.seats.items()},
+        target=map(_place_to_proto, configuration.target),
+        placements={
+            int(each): _placement_to_proto(placed) for each, placed in configuration.placements.items()
+        },
+        handoff=configuration.handoff,
+        is_moving=configuration.is_moving,
+        is_lagging=configuration.is_lagging,
+    )
+
+
+def _configuration(message: pb.Configuration) -> Configuration:
+    if Guarantee.VOLATILE not in message.placements:
+        raise InvalidArgument.of("placements", "present for guarantee 0", "none")
+    return Configuration(
+        message.term,
+        message.first_version,
+        {
+            node_id: Seat(seat.process, seat.disk, seat.joined)
+            for node_id, seat in sorted(message.seats.items())
+        },
+        _ring(message.target),
+        {each: _placement(message.placements[each]) for each in Guarantee if each in message.placements},
+        message.handoff,
+        message.is_moving,
+        message.is_lagging,
+    )
+
+
+def _placement_to_proto(placement: Placement) -> pb.Placement:
+    return pb.Placement(
+        term=placement.term,
+        majority_term=placement.majority_term,
+        forks=placement.forks,
+        voters=[pb.Voters(disks=dict(voters)) for voters in placement.voters],
+        members=sorted(placement.members),
+        ring=map(_place_to_proto, placement.ring),
+        copies=placement.copies,
+        disks=placement.disks,
+        ranks=placement.ranks,
+        ranks_after_hints=placement.ranks_after_hints,
+        is_contested=placement.is_contested,
+    )
+
+
+def _placement(message: pb.Placement) -> Placement:
+    node_ids = {place.node_id for place in message.ring}
+    is_ranked = set(message.disks) <= node_ids == set(message.ranks) == set(message.ranks_after_hints)
+    if not (is_ranked and message.copies and message.voters and 0 < len(message.forks) <= MAX_FORKS):
+        bound = f"complete: copies, voters, 1 to {MAX_FORKS} forks, and ranks for the nodes of the ring"
+        raise InvalidArgument.of("placements", bound, "an incomplete one")
+    return Placement(
+        message.term,
+        message.majority_term,
+        tuple(message.forks),
+        tuple(frozenset(voters.disks.items()) for voters in message.voters),
+        frozenset(message.members),
+        _ring(message.ring),
+        message.copies,
+        dict(message.disks),
+        dict(message.ranks),
+        dict(message.ranks_after_hints),
+        message.is_contested,
+    )
+
+
+def _place_to_proto(place: RingMember) -> pb.RingPlace:
+    return pb.RingPlace(**asdict(place))
+
+
+def _ring(places: Iterable[pb.RingPlace]) -> tuple[RingMember, ...]:
+    ring = {
+        each.node_id: RingMember(
+            each.node_id,
+            each.zone,
+            each.weight,
+            each.failure_domain,
+            each.virtual_nodes,
+            each.replication_factor,
+        )
+        for each in places
+    }
+    tokens = [place.weight * place.virtual_nodes for place in ring.values()]
+    if not (tokens and all(tokens) and sum(tokens) <= MAX_TOKENS):
+        raise InvalidArgument.of(
+            "ring", f"1 to {MAX_TOKENS} virtual nodes, some for each node", str(sum(tokens))
+        )
+    return tuple(sorted(ring.values()))
