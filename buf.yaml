@@ -15,3 +15,7 @@ breaking:
     - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
   except:
     - FIELD_NO_DELETE
+  ignore_only:
+    # Only nodes use this file, and they check each other's protocol version. A message cannot be reserved.
+    MESSAGE_NO_DELETE:
+      - proto/cacheservice/v1/peer.proto

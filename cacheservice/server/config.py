@@ -258,7 +258,7 @@ class Settings(LoadSettings, BaseSettings):
     the highest one applies."""
     replication: Replication = "all"
     """When a write is acknowledged: with all, once the primary and every live replica have it; with async,
-    once the primary has it. Writes with min_replicas always wait for that many nodes."""
+    once the primary has it. Only plain sets without min_replicas can be asynchronous."""
     min_members: Annotated[int, Field(ge=0, le=10_000)] = 0
     """Minimum number of nodes in the ring for writes. With fewer, writes are refused, as on the smaller side
     of a network partition."""
@@ -282,10 +282,10 @@ class Settings(LoadSettings, BaseSettings):
     default_timeout_seconds: Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)] = 5.0
     """Deadline of client requests that have none."""
     forward_timeout_seconds: Annotated[float, Field(gt=0, le=60, allow_inf_nan=False)] = 1.0
-    """How long a forwarded operation waits for a response before it fails over to the key's next owner. For
+    """How long a forwarded operation waits for a response before it is routed again. For
     writes, each MiB adds a second."""
     replication_timeout_seconds: Annotated[float, Field(gt=0, le=60, allow_inf_nan=False)] = 0.5
-    """How long a write waits for its replicas. Each MiB adds a second."""
+    """How long a node may be silent before the others exclude it, and complete their writes without it."""
     join_timeout_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 5.0
     """How long a starting node tries to reach a seed before it serves on its own. The time starts when the
     name of a seed can be resolved, because until then other nodes may exist."""

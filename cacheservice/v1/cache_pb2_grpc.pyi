@@ -25,6 +25,17 @@ Conventions that hold for every rpc of this file:
     need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
   - ring_epoch is the responding node's hash of the ring's members. A caller that saw another one has
     another ring, and should ask ClusterService.Describe.
+
+Promises under faults, for collections too (docs/consistency.md has their conditions):
+  1. A value that was replaced, deleted or invalidated with an acknowledgement is not served later than one
+     second after a fault has ended, or five after a partition. A miss is always allowed.
+  2. An acknowledged increment, condition, collection write or lease has happened once, on the latest state.
+     Only a partition with clients on both sides can fork a key.
+  3. In a namespace with consistency = "strict", all operations on a key are linearizable. Nodes without a
+     majority respond with UNAVAILABLE, and a full namespace with RESOURCE_EXHAUSTED.
+  4. With journal = "write", an acknowledged write survives as long as one disk that has it. A key whose holders
+     are all away is UNAVAILABLE.
+  5. A request that its caller has given up does not take effect after a later one of that caller.
 """
 
 from cacheservice.v1 import cache_pb2 as _cache_pb2

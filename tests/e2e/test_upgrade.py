@@ -12,7 +12,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.test_elasticity import Load, drain
 
 ROOT = Path(__file__).resolve().parents[2]
-EARLIER = "64f08e4"
+EARLIER = "e782e0d"
 """The commit to upgrade from; after a release, that of the latest one."""
 
 
@@ -48,7 +48,7 @@ async def test_an_update_and_its_undoing_are_not_noticed(cluster: ProcessCluster
 
     def update_and_undo() -> None:
         replace(by=None)
-        assert {member.protocol for member in cluster.running[0].topology().members} == {1}
+        assert {member.protocol for member in cluster.running[0].topology().members} == {2}
         replace(by=earlier)
 
     await load.during(update_and_undo)
