@@ -22,7 +22,7 @@ from cacheservice.client.batching.batch import (
     LookupBatch,
     NonIdempotentBatch,
     OperationBatch,
-    unary,
+    UnaryOperation,
 )
 from cacheservice.client.batching.hedging import Hedging
 from cacheservice.client.batching.hot_keys import KnownHotKeys
@@ -427,8 +427,7 @@ class Client(Generic[Value]):
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the entry. Returns whether one was deleted.
 
-        With `if_version` (from `set` or `lookup`, at least 1), an entry of another version stays. Such a call
-        is not retried: it raises OutcomeUnknown if a node may have executed it.
+        With `if_version` (from `set` or `lookup`, at least 1), an entry of another version stays.
         """
         with self._telemetry.span("delete"):
             key = checked_key(key)
@@ -999,7 +998,7 @@ class Client(Generic[Value]):
             if not is_write:
                 return await self._execute(LookupBatch, key, operation, request.ByteSize())
             with self._writing((key,)):
-                return await self._execute(OperationBatch, key, operation, request.ByteSize())
+                return await self._execute(NonIdempotentBatch, key, operation, request.ByteSize())
 
     async def _pop(self, pop: Pop) -> Any:
         self._router()  # Binds the client to the running event loop.
@@ -1186,9 +1185,10 @@ class Client(Generic[Value]):
         stream = router.nearest_stream(key) if nearest else router.stream(key)
         if size <= MAX_ON_STREAM and not extra_seconds:
             return await stream.execute(kind, key, operation, size)
-        return await self._call(
-            unary(operation), idempotent=kind.idempotent, first=stream.address, extra_seconds=extra_seconds
-        )
+        send = UnaryOperation(operation).send
+        if not kind.idempotent:
+            return await self.nodes.call_once(send, self._timeout + extra_seconds, stream.address)
+        return await self._call(send, idempotent=True, first=stream.address, extra_seconds=extra_seconds)
 
     def _read_leased(self, key: str) -> Awaitable[LeasedRead]:
         if self._near is not None:

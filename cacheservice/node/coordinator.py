@@ -26,11 +26,10 @@ from cacheservice.node.operations import (
     Result,
     Set,
     ValueJoin,
-    is_idempotent,
     keys_of,
 )
 from cacheservice.node.primary import Primary
-from cacheservice.node.routing import MAX_HOPS, Router, result_after_failure, result_from_peer
+from cacheservice.node.routing import MAX_HOPS, Router, date_retries, result_from_peer, set_retry_windows
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import chain
@@ -44,6 +43,7 @@ class _Attempt:
         self.node_id = node_id
         self.budget = budget
         self.timeout_ms = timeout_ms
+        self.sent_at = budget.clock.now_ms()
         self.waits: CallWaits | None = CALL_WAITS.get()
         self.results: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
 
@@ -98,6 +98,7 @@ class Coordinator:
         brings its own `hops_left`, and in `unreachable` the nodes that its sender has tried in vain.
         """
         budget = self._router.new_budget(timeout_ms, hops_left)
+        date_retries(operations, budget.deadline)
         if self._ownership.may_serve(keys_of(operations)):
             return self._primary.apply(budget, operations)
         if len(operations) == 1 and hops_left == MAX_HOPS and not unreachable:
@@ -162,8 +163,9 @@ class Coordinator:
     ) -> Deferred[list[Result]]:
         """Sends one operation to its owner, without a task. `Forwarder` takes over if the attempt fails."""
         size = len(operation.value) if isinstance(operation, Set) else 0
-        limit_ms = self._router.attempt_timeout_ms(timeout_ms, size, is_idempotent(operation))
+        limit_ms = self._router.attempt_timeout_ms(timeout_ms, size, self._router.may_retry(operation))
         attempt = _Attempt(operation, node_id, budget, limit_ms)
+        set_retry_windows((operation,), attempt.sent_at + limit_ms)
         if attempt.waits is not None:
             attempt.waits.begin(OWNERS)
         sent = self._transport.forward(
@@ -187,7 +189,7 @@ class Coordinator:
         except PeerUnreachable as failure:
             failure.__traceback__ = None  # A reference cycle through `sent` would keep the value in memory.
             self._router.record_attempt(attempt.node_id, 1, attempt.timeout_ms, failure)
-            result = result_after_failure(attempt.operation, failure)
+            result = self._router.result_after_failure(attempt.operation, failure, attempt.sent_at)
         except Exception:
             _copy_outcome(attempt.results, sent)
             return
@@ -197,7 +199,7 @@ class Coordinator:
             attempt.results.set_result([result])
             return
         unreachable = frozenset((attempt.node_id,)) if result is None else NOWHERE
-        left_ms = max(1, attempt.budget.deadline - attempt.budget.clock.now_ms())
+        left_ms = attempt.budget.deadline - attempt.budget.clock.now_ms()
         work = self._forwarder.execute((attempt.operation,), timeout_ms=left_ms, unreachable=unreachable)
         retry = self.spawn(work).future
         retry.add_done_callback(partial(_copy_outcome, attempt.results))

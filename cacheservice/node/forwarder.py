@@ -7,8 +7,9 @@ This is the part of `Coordinator` that needs coroutines. `execute` handles every
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
+from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
@@ -25,9 +26,9 @@ from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import T
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, is_idempotent, keys_of
+from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, keys_of
 from cacheservice.node.primary import Primary
-from cacheservice.node.routing import MAX_HOPS, Router, result_after_failure, result_from_peer
+from cacheservice.node.routing import MAX_HOPS, Router, result_from_peer, set_retry_windows
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
@@ -69,16 +70,21 @@ class Forwarder:
         self._agreement = agreement
         self.lease_waits = LeaseWaits(self._get_one, shard, clock, max_lease_waiters)
 
-    async def execute(
+    def execute(
         self,
         operations: Sequence[Operation],
         *,
         timeout_ms: int,
         hops_left: int = MAX_HOPS,
         unreachable: frozenset[str] = NOWHERE,
-    ) -> list[Result]:
+    ) -> Coroutine[Any, Any, list[Result]]:
         """Executes each operation on its primary; see `Coordinator.route`."""
-        budget = self._router.new_budget(timeout_ms, hops_left)
+        # The deadline is fixed now, because the process may stall before the coroutine starts.
+        return self._execute(self._router.new_budget(timeout_ms, hops_left), operations, unreachable)
+
+    async def _execute(
+        self, budget: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
+    ) -> list[Result]:
         # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
         # parts, each with as many pops as would fit into the response if they emptied the largest lists.
         results: list[Result] = []
@@ -91,7 +97,7 @@ class Forwarder:
                 break
             done = await self._execute_with_retries(budget, part, unreachable)
             room -= sum(result_bytes(*each) for each in zip(part, done, strict=True) if is_pop(each[0]))
-            results += done
+            results += map(self._router.final_result, part, done)
         return fit_results(operations, results, self._shard.max_response_bytes)
 
     async def _execute_with_retries(
@@ -201,12 +207,16 @@ class Forwarder:
         timeout_ms = self._router.attempt_timeout_ms(
             budget.deadline - self._clock.now_ms(),
             sum([len(operation.value) for operation in operations if isinstance(operation, Set)]),
-            any(map(is_idempotent, operations)),
+            any(map(self._router.may_retry, operations)),
         )
+        sent_at = self._clock.now_ms()
+        set_retry_windows(operations, sent_at + timeout_ms)
         try:
             results = await self._call(node_id, 0 if alone else len(operations), timeout_ms, request)
         except PeerUnreachable as failure:
-            return [result_after_failure(operation, failure) for operation in operations]
+            return [
+                self._router.result_after_failure(operation, failure, sent_at) for operation in operations
+            ]
         return [None if isinstance(result, WrongOwner) else result_from_peer(result) for result in results]
 
     async def _call(
@@ -259,12 +269,16 @@ class Forwarder:
             reads.put(remaining, await self.get_each(operations, left_ms, values_only=values_only))
         return reads.fit(self._shard.max_response_bytes)
 
-    async def set_many(self, rows: Sequence[Row], timeout_ms: int) -> Writes:
+    def set_many(self, rows: Sequence[Row], timeout_ms: int) -> Coroutine[Any, Any, Writes]:
         """Writes the rows as columns, with one request per primary."""
-        deadline = self._clock.now_ms() + timeout_ms
+        return self._set_many(rows, self._clock.now_ms() + timeout_ms)
+
+    async def _set_many(self, rows: Sequence[Row], deadline: int) -> Writes:
         writes = Writes.none(len(rows))
 
         async def write_to(primary: str, positions: list[int]) -> list[int]:
+            if (timeout_ms := deadline - self._clock.now_ms()) <= 0:
+                return positions
             subset = [rows[position] for position in positions]
             if primary == self._node_id:
                 part = await resolve(self._primary.set_many(subset, timeout_ms))
@@ -278,7 +292,7 @@ class Forwarder:
             return []
 
         if remaining := await self._scatter([row[0] for row in rows], write_to):
-            left_ms = max(1, deadline - self._clock.now_ms())
+            left_ms = deadline - self._clock.now_ms()
             operations = [Set(*rows[position]) for position in remaining]
             writes.put(remaining, Writes.of(await self.execute(operations, timeout_ms=left_ms)))
         return writes

@@ -220,6 +220,7 @@ class Node:
     def begin_restoring(self) -> None:
         """Pauses the handoff. Call it before restoring a snapshot, outside the ring."""
         self.is_restoring = self.shard.fences.keeps_all = True
+        self.shard.completions.restoring()
 
     def serve_restored(self, until: int) -> None:
         """Prepares to serve while the rest of a snapshot, taken at version `until`, is read."""
@@ -255,6 +256,8 @@ class Node:
         if is_new_handoff and self.replicator.hints.has_gap:
             self.replicator.hints.clear()
         self.shard.leases.retain(lambda key: is_unbroken and ownership.is_primary(key))
+        lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
+        self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
         self.reconciliation.term_began()
         self.replicator.term_began(is_unbroken)
         self.replica.term_began(is_new_handoff)

@@ -84,7 +84,19 @@ class Get(Record):
         """Whether the caller wants the lease if the value is missing: TO_LOAD, TO_COPY, or 0."""
 
 
-class Set(Record):
+class Write(Record):
+    """An operation that may change its key's entry."""
+
+    key: str
+    request_id: int = 0
+    """Identifies the write across its attempts, so that it is executed at most once; 0 for none."""
+    retry_window_ms: int = 0
+    """If an earlier attempt may have been executed: the time from the first one to this one's deadline."""
+    first_sent_at: int | None = None
+    """In that case, the time of the first attempt on this node's clock, or earlier. Set while routing."""
+
+
+class Set(Write):
     def __init__(
         self,
         key: str,
@@ -122,19 +134,19 @@ class Set(Record):
         """Whether the entry ends exactly after `ttl_ms`, without jitter or stale periods."""
 
 
-class Delete(Record):
+class Delete(Write):
     def __init__(self, key: str, if_version: int = 0) -> None:
         self.key = key
         self.if_version = if_version
 
 
-@dataclass(frozen=True, slots=True)
-class Touch:
-    key: str
-    ttl_ms: int = 0
+class Touch(Write):
+    def __init__(self, key: str, ttl_ms: int = 0) -> None:
+        self.key = key
+        self.ttl_ms = ttl_ms
 
 
-class Increment(Record):
+class Increment(Write):
     def __init__(
         self, key: str, delta: int = 1, initial: int = 0, ttl_ms: int = 0, if_present: bool = False
     ) -> None:
@@ -145,7 +157,7 @@ class Increment(Record):
         self.if_present = if_present
 
 
-class RateLimit(Record):
+class RateLimit(Write):
     """Takes `cost` tokens from a bucket that holds `burst`, and gains `limit` in each period."""
 
     def __init__(self, key: str, limit: int, period_ms: int, burst: int, cost: int = 1) -> None:
@@ -208,19 +220,20 @@ class ReadCollection(Record):
         """Whether the caller wants to keep the response in its near cache."""
 
 
-class WriteCollection(Record):
+class WriteCollection(Write):
     def __init__(
         self,
         key: str,
         write: Callable[[StoredCollection], tuple[Edit | None, Any]],
         show: Callable[[StoredCollection], Any],
         request: Any,
+        response_type: Callable[[], Any],
         idempotent: bool,
         ttl_ms: int = 0,
         renews: bool = False,
         tags: tuple[str, ...] = (),
         if_version: int | None = None,
-        request_id: bytes = b"",
+        idempotency_key: bytes = b"",
         lease_token: bytes = b"",
         if_present: bool = False,
     ) -> None:
@@ -234,6 +247,7 @@ class WriteCollection(Record):
         message."""
         self.request = request
         """The request, to be forwarded."""
+        self.response_type = response_type
         self.idempotent = idempotent
         self.ttl_ms = ttl_ms
         self.renews = renews
@@ -241,16 +255,16 @@ class WriteCollection(Record):
         self.tags = tags
         self.if_version = if_version
         """Version that the collection must have; 0 if there must be none."""
-        self.request_id = request_id
+        self.idempotency_key = idempotency_key
+        """An id that the application has chosen. It is stored in the collection, and so survives restarts."""
         self.lease_token = lease_token
         """If set, the contents were loaded with this lease, and replace the stored collection."""
         self.if_present = if_present
         """Whether the collection must exist."""
 
 
-Operation: TypeAlias = (
-    Get | Set | Delete | Touch | Increment | RateLimit | Release | Renew | ReadCollection | WriteCollection
-)
+KeyWrite: TypeAlias = Set | Delete | Touch | Increment | RateLimit | WriteCollection
+Operation: TypeAlias = Get | Release | Renew | ReadCollection | KeyWrite
 NO_WRITES: Final = (Get, Release, Renew, ReadCollection)
 """Operations that change no entry."""
 
@@ -417,7 +431,7 @@ CHECK: Final = 2
 class Change:
     """A write as it is sent to replicas: the packed entry, or None if the key was deleted."""
 
-    __slots__ = ("_packed", "delta", "key", "kind", "patch", "version")
+    __slots__ = ("_packed", "completions", "delta", "key", "kind", "patch", "version")
 
     def __init__(
         self,
@@ -427,7 +441,10 @@ class Change:
         patch: Patch | None = None,
         delta: Change | None = None,
         kind: int = WRITE,
+        completions: bytes = b"",
     ) -> None:
+        self.completions = completions
+        """The completion records that go with this state; see shard/completions.py."""
         self.kind = kind
         self.key = key
         self.version = version

@@ -13,6 +13,7 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.errors import (
     CacheServiceError,
+    DeadlineExceeded,
     NotReady,
     OutcomeUnknown,
     TooFewReplicas,
@@ -35,7 +36,6 @@ from cacheservice.node.operations import (
     Result,
     Set,
     SetResult,
-    is_idempotent,
     is_read_modify_write,
     keys_of,
 )
@@ -81,6 +81,8 @@ class Primary:
         positions: list[int] = []
         unchanged: set[int] = set()
         refusal = self._ownership.refusal()
+        if self._clock.now_ms() >= budget.deadline:
+            refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
         omitted: frozenset[int] = frozenset()
         sizes = [0]
         if len(operations) > 1:
@@ -222,9 +224,7 @@ class Primary:
             )
             if isinstance(ack, int):
                 results[position] = _acknowledged(operation, results[position], ack)
-            elif position in unchanged or (
-                is_idempotent(operation) and not self._ownership.is_strict(operation.key)
-            ):
+            elif position in unchanged or self._shard.is_repeatable(operation):
                 results[position] = ack
             else:
                 results[position] = OutcomeUnknown(f"{ack.message}; it may or may not have been done")

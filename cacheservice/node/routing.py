@@ -7,12 +7,19 @@ from dataclasses import dataclass
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NotReady, OutcomeUnknown
+from cacheservice.errors import (
+    DeadlineExceeded,
+    NotReady,
+    OutcomeUnknown,
+    TooFewReplicas,
+    Unavailable,
+    WrongOwner,
+)
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Get, GetResult, Operation, Result, is_idempotent
+from cacheservice.node.operations import Get, GetResult, Operation, Result, Write
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 
@@ -111,6 +118,36 @@ class Router:
         """Returns how long to wait for one owner. An idempotent request keeps time to try the next one."""
         return attempt_ms(left_ms, self._forward_timeout_ms, sent_bytes, idempotent=idempotent)
 
+    def may_retry(self, operation: Operation) -> bool:
+        """Whether the operation may be sent again although an attempt may have been executed."""
+        return (isinstance(operation, Write) and operation.request_id > 0) or self._shard.is_repeatable(
+            operation
+        )
+
+    def result_after_failure(
+        self, operation: Operation, failure: PeerUnreachable, sent_at: int
+    ) -> OutcomeUnknown | None:
+        """Returns None if the operation may be routed again, or an error if that could apply it twice."""
+        if not failure.maybe_executed:
+            return None
+        if not self.may_retry(operation):
+            return OutcomeUnknown(f"{failure}; it may or may not have been done", node=failure.node_id)
+        if isinstance(operation, Write) and operation.request_id and operation.first_sent_at is None:
+            operation.first_sent_at = sent_at
+        return None
+
+    def final_result(self, operation: Operation, result: Result) -> Result:
+        """Keeps the failure of a retry from claiming that the operation was not executed."""
+        if (
+            isinstance(operation, Write)
+            and operation.first_sent_at is not None
+            and isinstance(result, (Unavailable, DeadlineExceeded, WrongOwner))
+            and not isinstance(result, (OutcomeUnknown, TooFewReplicas))
+            and not self._shard.is_repeatable(operation)
+        ):
+            return OutcomeUnknown(f"{result.message}; an earlier attempt may have been executed")
+        return result
+
     def record_attempt(
         self, node_id: str, count: int, timeout_ms: int = 0, failure: PeerUnreachable | None = None
     ) -> None:
@@ -132,11 +169,18 @@ def result_from_peer(result: Result) -> Result | None:
     return None if isinstance(result, NotReady) else result
 
 
-def result_after_failure(operation: Operation, failure: PeerUnreachable) -> OutcomeUnknown | None:
-    """Returns None if the next owner may be tried, or an error if that could apply the operation twice."""
-    if failure.maybe_executed and not is_idempotent(operation):
-        return OutcomeUnknown(f"{failure}; it may or may not have been done", node=failure.node_id)
-    return None
+def date_retries(operations: Sequence[Operation], deadline: int) -> None:
+    """Converts the retry windows of arriving operations, which end at `deadline`, to this node's clock."""
+    for operation in operations:
+        if isinstance(operation, Write) and operation.retry_window_ms:
+            operation.first_sent_at = deadline - operation.retry_window_ms
+
+
+def set_retry_windows(operations: Sequence[Operation], deadline: int) -> None:
+    """The reverse of `date_retries`, for operations that are forwarded with `deadline`."""
+    for operation in operations:
+        if isinstance(operation, Write) and operation.first_sent_at is not None:
+            operation.retry_window_ms = max(1, deadline - operation.first_sent_at)
 
 
 def _nodes_in_zone_of(node_id: str, ring: Ring) -> frozenset[str]:

@@ -17,7 +17,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Delete, Get, GetResult, Operation, RenewResult, Result
+from cacheservice.node.operations import Delete, Get, GetResult, Operation, RenewResult, Result, Set
 from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
 from cacheservice.node.shard.stats.traffic import CALLER
@@ -47,8 +47,10 @@ __all__ = [
     "Reads",
     "RenewResult",
     "Result",
+    "Set",
     "Writes",
     "resolve",
+    "then",
 ]
 
 T = TypeVar("T")
@@ -102,6 +104,11 @@ class Gateway:
     def may_read(self, caller: Caller, prefix: str) -> bool:
         """Whether the caller may read all keys that start with `prefix`."""
         return not self._has_rules or bool(self._access.principal(caller).read.allows(prefix))
+
+    def any_strict(self, rows: list[Row]) -> bool:
+        """Whether a row is in a strict namespace, where even an unconditional write needs its request id."""
+        namespaces = self._node.shard.namespaces
+        return namespaces.any_strict and any(namespaces.of(row[0]).is_strict for row in rows)
 
     def execute(
         self, caller: Caller, operations: Sequence[Operation], timeout_ms: int | None, wait_ms: int = 0

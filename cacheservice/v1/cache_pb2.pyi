@@ -8,6 +8,8 @@ Conventions that hold for every rpc of this file:
   - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
   - Values are 0 to 8 MiB (setting max_value_bytes).
+  - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
+    about idempotence holds for requests without one.
   - A miss or a failed condition is an outcome, never an error status.
   - A key may hold a collection instead of a value; see collections.proto. Get and Increment then end with
     FAILED_PRECONDITION, reason WRONG_KIND; all else works as with values.
@@ -477,6 +479,7 @@ class SetRequest(_message.Message):
     ABSENT_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     EXACT_TTL_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     value: _builtins.bytes
@@ -531,6 +534,10 @@ class SetRequest(_message.Message):
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Labels by which InvalidateTag removes the entry: at most 16, each 1 to 128 bytes without NUL."""
 
+    @_builtins.property
+    def attempt(self) -> _collections_pb2.Attempt:
+        """Makes retries safe."""
+
     def __init__(
         self,
         *,
@@ -549,10 +556,11 @@ class SetRequest(_message.Message):
         absent: _builtins.bool = ...,
         collection: _builtins.bool = ...,
         exact_ttl: _builtins.bool = ...,
+        attempt: _collections_pb2.Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["if_absent", "if_present", "if_version"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
@@ -751,19 +759,25 @@ class DeleteRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     if_version: _builtins.int
     """Remove only the entry with this version. Absent: whatever is there. Not 0."""
+    @_builtins.property
+    def attempt(self) -> _collections_pb2.Attempt:
+        """Makes retries safe."""
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         if_version: _builtins.int | None = ...,
+        attempt: _collections_pb2.Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "if_version", b"if_version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "if_version", b"if_version", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_version", b"if_version", "key", b"key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015
@@ -811,19 +825,25 @@ class TouchRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     ttl_seconds: _builtins.float
     """Seconds from now; bounds and meaning of 0 as in SetRequest."""
+    @_builtins.property
+    def attempt(self) -> _collections_pb2.Attempt:
+        """Makes retries safe."""
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         ttl_seconds: _builtins.float = ...,
+        attempt: _collections_pb2.Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "key", b"key", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -872,6 +892,7 @@ class IncrementRequest(_message.Message):
     INITIAL_FIELD_NUMBER: _builtins.int
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     IF_PRESENT_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     delta: _builtins.int
@@ -886,6 +907,10 @@ class IncrementRequest(_message.Message):
     """Add only to a counter that exists and has not expired. Otherwise nothing is written, and the
     response has not_found. initial and ttl_seconds are then unused.
     """
+    @_builtins.property
+    def attempt(self) -> _collections_pb2.Attempt:
+        """Makes retries safe."""
+
     def __init__(
         self,
         *,
@@ -894,10 +919,11 @@ class IncrementRequest(_message.Message):
         initial: _builtins.int = ...,
         ttl_seconds: _builtins.float = ...,
         if_present: _builtins.bool = ...,
+        attempt: _collections_pb2.Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "if_present", b"if_present", "initial", b"initial", "key", b"key", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "delta", b"delta", "if_present", b"if_present", "initial", b"initial", "key", b"key", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -953,6 +979,7 @@ class RateLimitRequest(_message.Message):
     PERIOD_SECONDS_FIELD_NUMBER: _builtins.int
     BURST_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 1,024 bytes."""
     limit: _builtins.int
@@ -965,6 +992,10 @@ class RateLimitRequest(_message.Message):
     """
     cost: _builtins.int
     """Tokens to take, at most `burst`; by default 1. 0 only reads the bucket."""
+    @_builtins.property
+    def attempt(self) -> _collections_pb2.Attempt:
+        """Makes retries safe."""
+
     def __init__(
         self,
         *,
@@ -973,10 +1004,11 @@ class RateLimitRequest(_message.Message):
         period_seconds: _builtins.float = ...,
         burst: _builtins.int | None = ...,
         cost: _builtins.int | None = ...,
+        attempt: _collections_pb2.Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_cost", b"_cost", "burst", b"burst", "cost", b"cost"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_cost", b"_cost", "attempt", b"attempt", "burst", b"burst", "cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_cost", b"_cost", "burst", b"burst", "cost", b"cost", "key", b"key", "limit", b"limit", "period_seconds", b"period_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_burst", b"_burst", "_cost", b"_cost", "attempt", b"attempt", "burst", b"burst", "cost", b"cost", "key", b"key", "limit", b"limit", "period_seconds", b"period_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__burst: _TypeAlias = _typing.Literal["burst"]  # noqa: Y015
     _WhichOneofArgType__burst: _TypeAlias = _typing.Literal["_burst", b"_burst"]  # noqa: Y015
@@ -1546,6 +1578,8 @@ class ExchangeRequest(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    REQUEST_OFFSETS_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """Chosen by the caller, unique among its batches in flight on this stream."""
     timeout_ms: _builtins.int
@@ -1585,6 +1619,14 @@ class ExchangeRequest(_message.Message):
         first 16.
         """
 
+    @_builtins.property
+    def attempt(self) -> _collections_pb2.Attempt:
+        """Applies to each write of the batch that has no attempt of its own, with the row's offset added to request_id."""
+
+    @_builtins.property
+    def request_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The offset of each row, for a retry of some rows of a batch. Empty means 0, 1, 2 and so on."""
+
     def __init__(
         self,
         *,
@@ -1597,10 +1639,12 @@ class ExchangeRequest(_message.Message):
         more: _abc.Iterable[Global___ExchangeRequest] | None = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         deadline_ms: _builtins.int = ...,
+        attempt: _collections_pb2.Attempt | None = ...,
+        request_offsets: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "get", b"get", "operations", b"operations", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "delete", b"delete", "get", b"get", "operations", b"operations", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "get", b"get", "more", b"more", "operations", b"operations", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "get", b"get", "more", b"more", "operations", b"operations", "request_offsets", b"request_offsets", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015

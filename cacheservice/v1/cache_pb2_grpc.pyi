@@ -8,6 +8,8 @@ Conventions that hold for every rpc of this file:
   - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
   - Values are 0 to 8 MiB (setting max_value_bytes).
+  - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
+    about idempotence holds for requests without one.
   - A miss or a failed condition is an outcome, never an error status.
   - A key may hold a collection instead of a value; see collections.proto. Get and Increment then end with
     FAILED_PRECONDITION, reason WRONG_KIND; all else works as with values.

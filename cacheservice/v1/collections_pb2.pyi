@@ -145,6 +145,7 @@ class CollectionTerms(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     IF_PRESENT_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     ttl_seconds: _builtins.float
     """Seconds to live; bounds and meaning of 0 as in SetRequest. Holds for a collection that this write creates or
     that has no time to live, and with `renews` for any; others keep theirs.
@@ -169,6 +170,10 @@ class CollectionTerms(_message.Message):
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Labels of a collection that this write creates, as in SetRequest. One that exists keeps its own."""
 
+    @_builtins.property
+    def attempt(self) -> Global___Attempt:
+        """Makes retries safe, and gives them the original response. Unlike request_id, it is not saved to disk."""
+
     def __init__(
         self,
         *,
@@ -179,10 +184,11 @@ class CollectionTerms(_message.Message):
         request_id: _builtins.bytes = ...,
         lease_token: _builtins.bytes = ...,
         if_present: _builtins.bool = ...,
+        attempt: Global___Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "if_version", b"if_version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "if_present", b"if_present", "if_version", b"if_version", "lease_token", b"lease_token", "renews", b"renews", "request_id", b"request_id", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_present", b"if_present", "if_version", b"if_version", "lease_token", b"lease_token", "renews", b"renews", "request_id", b"request_id", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015
@@ -2052,3 +2058,37 @@ class CollectionResult(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
 Global___CollectionResult: _TypeAlias = CollectionResult  # noqa: Y015
+
+@_typing.final
+class Attempt(_message.Message):
+    """Identifies a write across its attempts, so that it is executed at most once, whichever nodes they reach. A retry
+    gets the original response. Nodes keep responses for a minute, as far as their memory for them allows.
+
+    A first attempt that fails, or whose condition does not hold, is evaluated again. So is an unconditional Set,
+    Delete or Touch outside strict namespaces. Writes with a lease_token ignore this message.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    RETRY_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.int
+    """A random number that is the same in all attempts; 0 for none. Only its low 62 bits count."""
+    retry_window_ms: _builtins.int
+    """0 in the first attempt. In a retry, which must have a deadline: the milliseconds from the start of the first
+    attempt to that deadline. A node whose records do not reach back so far, as after a restart, refuses with
+    UNAVAILABLE, reason OUTCOME_UNKNOWN. With 0, such a node would execute the write again.
+    """
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.int = ...,
+        retry_window_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "retry_window_ms", b"retry_window_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Attempt: _TypeAlias = Attempt  # noqa: Y015

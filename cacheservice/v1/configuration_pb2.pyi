@@ -326,6 +326,7 @@ class Configuration(_message.Message):
     HANDOFF_FIELD_NUMBER: _builtins.int
     IS_MOVING_FIELD_NUMBER: _builtins.int
     IS_LAGGING_FIELD_NUMBER: _builtins.int
+    COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -336,6 +337,8 @@ class Configuration(_message.Message):
     """True while that handoff is in progress."""
     is_lagging: _builtins.bool
     """True while a node is excluded, or waits for its hints."""
+    completions_lost_ms: _builtins.int
+    """The highest completions_lost_ms of the members."""
     @_builtins.property
     def seats(self) -> _containers.MessageMap[_builtins.str, Global___Seat]:
         """The members, and the excluded nodes for which they keep hints."""
@@ -359,10 +362,11 @@ class Configuration(_message.Message):
         handoff: _builtins.int = ...,
         is_moving: _builtins.bool = ...,
         is_lagging: _builtins.bool = ...,
+        completions_lost_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_version", b"first_version", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -423,6 +427,7 @@ class NodeStatus(_message.Message):
     HANDED_OFF_FIELD_NUMBER: _builtins.int
     DROPPED_HINTS_FIELD_NUMBER: _builtins.int
     DROPPED_FORKED_KEYS_FIELD_NUMBER: _builtins.int
+    COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its Seat.process."""
     disk: _builtins.int
@@ -449,6 +454,8 @@ class NodeStatus(_message.Message):
     """True if it had more hints than fit."""
     dropped_forked_keys: _builtins.bool
     """True if it wrote more keys without a majority than it can remember."""
+    completions_lost_ms: _builtins.int
+    """For how much of the last minute, from its start, it may lack completion records."""
     @_builtins.property
     def place(self) -> Global___RingPlace:
         """The place that it asks for; absent while it starts or leaves."""
@@ -485,10 +492,11 @@ class NodeStatus(_message.Message):
         handed_off: _builtins.int = ...,
         dropped_hints: _builtins.bool = ...,
         dropped_forked_keys: _builtins.bool = ...,
+        completions_lost_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_vote_saved", b"is_vote_saved", "place", b"place", "process", b"process", "restored", b"restored", "unreachable", b"unreachable", "version", b"version", "vote", b"vote", "was_suspended", b"was_suspended"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_vote_saved", b"is_vote_saved", "place", b"place", "process", b"process", "restored", b"restored", "unreachable", b"unreachable", "version", b"version", "vote", b"vote", "was_suspended", b"was_suspended"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

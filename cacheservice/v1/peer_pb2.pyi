@@ -455,6 +455,8 @@ class ForwardRequest(_message.Message):
     HOPS_LEFT_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
+    REQUEST_IDS_FIELD_NUMBER: _builtins.int
+    RETRY_WINDOWS_MS_FIELD_NUMBER: _builtins.int
     hops_left: _builtins.int
     """How many more times the operations may be passed on."""
     @_builtins.property
@@ -469,6 +471,14 @@ class ForwardRequest(_message.Message):
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """The operations, at most 10,000; those of one key are executed in order."""
 
+    @_builtins.property
+    def request_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The request_id of each operation; see Attempt. Empty if none has one."""
+
+    @_builtins.property
+    def retry_windows_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Their retry_window_ms, up to the deadline of this request."""
+
     def __init__(
         self,
         *,
@@ -476,10 +486,12 @@ class ForwardRequest(_message.Message):
         hops_left: _builtins.int = ...,
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
         operations: _abc.Iterable[Global___Operation] | None = ...,
+        request_ids: _abc.Iterable[_builtins.int] | None = ...,
+        retry_windows_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hops_left", b"hops_left", "operations", b"operations", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -714,6 +726,7 @@ class Copies(_message.Message):
     AGE_MS_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     OTHER_POSITIONS_FIELD_NUMBER: _builtins.int
+    COMPLETIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of the plain entries."""
@@ -742,6 +755,12 @@ class Copies(_message.Message):
     def other_positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The position of each of `others` in the whole batch, from 0."""
 
+    @_builtins.property
+    def completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The completion records that go with each entry of the whole batch; see cacheservice/node/shard/completions.py.
+        Empty if no entry has any.
+        """
+
     def __init__(
         self,
         *,
@@ -752,10 +771,11 @@ class Copies(_message.Message):
         age_ms: _abc.Iterable[_builtins.int] | None = ...,
         others: _abc.Iterable[Global___ReplicaEntry] | None = ...,
         other_positions: _abc.Iterable[_builtins.int] | None = ...,
+        completions: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "keys", b"keys", "other_positions", b"other_positions", "others", b"others", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "keys", b"keys", "other_positions", b"other_positions", "others", b"others", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,10 +22,12 @@ from cacheservice.node.operations import (
     GetResult,
     Increment,
     IncrementResult,
+    KeyWrite,
     Operation,
     Result,
     Set,
     SetResult,
+    Write,
 )
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.tombstones import FenceKind
@@ -35,7 +37,7 @@ from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.history import UNKNOWN, Call
 from tests.simulation.network import Deadline
 from tests.simulation.virtual_time import now
-from tests.simulation.world import SimNode, World
+from tests.simulation.world import SimNode, World, copy_of
 
 CLIENTS = "clients"
 """The network address of all clients."""
@@ -45,6 +47,7 @@ REGISTERS, COUNTERS, QUEUES = (
     [f"{kind}:{number}" for number in range(3)] for kind in ("register", "counter", "queue")
 )
 TIMEOUTS_MS = (300, 1_000, 2_500)
+MAX_ATTEMPTS = 4
 BURSTS_PER_SECOND = 20
 
 
@@ -171,10 +174,32 @@ class Workload:
     ) -> tuple[Call, object]:
         """Returns the last attempt. Fails over to a second node, but not with a value: values are unique."""
         timeout_ms = self._random.choice(TIMEOUTS_MS)
+        if isinstance(operation, Write) and operation.key not in CACHED and self._random.random() < 0.7:
+            return await self._request_once(operation, action, argument, timeout_ms)
         for node in self._candidates(operation.key)[: 1 if isinstance(operation, Set) else 2]:
             call, response = await self._attempt(node, operation, action, argument, timeout_ms)
             if call.result != UNKNOWN:
                 break
+        return call, response
+
+    async def _request_once(
+        self, write: KeyWrite, action: str, argument: object, timeout_ms: int
+    ) -> tuple[Call, object]:
+        """Retries with a request id, also after some responses. All attempts are one call in the history."""
+        write.request_id, began = next(self._values), now()
+        history = self.history[write.key]
+        for attempt in range(MAX_ATTEMPTS):
+            nodes = self._candidates(write.key)
+            write.retry_window_ms = round((now() - began) * 1_000) + timeout_ms + 2 if attempt else 0
+            call, response = await self._attempt(
+                nodes[attempt % len(nodes)], copy_of(write), action, argument, timeout_ms
+            )
+            history.pop()
+            if call.result != UNKNOWN and self._random.random() < 0.9:
+                break
+            await asyncio.sleep(self._random.choice((0, 0.05, 0.5)))
+        call.began = began
+        history.append(call)
         return call, response
 
     async def _attempt(

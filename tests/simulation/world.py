@@ -34,7 +34,7 @@ from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Change, Operation, Result
+from cacheservice.node.operations import Change, Operation, Result, Write
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.compression import Compression
@@ -45,6 +45,7 @@ from cacheservice.node.tasks import resolve
 from cacheservice.persistence.recovery import BackgroundRestore
 from cacheservice.ring import Ring
 from cacheservice.store import Store
+from cacheservice.store.record import fields_of
 from tests.simulation.disks import Disks
 from tests.simulation.network import Deadline, Network
 from tests.simulation.virtual_time import PROCESS, LoopClock, Process
@@ -64,6 +65,19 @@ def _outline(configuration: Configuration) -> str:
     ]
     states = " moving" * configuration.is_moving + " lagging" * configuration.is_lagging
     return f"term {configuration.term >> 20} {sorted(configuration.members)}{states} {' '.join(placements)}"
+
+
+def copy_of(operation: Operation) -> Operation:
+    """Returns the operation as another node receives it: routing changes the retry fields of writes."""
+    if not isinstance(operation, Write) or not operation.request_id:
+        return operation
+    fields = fields_of(operation)
+    later = ("request_id", "retry_window_ms", "first_sent_at", "is_pop")
+    attributes = {name: fields.pop(name) for name in later if name in fields}
+    copy = type(operation)(**fields)
+    for name, value in (attributes | {"first_sent_at": None}).items():
+        setattr(copy, name, value)
+    return copy
 
 
 class TracedNode(Node):
@@ -151,7 +165,7 @@ class SimNode:
     def forward(
         self, node_id: str, operations: Sequence[Operation], **options: Any
     ) -> asyncio.Task[list[Result]]:
-        return self.spawn(self._forward(node_id, operations, **options))
+        return self.spawn(self._forward(node_id, list(map(copy_of, operations)), **options))
 
     async def _forward(
         self,

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import os
 from abc import ABC, abstractmethod
 from asyncio import Future
 from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum, auto
 from itertools import repeat
+from math import ceil
+from time import monotonic
 from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from google.rpc.status_pb2 import Status
 
 from cacheservice.client.batching.callers import JoinedCallers, MultiKeyCaller, ResultReceiver, SharedRows
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.cluster.nodes import NO_RESPONSE, outcome_unknown
+from cacheservice.client.cluster.nodes import NO_RESPONSE, is_inconclusive, outcome_unknown
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
     NoOwnerReachable,
     NotReady,
+    OutcomeUnknown,
     Unavailable,
     WrongOwner,
 )
@@ -54,18 +58,23 @@ class Batch(ABC):
         "deadline",
         "error",
         "failover_at",
+        "first_sent_at",
         "holds_slot",
+        "is_deduplicated",
         "is_multi_key",
         "keys",
+        "maybe_executed",
         "node",
+        "offsets",
         "receiver",
+        "request_id",
         "rounds",
         "sent_at",
         "tried",
     )
 
     idempotent: ClassVar[bool] = True
-    """Whether the batch may be retried even if a node may have executed it already."""
+    """Whether the batch may be retried even on nodes that ignore request ids."""
 
     def __init__(self, keys: list[str], receiver: ResultReceiver, deadlines: Deadlines) -> None:
         self.keys = keys
@@ -88,6 +97,20 @@ class Batch(ABC):
         """Address of the node that the batch was last sent to."""
         self.holds_slot = False
         """Whether the batch counts towards the in-flight limits. Slow batches stop counting."""
+        self.request_id = 0
+        """Chosen when a batch of writes is first sent. Each row's id is this plus its offset."""
+        self.offsets: list[int] = []
+        """The positions of the rows in the batch that was first sent; empty if this is that batch."""
+        self.first_sent_at = 0.0
+        self.maybe_executed = False
+        """Whether an earlier attempt may have been executed."""
+        self.is_deduplicated = False
+        """Whether the node that the batch was last sent to honours request ids."""
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the batch is retried until its deadline, because its callers must learn the outcome."""
+        return self.maybe_executed and not self.idempotent
 
     @property
     def deadlines(self) -> Deadlines:
@@ -105,12 +128,17 @@ class Batch(ABC):
             return Slot.MULTI_KEY
         return Slot.CHANGES if self.changed else Slot.READS
 
-    def mark_sent(self, now: float, node: str) -> None:
-        """Records that the batch is sent to the address `node`. A non-idempotent one no longer fails over."""
+    def mark_sent(self, now: float, node: str, *, deduplicates: bool = False) -> None:
+        """Records that the batch is sent to the address `node`."""
         self.sent_at = now
         self.node = node
         self.holds_slot = True
-        if not self.idempotent:
+        self.is_deduplicated = deduplicates
+        if self.request_id:
+            self.maybe_executed |= self.idempotent  # Nodes do not say whether such a write was applied.
+        elif self.changed:
+            self.request_id, self.first_sent_at = _new_request_id(), now
+        if not (self.idempotent or deduplicates):
             self.failover_at = self.deadline
 
     def cancelled_rows(self) -> Sequence[int]:
@@ -130,6 +158,12 @@ class Batch(ABC):
         """Writes the batch to `request`, which must be empty."""
         request.batch_id = batch_id
         request.timeout_ms = timeout_ms
+        if self.request_id:
+            request.attempt.request_id = self.request_id
+            if self.maybe_executed:
+                request.attempt.retry_window_ms = _window_ms(self.failover_at - self.first_sent_at)
+            if self.offsets:
+                request.request_offsets.extend(self.offsets)
         self._fill(request)
 
     @abstractmethod
@@ -150,6 +184,11 @@ class Batch(ABC):
         batch.tried = self.tried
         batch.rounds = self.rounds
         batch.error = self.error
+        if self.request_id:
+            batch.request_id, batch.first_sent_at = self.request_id, self.first_sent_at
+            batch.offsets = [self.offsets[row] for row in rows] if self.offsets else list(rows)
+            batch.node, batch.is_deduplicated = self.node, self.is_deduplicated
+            batch.maybe_executed = self.maybe_executed
         return batch
 
     def settle(self, response: pb.ExchangeResponse) -> tuple[list[int], list[int]]:
@@ -167,7 +206,9 @@ class Batch(ABC):
         fail_over_rows: list[int] = []
         retry_rows: list[int] = []
         for row, error in errors.items():
-            if is_retryable(error):
+            if isinstance(error, OutcomeUnknown) and self.is_deduplicated and not self.idempotent:
+                self.maybe_executed = True
+            if self.is_retried_after(error):
                 self.error = error
                 fail_over_rows.append(row)
             elif isinstance(error, AnswerTooLarge) and rows:
@@ -176,11 +217,16 @@ class Batch(ABC):
                 self.receiver.failed(row, self.keys[row], error)
         return fail_over_rows, retry_rows
 
+    def is_retried_after(self, error: CacheServiceError) -> bool:
+        return is_retryable(error) or (self.is_in_doubt and is_inconclusive(error))
+
     def _error(self, status: Status) -> CacheServiceError:
         """Returns the error of a row."""
         return from_status(status)
 
     def fail(self, error: CacheServiceError) -> None:
+        if self.is_in_doubt:
+            error = outcome_unknown(self.node, error)
         for row, key in enumerate(self.keys):
             self.receiver.failed(row, key, error)
 
@@ -315,6 +361,15 @@ class DeleteBatch(Batch):
 def is_retryable(error: CacheServiceError) -> bool:
     """Whether another node may succeed where one has returned this error."""
     return type(error) in _RETRYABLE
+
+
+def _new_request_id() -> int:
+    # Not from `random`, which applications seed.
+    return (int.from_bytes(os.urandom(8)) >> 3) + 1
+
+
+def _window_ms(seconds: float) -> int:
+    return min(max(0, ceil(seconds * 1_000)) + 1, 2**32 - 1)
 
 
 def _shortened(column: list[int]) -> list[int]:
@@ -536,7 +591,7 @@ class LookupBatch(OperationBatch):
 
 
 class NonIdempotentBatch(OperationBatch):
-    """A batch that must not be retried if a node may have executed it, such as one of increments."""
+    """A batch of writes that must not be executed twice, such as increments."""
 
     __slots__ = ()
 
@@ -556,12 +611,28 @@ def _response(result: pb.KeyResult) -> Any:
     return getattr(response, response.WhichOneof("result")) if kind == "collection" else response
 
 
-def unary(operation: pb.KeyOperation) -> Callable[[NodeStubs, float], Awaitable[Any]]:
-    """Returns a function that sends the operation as a unary call, given a node and a timeout."""
-    kind = str(operation.WhichOneof("operation"))
-    if kind == "collection":
-        kind = str(operation.collection.WhichOneof("operation"))
-        request, rpc = getattr(operation.collection, kind), kind.title().replace("_", "")
-        return lambda node, timeout: getattr(node.collections, rpc)(request, timeout=timeout)
-    request, rpc = getattr(operation, kind), _RPCS[kind]
-    return lambda node, timeout: getattr(node.cache, rpc)(request, timeout=timeout)
+class UnaryOperation:
+    """An operation as a unary call. All attempts of a write have the same request id."""
+
+    def __init__(self, operation: pb.KeyOperation) -> None:
+        kind = str(operation.WhichOneof("operation"))
+        self._request: Any = getattr(operation, kind)
+        self._is_collection = kind == "collection"
+        if self._is_collection:
+            kind = str(self._request.WhichOneof("operation"))
+            self._request = getattr(self._request, kind)
+        self._rpc = kind.title().replace("_", "") if self._is_collection else _RPCS[kind]
+        self._first_sent_at = monotonic()
+
+    def send(self, node: NodeStubs, timeout: float) -> Awaitable[Any]:
+        attempt = getattr(getattr(self._request, "terms", self._request), "attempt", None)
+        if attempt is not None and attempt.request_id:
+            # The node starts the timeout when the call arrives, so allow for the way there.
+            attempt.retry_window_ms = _window_ms(
+                monotonic() - self._first_sent_at + timeout + min(timeout, 1.0)
+            )
+        elif attempt is not None:
+            attempt.request_id = _new_request_id()
+        rpc = getattr(node.collections if self._is_collection else node.cache, self._rpc)
+        response: Awaitable[Any] = rpc(self._request, timeout=timeout)
+        return response

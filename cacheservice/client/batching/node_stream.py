@@ -63,7 +63,7 @@ class Dispatcher(Protocol):
         """Returns the deadlines for an operation that is requested now."""
         ...
 
-    def sendable(self, batch: Batch) -> Batch | None:
+    def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
         """Returns the part of a batch that may be sent now, if any, and takes care of the rest."""
 
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
@@ -358,7 +358,11 @@ class NodeStream:
             if not batches:
                 self._may_send = True
                 return
-            wanted = [part for batch in batches if (part := self._dispatcher.sendable(batch)) is not None]
+            wanted = [
+                part
+                for batch in batches
+                if (part := self._dispatcher.sendable(batch, call.has_clock)) is not None
+            ]
             if wanted:
                 call.stream.send(self._request(wanted, call).SerializeToString())
             if self._pending.is_single_node:
@@ -391,7 +395,7 @@ class NodeStream:
         request = pb.ExchangeRequest()
         for batch in batches:
             self._last_id += 1
-            batch.mark_sent(self._loop.time(), self.address)
+            batch.mark_sent(self._loop.time(), self.address, deduplicates=call.has_clock)
             self._in_flight[self._last_id] = batch
             self._busy[batch.slot] += 1
             self._keys[batch.is_multi_key] += len(batch.keys)

@@ -18,14 +18,13 @@ from cacheservice.client.batching.batch import (
     ReadBatch,
     ReleaseLease,
     WriteBatch,
-    is_retryable,
 )
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import await_leased_read, await_leased_reads
 from cacheservice.client.batching.node_stream import NodeStream
-from cacheservice.client.cluster.nodes import MAX_REFUSALS, Nodes, outcome_unknown
+from cacheservice.client.cluster.nodes import MAX_REFUSALS, Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.values.results import SetResult
@@ -258,21 +257,26 @@ class Router:
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 
-    def sendable(self, batch: Batch) -> Batch | None:
+    def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
         """Returns the rows that may be sent now, so that no cancelled write takes effect after a later one.
 
         Cancelled writes are dropped. If one is in flight, later writes of its key wait until it has ended.
+        `deduplicates` is whether the node honours request ids, as all do that report their clock.
         """
         if batch.receiver.is_done:
             return None
         if not batch.changed:
             return batch
+        if batch.is_in_doubt and not deduplicates:
+            batch.fail(Unavailable("the next node is too old to recognize a retry"))
+            return None
         cancelled = set(batch.cancelled_rows())
         blocked = {
             key for each in (*self._streams.values(), *self._leaving) for key in each.cancelled_write_keys()
         }
         for earlier in self._postponed:
-            blocked.update(earlier.keys)
+            if not earlier.is_in_doubt:
+                blocked.update(earlier.keys)
         if not (cancelled or blocked):
             return batch
         rows = [row for row in range(len(batch.keys)) if row not in cancelled]
@@ -308,7 +312,7 @@ class Router:
                 # The estimate of the node's clock may have been too low. This response has corrected it.
                 batch.error = error
                 self._postponed.append(batch)
-            elif is_retryable(error):
+            elif batch.is_retried_after(error):
                 self.fail_over(stream, batch, error)
             else:
                 batch.fail(error)
@@ -343,7 +347,7 @@ class Router:
     ) -> None:
         """Sends the batch to other nodes; fails it if none is left, or if its time is up.
 
-        Also fails a non-idempotent batch that this node may have executed.
+        A non-idempotent batch that may have been executed is retried until its deadline, with its request id.
 
         If all nodes were tried and this one is not connected, each is tried once more: an address may be that
         of a load balancer, and a node may be about to return. They are tried up to MAX_REFUSALS times if this
@@ -351,8 +355,9 @@ class Router:
         """
         if not self._is_closed:
             sdk.count_unanswered(stream.address, len(batch.keys), error)
-        if maybe_executed and not batch.idempotent:
-            batch.fail(outcome_unknown(stream.address, error))
+        batch.maybe_executed |= maybe_executed
+        if batch.is_in_doubt and not batch.is_deduplicated:
+            batch.fail(error)
             return
         tried = batch.tried | {stream.address}
         rows_by_stream = {}
@@ -373,7 +378,13 @@ class Router:
             left.difference_update(rows)
             other.add(part)
         if left:
-            batch.select(sorted(left)).fail(self._nodes.with_connect_error(stream.address, error))
+            rest = batch.select(sorted(left))
+            rest.error = self._nodes.with_connect_error(stream.address, error)
+            if rest.is_in_doubt and not self._is_closed:
+                self._postponed.append(rest)
+                self._schedule_check()
+            else:
+                rest.fail(rest.error)
 
     def opened(self, stream: NodeStream) -> None:
         """Moves batches that are queued for unreachable nodes to the newly opened stream."""

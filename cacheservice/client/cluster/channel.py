@@ -40,6 +40,8 @@ class NodeStubs:
         self._channel = Channel(address, self._connector, traceparent)
         self.connect_error = ""
         """Why the last attempt to open an Exchange stream failed; empty if it worked."""
+        self.deduplicates = False
+        """Whether the node is known to honour request ids, as all do that report their clock."""
         self.connect = self._channel.connect
         self.probe = self._channel.probe
         self.close = self._channel.close
@@ -76,6 +78,7 @@ class NodeStubs:
             self.connect_error = from_call(*failure.status).message
             raise
         self.connect_error = ""
+        self.deduplicates = call.has_clock
         return call
 
 

@@ -17,6 +17,7 @@ from cacheservice.errors import (
     DeadlineExceeded,
     NotReady,
     OutcomeUnknown,
+    Overloaded,
     TooFewReplicas,
     Unavailable,
 )
@@ -28,6 +29,7 @@ from cacheservice.wire import CLUSTER_HEADER, from_call
 MAX_REFUSALS = 3
 """Maximum number of extra rounds over all addresses when nodes refuse an operation as not ready."""
 _PENALTY_SECONDS = 1.0
+_RETRY_PAUSE_SECONDS = 0.05
 
 NO_RESPONSE = (Unavailable, DeadlineExceeded)
 """The exact types of errors after which a call may have been executed."""
@@ -147,6 +149,25 @@ class Nodes:
             if is_final or not untried or loop.time() >= deadline:
                 raise error
 
+    async def call_once(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Response]], timeout: float, first: str
+    ) -> Response:
+        """Like `call`, for a non-idempotent write with a request id: retries until the outcome is known."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        unknown: OutcomeUnknown | None = None
+        while True:
+            try:
+                return await self.call(rpc, idempotent=False, timeout=deadline - loop.time(), first=first)
+            except OutcomeUnknown as error:
+                unknown = error
+            except CacheServiceError as error:
+                if unknown is None or not is_inconclusive(error):
+                    raise
+            await asyncio.sleep(min(_RETRY_PAUSE_SECONDS, deadline - loop.time()))
+            if loop.time() >= deadline or not any(node.deduplicates for node in self._stubs.values()):
+                raise unknown
+
     def probe(self) -> None:
         """Pings all connections after a timeout, since each dead one would cost another timeout."""
         for node in self._stubs.values():
@@ -211,8 +232,17 @@ def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed
     return 1 if was_disconnected else 0
 
 
+def is_inconclusive(error: CacheServiceError) -> bool:
+    """Whether this error of a retry leaves open what became of the earlier attempts."""
+    return (
+        isinstance(error, Unavailable | DeadlineExceeded | Overloaded) and type(error) is not TooFewReplicas
+    )
+
+
 def outcome_unknown(address: str, error: CacheServiceError) -> OutcomeUnknown:
     """Returns the error for a non-idempotent call that the node at `address` may have executed."""
+    if isinstance(error, OutcomeUnknown):
+        return error
     reason = error.message if address in error.message else f"{address}: {error.message}"
     unknown = OutcomeUnknown(f"{reason}; the call may have been executed")
     unknown.__cause__ = error

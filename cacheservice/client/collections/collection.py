@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypedDict, cast
@@ -214,7 +213,6 @@ def members_write(response: Any) -> MembersWrite:
     return MembersWrite(*state_of(response), *counts)
 
 
-_REQUEST_ID_BYTES = 8
 _LOADED = "a loader's result"
 
 
@@ -261,9 +259,8 @@ class Collection(Generic[Value]):
     async def _read(self, request: Any) -> Any:
         return await self._client._operate(self.key, request, is_write=False)
 
-    async def _write(self, request: Any, options: WriteOptions, *, is_idempotent: bool = True) -> Any:
-        """Sends a write. A non-idempotent one gets a request id, which makes retries safe."""
-        apply_write_options(request.terms, is_idempotent, **options)
+    async def _write(self, request: Any, options: WriteOptions) -> Any:
+        apply_write_options(request.terms, **options)
         return await self._client._operate(self.key, request, is_write=True)
 
     async def _read_or_load(
@@ -321,7 +318,6 @@ def _load_options(
 
 def apply_write_options(
     terms: pb.CollectionTerms,
-    is_idempotent: bool,
     ttl: Duration = 0,
     renew: bool = False,
     tags: Iterable[str] = (),
@@ -340,10 +336,7 @@ def apply_write_options(
     if if_version is not None:
         terms.if_version = checked_uint64("if_version", if_version)
     if request_id is not None:
-        request_id = _checked_request_id(request_id)
-    if request_id or not is_idempotent or if_version is not None:
-        # Not from `random`, whose numbers would be the same on both sides of a fork.
-        terms.request_id = request_id or os.urandom(_REQUEST_ID_BYTES)
+        terms.request_id = _checked_request_id(request_id)
 
 
 def _checked_request_id(request_id: object) -> bytes:

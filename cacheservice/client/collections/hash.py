@@ -100,7 +100,7 @@ class Hash(Collection[Value]):
             delta=checked_int64("delta", delta),
             initial=checked_int64("initial", initial),
         )
-        response = await self._write(request, options, is_idempotent=False)
+        response = await self._write(request, options)
         return Incremented(*state_of(response), response.value)
 
     async def remove(self, *names: str, **options: Unpack[WriteOptions]) -> MembersWrite:

@@ -54,7 +54,7 @@ class ValueList(Collection[Value]):
         request = self._push_request(elements)
         request.at_front = bool(at_front)
         request.keep_newest = checked_uint32("keep_newest", keep_newest)
-        return CollectionWrite(*state_of(await self._write(request, options, is_idempotent=False)))
+        return CollectionWrite(*state_of(await self._write(request, options)))
 
     async def pop(
         self, count: int = 1, *, at_front: bool = False, **options: Unpack[WriteOptions]
@@ -65,12 +65,12 @@ class ValueList(Collection[Value]):
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
-        elements were removed, but the response that had them was lost with its node.
+        no node could tell the result within the timeout, or an earlier call had the same `request_id`.
         """
         request = pb.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
         )
-        apply_write_options(request.terms, False, **options)
+        apply_write_options(request.terms, **options)
         pop = Pop(request)
         try:
             response = await self._client._pop(pop)
@@ -227,5 +227,5 @@ def _reversal(pop: Pop, popped: pb.ListPopResponse) -> pb.ListPushRequest:
     """Returns the push that restores the elements, and the time to live and tags of an emptied list."""
     elements = [data for position, data in enumerate(popped.elements) if position not in pop.excluded]
     push = pb.ListPushRequest(key=pop.request.key, elements=elements[::-1], at_front=pop.request.at_front)
-    apply_write_options(push.terms, False, ttl=popped.ttl_seconds, tags=popped.tags)
+    apply_write_options(push.terms, ttl=popped.ttl_seconds, tags=popped.tags)
     return push

@@ -108,7 +108,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
             keep_highest=checked_uint32("keep_highest", keep_highest),
             keep_lowest=checked_uint32("keep_lowest", keep_lowest),
         )
-        response = await self._write(request, options, is_idempotent=False)
+        response = await self._write(request, options)
         return Incremented(*state_of(response), response.score)
 
     async def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
@@ -124,7 +124,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
             first=checked_uint32("first", first), count=checked_count(count, limit=_MAX_RANKS)
         )
         request = pb.SortedSetRemoveRequest(key=self.key, ranks=ranks, highest_first=bool(highest_first))
-        return members_write(await self._write(request, options, is_idempotent=False))
+        return members_write(await self._write(request, options))
 
     async def remove_scores(
         self, low: float = -math.inf, high: float = math.inf, **options: Unpack[WriteOptions]

@@ -25,7 +25,14 @@ from cacheservice.rpc.server import (
     too_late,
 )
 from cacheservice.server.codecs import columns as codec
-from cacheservice.server.codecs.decode import Bounds, Decoded, batch_size, is_nearest, lease_wait_ms
+from cacheservice.server.codecs.decode import (
+    Bounds,
+    Decoded,
+    batch_size,
+    identify_rows,
+    is_nearest,
+    lease_wait_ms,
+)
 from cacheservice.server.codecs.exchange import (
     ReceiveLimit,
     SentDictionaries,
@@ -43,7 +50,9 @@ from cacheservice.server.gateway import (
     MaybeDeferred,
     Reads,
     Result,
+    Set,
     Writes,
+    then,
 )
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD, to_status
@@ -149,16 +158,26 @@ class Exchange:
                 if not (request.set.keys or request.set.values):
                     return Writes([], []), partial(self._encode_writes, batch_id, session, {})
                 entries = codec.entries(request.set, self._bounds)
-                writes = gateway.set_many(caller, entries.rows(), _time_left(request))
+                rows = entries.rows()
+                writes: MaybeDeferred[Writes]
+                if gateway.any_strict(rows):
+                    sets = [Set(row[0], row[1], row[2], row[3]) for row in rows]
+                    identify_rows(sets, entries.refused, request)
+                    writes = then(gateway.execute(caller, sets, _time_left(request)), Writes.of)
+                else:
+                    writes = gateway.set_many(caller, rows, _time_left(request))
                 return writes, partial(self._encode_writes, batch_id, session, entries.refused)
             case "delete":
                 keys = codec.keys(request.delete.keys) if request.delete.keys else codec.Keys([], {})
-                results = gateway.execute(caller, [Delete(key) for key in keys.keys], _time_left(request))
+                deletions = [Delete(key) for key in keys.keys]
+                identify_rows(deletions, keys.refused, request)
+                results = gateway.execute(caller, deletions, _time_left(request))
                 return results, partial(self._encode_deletions, batch_id, session, keys.refused)
             case "operations":
                 items = request.operations.operations
                 batch_size("operations", items, MAX_COMBINED)
                 batch = Decoded(items, lambda item: operation_from_proto(item, self._bounds))
+                identify_rows(batch.operations, batch.refused, request)
                 session.limit.admit(batch.operations)
                 results = gateway.execute(caller, batch.operations, _time_left(request))
                 return results, partial(self._encode_operations, batch_id, session, batch)

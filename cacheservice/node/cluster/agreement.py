@@ -208,6 +208,7 @@ class Agreement:
             self.restored,
             self.has_journal_gap,
             self._replication.progress(),
+            completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),
         )
 
     def _takes_part(self) -> bool:

@@ -118,6 +118,8 @@ class Configuration:
     """Whether that handoff is still in progress."""
     is_lagging: bool = False
     """Whether a node is excluded, or has returned and waits for its hints."""
+    completions_lost_ms: int = 0
+    """The highest `Status.completions_lost_ms`. Nodes that take over keys inherit the gap."""
 
     @property
     def members(self) -> frozenset[str]:
@@ -204,6 +206,8 @@ class Status:
     has_journal_gap: bool = False
     """Whether the journal that it replayed at its start may lack acknowledged writes."""
     progress: Progress = field(default_factory=Progress)
+    completions_lost_ms: int = 0
+    """See `Completions.lost_ms`."""
 
 
 class Step(IntEnum):

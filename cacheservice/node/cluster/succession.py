@@ -153,7 +153,13 @@ class _Succession:
             live[Guarantee.VOLATILE] = replace(live[Guarantee.VOLATILE], disks={})
         live = {guarantee: self._ranked(guarantee, placed, seats) for guarantee, placed in live.items()}
         next_ = replace(
-            last, term=term, first_version=self._first_version, seats=seats, target=target, placements=live
+            last,
+            term=term,
+            first_version=self._first_version,
+            seats=seats,
+            target=target,
+            placements=live,
+            completions_lost_ms=max(each.completions_lost_ms for each in self._present.values()),
         )
         if diverged or self._needs_handoff(next_):
             live = {each: replace(placed, ranks_after_hints=placed.ranks) for each, placed in live.items()}

@@ -163,6 +163,7 @@ class Handoff:
         while self._passes_done < len(_PASSES):
             await self._send_all(current.term, _PASSES[self._passes_done])
             self._passes_done, self._position = self._passes_done + 1, 0
+        await self._send_completions(current.term)
         self.completed = current.handoff
         self._on_progress()
 
@@ -198,6 +199,25 @@ class Handoff:
                 self._check(term)
                 self._position = position
         self._check(term)
+
+    async def _send_completions(self, term: int) -> None:
+        """Sends the completion records to the new owners, including those of keys that have no entry."""
+        keys = list(self._shard.completions.histories)
+        for start in range(0, len(keys), KEYS_PER_STEP):
+            by_node: dict[str, list[str]] = {}
+            for key in keys[start : start + KEYS_PER_STEP]:
+                holders = self._ownership.holders(key)
+                for target in holders.targets if holders.primary == self._node_id else ():
+                    if target != self._node_id and target not in holders.in_sync:
+                        by_node.setdefault(target, []).append(key)
+            for node_id, wanted in by_node.items():
+                self._ownership.drop_stale(wanted)
+                await self._transfer.send(
+                    node_id, list(map(self._shard.full_state_of, wanted)), term, if_room=True
+                )
+                self._check(term)
+            await asyncio.sleep(0)
+            self._check(term)
 
     async def _rounds(self, pass_: _Pass) -> AsyncGenerator[tuple[ByNode, int]]:
         """Yields each round's changes by receiving node, and the store position that the round reaches."""

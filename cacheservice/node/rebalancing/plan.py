@@ -58,7 +58,7 @@ def batches(changes: Iterable[Change]) -> Iterator[tuple[list[Change], int]]:
     size = 0
     for change in changes:
         batch.append(change)
-        size += ENTRY_BYTES + len(change.key) + change.size
+        size += ENTRY_BYTES + len(change.key) + change.size + len(change.completions)
         if size >= MAX_BATCH_BYTES or len(batch) == MAX_BATCH_KEYS:
             yield batch, size
             batch, size = [], 0

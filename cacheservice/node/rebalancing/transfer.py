@@ -11,7 +11,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import Change
+from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.shard.shard import Shard
 
@@ -114,7 +114,7 @@ class Transfer:
             finally:
                 # A later write may have overtaken an entry, and expired on the node before the entry arrived.
                 for change, theirs, ours in zip(batch, held, self._shard.versions(keys), strict=True):
-                    if theirs < 0 or theirs == change.version != ours:
+                    if theirs < 0 or (theirs == change.version != ours and change.kind != ABSENCE):
                         self._add_hint(change.key)
             self.accepted += len(held) - held.count(0)
             if 0 in held:

@@ -48,7 +48,7 @@ class HintedHandoff:
             keys = [key for key in keys if ownership.holders(key).primary == primary]
             if primary == self._node_id:
                 ownership.drop_stale(keys)
-                batch, size = next(batches(map(self._shard.state_of, keys)))
+                batch, size = next(batches(map(self._shard.full_state_of, keys)))
                 self._hints.remove(change.key for change in batch)
                 acks = await self._replicator.replicate(batch, timeout_for_size_ms(TIMEOUT_MS, size))
                 if not all(isinstance(ack, int) for ack in acks):
@@ -190,7 +190,9 @@ class Reconciliation:
                 stored = None
             if stored is None:
                 shard.remove(key, version)
-            changes.append(Change(key, version, stored))
+            now = self._clock.now_ms()
+            shard.completions.lose(key, version, now)
+            changes.append(Change(key, version, stored, completions=shard.completions.unchanged(key, now)))
         return changes
 
 

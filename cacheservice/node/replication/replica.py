@@ -77,7 +77,7 @@ class Replica:
                 and change.version <= self._shard.version(change.key) < first_version
                 and not self._ownership.holders(change.key).is_merging
             ):
-                self._shard.discard(change.key)
+                self._shard.discard(change.key, is_replaced=True)
 
     def term_began(self, is_new_handoff: bool) -> None:
         """Drops the entries that this node held as a fallback, once their owners have caught up."""

@@ -7,7 +7,7 @@ from random import Random
 from typing import Final, cast
 
 from cacheservice.clock import Clock, HybridLogicalClock
-from cacheservice.errors import InvalidArgument, NamespaceFull, ResourceExhausted, WrongKind
+from cacheservice.errors import InvalidArgument, NamespaceFull, OutcomeUnknown, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Edit, Part, Patch
@@ -46,6 +46,7 @@ from cacheservice.node.operations import (
     GetResult,
     Increment,
     IncrementResult,
+    KeyWrite,
     Lease,
     LoadFailure,
     NotStored,
@@ -63,11 +64,14 @@ from cacheservice.node.operations import (
     Touch,
     TouchResult,
     Value,
+    Write,
     WriteCollection,
+    is_idempotent,
 )
 from cacheservice.node.rate_limits import Bucket, refill_ms, take_tokens
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.columns import Errors, Reads, Row
+from cacheservice.node.shard.completions import Completions, pack_result, unpack_result
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
@@ -138,6 +142,7 @@ class Shard:
         self.fences = Fences(clock, self.budgets)
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
+        self.completions = Completions(clock.now_ms(), self.budgets)
         self.changes = ChangeFeed()
         self.journal: Journal | None = None
         """Buffers the shard's changes for the disk; None unless a namespace has a journal."""
@@ -320,13 +325,63 @@ class Shard:
                 continue
             if with_changes:
                 changes.append(Change(key, version, stored))
-        return versions, errors, changes
+        return versions, errors, self._with_completions(changes)
 
     def apply(self, operation: Operation) -> tuple[Success, Change | None]:
         """Executes the operation as the key's primary; returns its result, and any change to replicate.
 
         Raises InvalidArgument, ResourceExhausted or FailedPrecondition, and then has changed nothing.
+
+        A retry gets the result of its earlier attempt, or raises OutcomeUnknown if that may be lost.
         """
+        if isinstance(operation, Write) and operation.request_id:
+            return self._apply_once(operation)
+        result, change = self._execute(operation)
+        if change is not None and self.completions.histories:
+            self._with_completions([change])
+        return result, change
+
+    def is_repeatable(self, operation: Operation) -> bool:
+        """Whether the operation may be executed twice. In a strict namespace, no write may."""
+        return is_idempotent(operation) and not (
+            isinstance(operation, Write) and self.namespaces.of(operation.key).is_strict
+        )
+
+    def _apply_once(self, operation: KeyWrite) -> tuple[Success, Change | None]:
+        key, completions, now = operation.key, self.completions, self._clock.now_ms()
+        recorded = completions.result(key, operation.request_id)
+        if recorded is not None:
+            completions.replayed += 1
+            return unpack_result(operation, recorded), self.confirmation(key)
+        first_sent_at, is_repeatable = operation.first_sent_at, self.is_repeatable(operation)
+        if (
+            first_sent_at is not None
+            and not is_repeatable
+            and first_sent_at <= completions.complete_since(key, now)
+        ):
+            completions.refused += 1
+            raise OutcomeUnknown("the node's records do not reach back to the first attempt of this write")
+        result, change = self._execute(operation)
+        if change is None:
+            if first_sent_at is None:
+                return result, None
+            change = self.confirmation(key)  # The first attempt may still arrive, and must not succeed then.
+        if is_repeatable and first_sent_at is None and not isinstance(operation, WriteCollection):
+            _attach(change, completions.unchanged(key, now))
+        else:
+            version = change.version if change.version == self._versions.latest else self._versions.next()
+            _attach(change, completions.add(key, operation.request_id, pack_result(result), version, now))
+        return result, change
+
+    def _with_completions(self, changes: list[Change]) -> list[Change]:
+        """Marks the changes as descending from their keys' latest completion records."""
+        if histories := self.completions.histories:
+            for change in changes:
+                if change.key in histories:
+                    _attach(change, self.completions.unchanged(change.key, self._clock.now_ms()))
+        return changes
+
+    def _execute(self, operation: Operation) -> tuple[Success, Change | None]:
         if isinstance(operation, ReadCollection):
             return self._read_collection(operation), None
         if not isinstance(operation, NO_WRITES):
@@ -616,8 +671,20 @@ class Shard:
         for change in changes:
             if change.version > observed and self._versions.observe(change.version):
                 observed = change.version
-            versions.append(self._merge(change, now, has_fences, cold) if change.version <= observed else 0)
+            held = self._merge(change, now, has_fences, cold) if change.version <= observed else 0
+            if change.completions or change.key in self.completions.histories:
+                self._merge_completions(change, held, now)
+            versions.append(held)
         return versions
+
+    def _merge_completions(self, change: Change, held: int, now: int) -> None:
+        """Keeps a key's records in step with its state. `held` is the result of merging the change."""
+        if held > change.version:
+            self.completions.backfill(change.key, change.completions, now)
+        elif held == change.version:
+            self.completions.follow(change.key, change.completions, now)
+        elif change.patch is None and change.kind != CHECK:  # Otherwise the whole entry will follow.
+            self.completions.lose(change.key, change.version, now)
 
     def _merge(self, change: Change, now: int, has_fences: bool, cold: bool) -> int:
         key, version, packed = change.key, change.version, change.packed
@@ -669,11 +736,12 @@ class Shard:
         stored = [packed for _, packed in found]
         versions = versions_of(stored)
         entries = self.compression.attach_dictionaries(stored)
-        return [
+        changes = [
             Change(item[0], versions[index], entries[index])
             for index, item in enumerate(found)
             if item[1] >= dead
         ]
+        return self._with_completions(changes)
 
     def removals(self) -> list[Change]:
         """Returns all tombstones as changes for replication."""
@@ -690,17 +758,29 @@ class Shard:
 
     def state_of(self, key: str) -> Change:
         """Returns the change that makes a replica equal to this node: the key's entry, or its absence."""
-        return self.change(key) or Change(key, self._versions.next(), None, kind=ABSENCE)
+        change = self.change(key) or Change(key, self._versions.next(), None, kind=ABSENCE)
+        return self._with_completions([change])[0]
+
+    def full_state_of(self, key: str) -> Change:
+        """Returns `state_of(key)` with all its completion records, for a node that has missed writes."""
+        change = self.state_of(key)
+        change.completions = self.completions.copy(key, self._clock.now_ms())
+        return change
 
     def confirmation(self, key: str) -> Change:
         """Returns `state_of(key)` in a form that sends the value only to replicas that lack it."""
         change = self.state_of(key)
         if change.size:
-            change.delta = Change(key, change.version, None, kind=CHECK)
+            change.delta = Change(key, change.version, None, kind=CHECK, completions=change.completions)
         return change
 
-    def discard(self, key: str) -> None:
-        """Forgets the key's entry or tombstone, because it differs from the primary's."""
+    def discard(self, key: str, *, is_replaced: bool = False) -> None:
+        """Forgets the key's entry or tombstone, because it differs from the primary's.
+
+        With `is_replaced`, the primary's state is merged next, and decides about the completion records.
+        """
+        if not is_replaced:
+            self.completions.discard(key, self._clock.now_ms())
         version = self.version(key)
         self.tombstones.forget(key)
         if self.journal is not None:
@@ -887,14 +967,18 @@ class Collections:
         if operation.lease_token:
             stored = self._open(None, now)
         edit, response = operation.write(stored)
-        if edit is None and stored.version and (operation.request_id or _sets_ttl(operation, stored, now)):
+        if (
+            edit is None
+            and stored.version
+            and (operation.idempotency_key or _sets_ttl(operation, stored, now))
+        ):
             edit = Edit(stored.packed, [(stored.start, len(stored.packed))])
         if edit is None:
             change = None if stored.version else self._write_to_missing(operation, stored, now)
             done = self._unchanged_result(response, CollectionOutcome.DONE, stored)
             return done, change
         check_size(edit.size, self._max_bytes)
-        ids = stored.ids_with(operation.request_id)
+        ids = stored.ids_with(operation.idempotency_key)
         if edit.parts or ids:
             change, size = self._put(operation, stored, [*(ids or [NO_IDS]), *edit.parts], now)
             return CollectionWritten(
@@ -915,7 +999,7 @@ class Collections:
 
     def _rejection(self, operation: WriteCollection, stored: StoredCollection) -> CollectionOutcome | None:
         """Returns why the write is skipped (a duplicate, a failed condition or a void lease), or None."""
-        if stored.is_duplicate(operation.request_id):
+        if stored.is_duplicate(operation.idempotency_key):
             return CollectionOutcome.ALREADY_DONE
         version_differs = operation.if_version is not None and operation.if_version != stored.version
         if version_differs or (operation.if_present and not stored.version):
@@ -1004,6 +1088,12 @@ class Collections:
         return StoredCollection(
             packed, value_start(packed), version_of(packed), wall_ms, self._random, ttl_of(packed, now)
         )
+
+
+def _attach(change: Change, completions: bytes) -> None:
+    change.completions = completions
+    if change.delta is not None:
+        change.delta.completions = completions
 
 
 def _own_expiry(stored: StoredCollection, now: int) -> int:

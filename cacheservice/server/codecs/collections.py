@@ -24,7 +24,7 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 from cacheservice.ring import hash_tag
-from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_
+from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
 from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.wire import to_status
@@ -450,17 +450,18 @@ def _write(
     kind = _RESPONSES[type(request)]
     show = show or (lambda _: kind())
     if not request.HasField("terms"):
-        return WriteCollection(key_(request.key), write, show, request, idempotent)
+        return WriteCollection(key_(request.key), write, show, request, kind, idempotent)
     terms: pb.CollectionTerms = request.terms
     if len(terms.request_id) > MAX_REQUEST_ID_BYTES:
         bound = f"at most {MAX_REQUEST_ID_BYTES} bytes"
         raise InvalidArgument.of("terms.request_id", bound, f"{len(terms.request_id)}")
     is_conditional = terms.HasField("if_version") or bool(terms.lease_token)
-    return WriteCollection(
+    decoded = WriteCollection(
         key_(request.key),
         write,
         show,
         request,
+        kind,
         bool(terms.request_id) or (idempotent and not is_conditional),
         milliseconds("terms.ttl_seconds", terms.ttl_seconds),
         terms.renews,
@@ -470,6 +471,7 @@ def _write(
         token_(terms.lease_token),
         terms.if_present,
     )
+    return with_attempt(decoded, terms)
 
 
 def _name(field: str, name: str) -> bytes:

@@ -61,6 +61,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         was_suspended=status.was_suspended,
         restored=status.restored,
         has_journal_gap=status.has_journal_gap,
+        completions_lost_ms=status.completions_lost_ms,
         **status.progress._asdict(),
     )
 
@@ -82,6 +83,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
         status.restored,
         status.has_journal_gap,
         Progress(status.is_caught_up, status.handed_off, status.dropped_hints, status.dropped_forked_keys),
+        completions_lost_ms=status.completions_lost_ms,
     )
 
 
@@ -99,6 +101,7 @@ def vote_from_proto(vote: pb.Vote, known_term: int = 0) -> Vote:
 def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
     return pb.Configuration(
         term=configuration.term,
+        completions_lost_ms=configuration.completions_lost_ms,
         first_version=configuration.first_version,
         seats={node_id: pb.Seat(**seat._asdict()) for node_id, seat in configuration.seats.items()},
         target=map(_place_to_proto, configuration.target),
@@ -126,6 +129,7 @@ def _configuration(message: pb.Configuration) -> Configuration:
         message.handoff,
         message.is_moving,
         message.is_lagging,
+        completions_lost_ms=message.completions_lost_ms,
     )
 
 

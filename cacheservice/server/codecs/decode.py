@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_BYTES, MAX_KEY_BYTES, MAX_TAG_BYTES, MAX_TTL_SECONDS
@@ -26,8 +26,10 @@ from cacheservice.node.operations import (
     Set,
     Touch,
     Value,
+    Write,
+    WriteCollection,
 )
-from cacheservice.node.shard.columns import with_errors
+from cacheservice.node.shard.columns import with_errors, without_rows
 from cacheservice.node.shard.stats.hourly_reads import HOURS
 from cacheservice.server.codecs.page_token import from_token
 from cacheservice.v1 import admin_pb2, peer_pb2
@@ -47,10 +49,13 @@ DEFAULT_PAGE_SIZE = 100
 MAX_LISTED_KEYS = 1_000
 DEFAULT_LISTED_KEYS = 20
 
+_REQUEST_ID_MASK: Final = (1 << 62) - 1
+"""Compiled code handles numbers of this size without allocating them."""
 _MAX_UTF8_BYTES: Final = 4
 _READ_PREFERENCES = frozenset(pb.ReadPreference.values())
 
 Item = TypeVar("Item")
+AnyWrite = TypeVar("AnyWrite", bound=Write)
 
 
 @dataclass(slots=True)
@@ -107,7 +112,7 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
     if request.collection:
         check_size(len(value), bounds.max_collection_bytes)
         check(bytes(value))
-    return Set(
+    decoded = Set(
         key,
         value,
         milliseconds("ttl_seconds", request.ttl_seconds),
@@ -124,6 +129,41 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
         request.collection,
         request.exact_ttl,
     )
+    return with_attempt(decoded, request)
+
+
+def with_attempt(write: AnyWrite, request: Any) -> AnyWrite:
+    """Gives the write the request id in the `attempt` of its request, if any."""
+    if request.HasField("attempt"):
+        identify(write, request.attempt.request_id, request.attempt.retry_window_ms)
+    return write
+
+
+def identify(operation: object, request_id: int, retry_window_ms: int) -> None:
+    """Sets the request id of a write. One with a lease needs none, because a lease is valid only once."""
+    if isinstance(operation, (Set, WriteCollection)) and operation.lease_token:
+        return
+    if isinstance(operation, Write):
+        operation.request_id = request_id & _REQUEST_ID_MASK
+        operation.retry_window_ms = retry_window_ms
+
+
+def identify_rows(
+    operations: Sequence[Operation], refused: dict[int, CacheServiceError], request: pb.ExchangeRequest
+) -> None:
+    """Gives the writes among a batch's valid rows their request ids. `refused` has the other rows."""
+    first: int = request.attempt.request_id & _REQUEST_ID_MASK
+    if not first:
+        return
+    window_ms: int = request.attempt.retry_window_ms
+    size = len(operations) + len(refused)
+    offsets: list[int] = request.request_offsets[:] or list(range(size))
+    if len(offsets) != size:
+        raise InvalidArgument.of("request_offsets", f"none, or as many as rows, {size}", str(len(offsets)))
+    offsets = without_rows(offsets, refused)
+    for row, operation in enumerate(operations):
+        if isinstance(operation, Write) and not operation.request_id:
+            identify(operation, first + offsets[row], window_ms)
 
 
 def renew(request: pb.HeldLease) -> Renew:
@@ -141,16 +181,18 @@ def release(request: pb.ReleaseLeaseRequest) -> Release:
 def delete(request: pb.DeleteRequest) -> Delete:
     if request.HasField("if_version"):
         _check_if_version(request.if_version)
-    return Delete(key_(request.key), request.if_version)
+    return with_attempt(Delete(key_(request.key), request.if_version), request)
 
 
 def touch(request: pb.TouchRequest) -> Touch:
-    return Touch(key_(request.key), milliseconds("ttl_seconds", request.ttl_seconds))
+    return with_attempt(Touch(key_(request.key), milliseconds("ttl_seconds", request.ttl_seconds)), request)
 
 
 def increment(request: pb.IncrementRequest) -> Increment:
     ttl_ms = milliseconds("ttl_seconds", request.ttl_seconds)
-    return Increment(key_(request.key), request.delta, request.initial, ttl_ms, request.if_present)
+    return with_attempt(
+        Increment(key_(request.key), request.delta, request.initial, ttl_ms, request.if_present), request
+    )
 
 
 def rate_limit(request: pb.RateLimitRequest) -> RateLimit:
@@ -165,7 +207,7 @@ def rate_limit(request: pb.RateLimitRequest) -> RateLimit:
     if not MIN_PERIOD_SECONDS <= period <= MAX_TTL_SECONDS:
         bound = f"a number from {MIN_PERIOD_SECONDS} to {MAX_TTL_SECONDS:.0f}"
         raise InvalidArgument.of("period_seconds", bound, f"{period:.15g}")
-    return RateLimit(key, request.limit, round(period * 1_000), burst, cost)
+    return with_attempt(RateLimit(key, request.limit, round(period * 1_000), burst, cost), request)
 
 
 def tag(tag: str) -> str:
@@ -212,18 +254,18 @@ class Decoded:
     ) -> None:
         self.operations: list[Operation] = []
         self._field = field
-        self._refused: dict[int, CacheServiceError] = {}
+        self.refused: dict[int, CacheServiceError] = {}
         for position, item in enumerate(items):
             try:
                 self.operations.append(to_operation(item))
             except CacheServiceError as error:
-                self._refused[position] = (
+                self.refused[position] = (
                     _in_batch(error, field, position) if field else error.without_traceback()
                 )
 
     def with_refusals(self, results: Sequence[Result]) -> list[Result]:
         """Merges the results of the valid operations with the errors of invalid ones, in batch order."""
-        merged = with_errors(self._refused, results)
+        merged = with_errors(self.refused, results)
         if self._field:
             for position, result in enumerate(merged):
                 if isinstance(result, PermissionDenied):

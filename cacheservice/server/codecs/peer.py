@@ -31,6 +31,7 @@ from cacheservice.node.operations import (
     SetResult,
     Touch,
     TouchResult,
+    Write,
     WriteCollection,
 )
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -80,7 +81,7 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             message.set.CopyFrom(request)
         case Delete(key=key, if_version=if_version):
             message.delete.CopyFrom(cache_pb2.DeleteRequest(key=key, if_version=if_version or None))
-        case Touch(key, ttl_ms):
+        case Touch(key=key, ttl_ms=ttl_ms):
             message.touch.CopyFrom(cache_pb2.TouchRequest(key=key, ttl_seconds=ttl_ms / 1_000))
         case Increment(key=key, delta=delta, initial=initial, ttl_ms=ttl_ms, if_present=if_present):
             message.increment.CopyFrom(
@@ -102,6 +103,27 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             message.renew.CopyFrom(cache_pb2.HeldLease(key=key, lease_token=lease_token))
         case ReadCollection() | WriteCollection():
             collections.fill_operation(message.collection, operation.request)
+
+
+def fill_request_ids(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
+    ids = [each.request_id if isinstance(each, Write) else 0 for each in operations]
+    if any(ids):
+        forward.request_ids.extend(ids)
+        forward.retry_windows_ms.extend(
+            [min(each.retry_window_ms, 2**32 - 1) if isinstance(each, Write) else 0 for each in operations]
+        )
+
+
+def identify_forwarded(batch: decode.Decoded, forward: peer_pb2.ForwardRequest) -> None:
+    """Gives the decoded operations their request ids."""
+    ids, windows = forward.request_ids, forward.retry_windows_ms
+    if not ids:
+        return
+    if not len(ids) == len(windows) == len(forward.operations):
+        raise InvalidArgument.of("request_ids", "as many as operations and retry_windows_ms", str(len(ids)))
+    rows = [row for row in range(len(ids)) if row not in batch.refused]
+    for row, operation in zip(rows, batch.operations, strict=True):
+        decode.identify(operation, ids[row], windows[row])
 
 
 def result_from_proto(result: peer_pb2.OperationResult) -> Result:

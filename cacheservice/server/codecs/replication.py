@@ -60,6 +60,9 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
             message.others.append(_entry_to_proto(change, now))
             message.other_positions.append(position)
     values, created, expires = unpack_all_plain(plain)
+    completions = [change.completions for change in changes]
+    if any(completions):
+        message.completions.extend(completions)
     message.keys.extend(keys)
     message.versions.extend(versions)
     message.values.extend(values)
@@ -74,6 +77,18 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
 
     Raises InvalidArgument if the columns do not match each other.
     """
+    changes = _entries_from_proto(batch, now, bounds)
+    completions: list[bytes] = listed(batch.completions)
+    if completions and len(completions) != len(changes):
+        raise InvalidArgument.of("copies.completions", f"none, or {len(changes)}", str(len(completions)))
+    for row, sent in enumerate(completions):
+        change = changes[row]
+        if change is not None:
+            change.completions = sent
+    return changes
+
+
+def _entries_from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
     changes: list[Change | None]
     keys, versions, values = listed(batch.keys), listed(batch.versions), listed(batch.values)
     ttl_ms = listed(batch.ttl_ms) or [0] * len(keys)
@@ -228,7 +243,9 @@ class ReplicaCompressor:
                 used[number] = self._sent[number] = dictionary.id
                 has_room = has_room and not is_new
             if used[number] == dictionary.id:
-                sent[position] = Change(change.key, change.version, stored.as_sent())
+                sent[position] = Change(
+                    change.key, change.version, stored.as_sent(), completions=change.completions
+                )
                 positions.append(position)
         message.positions.extend(positions)
         return sent
@@ -310,4 +327,4 @@ class ReplicaDecompressor:
             _log.warning("rejected a replicated entry that is compressed: %r", error)
             return None
         stored = CompressedEntry.of(Packed(packed[:start] + value), compressed, dictionary)
-        return Change(change.key, change.version, stored)
+        return Change(change.key, change.version, stored, completions=change.completions)

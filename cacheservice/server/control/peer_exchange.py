@@ -32,7 +32,7 @@ from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.exchange import pending_response
-from cacheservice.server.codecs.peer import operation_from_proto
+from cacheservice.server.codecs.peer import identify_forwarded, operation_from_proto
 from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.gateway import Gateway
@@ -173,6 +173,7 @@ class PeerExchange:
         batch = decode.Decoded(
             codec.listed(operations), lambda item: operation_from_proto(item, self._bounds)
         )
+        identify_forwarded(batch, forward)
         hops_left = min(forward.hops_left, MAX_HOPS - 1)
         tried = frozenset(codec.listed(forward.unreachable))
         done = self._coordinator.route(batch.operations, _time_left(request, timeout_ms), hops_left, tried)

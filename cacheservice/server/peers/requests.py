@@ -33,7 +33,7 @@ from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.columns import listed
-from cacheservice.server.codecs.peer import fill_operation, result_from_proto
+from cacheservice.server.codecs.peer import fill_operation, fill_request_ids, result_from_proto
 from cacheservice.server.codecs.replication import ReplicaCompressor
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import from_status
@@ -435,7 +435,7 @@ class ReplicateRequests:
         """
         size = 0
         for change in changes:
-            size += change.size
+            size += change.size + len(change.completions)
         request, failed = partial(self._request, node_id, term), partial(_failed, node_id)
         return PeerRequest(
             f"replicate {term}", list(changes), size, timeout_ms, request, _versions, failed, True
@@ -493,6 +493,7 @@ class ForwardRoute:
         add = forward.operations.add
         for row in rows:
             fill_operation(add(), row)
+        fill_request_ids(forward, rows)
         return request
 
     def failed(self, request: PeerRequest, error: Exception) -> None:

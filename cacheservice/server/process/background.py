@@ -35,10 +35,11 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def maintain_store(shard: Shard, clock: Clock) -> None:
-    """Removes entries and leases that have expired, and dictionaries that no entry needs any more."""
+    """Removes expired entries, leases and completion records, and dictionaries that no entry needs."""
     while True:
         more = shard.store.maintain(clock.now_ms())
         more |= shard.leases.maintain()
+        shard.completions.expire(clock.now_ms())
         shard.compression.maintain()
         await asyncio.sleep(0 if more else _IDLE_SECONDS)
 

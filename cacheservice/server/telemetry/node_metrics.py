@@ -397,6 +397,18 @@ class NodeMetrics:
             len(replicator.hints),
         )
         series.counter(
+            "cacheservice.retry.replayed",
+            "{write}",
+            "Retries of writes that got the recorded result of an earlier attempt.",
+            self._node.shard.completions.replayed,
+        )
+        series.counter(
+            "cacheservice.retry.refused",
+            "{write}",
+            "Retries of writes whose first attempt is older than the node's completion records.",
+            self._node.shard.completions.refused,
+        )
+        series.counter(
             "cacheservice.replication.failures",
             "{write}",
             "Writes that a replica did not confirm in time.",

@@ -11,7 +11,6 @@ import pytest
 
 from cacheservice.address import split_address
 from cacheservice.client import Client
-from cacheservice.errors import OutcomeUnknown
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
 from tests.unit.server.serving import address_of, started
@@ -55,7 +54,8 @@ class Relay:
 class Lossy:
     """A cluster of two nodes, which hold each entry both, behind relays."""
 
-    def __init__(self, relays: list[Relay], clients: Clients, there: Client[Any]) -> None:
+    def __init__(self, relays: list[Relay], targets: list[str], clients: Clients, there: Client[Any]) -> None:
+        self.targets = targets
         self._relays = relays
         self.clients = clients
         self.there = there
@@ -94,7 +94,7 @@ async def lossy(request: pytest.FixtureRequest) -> AsyncIterator[Lossy]:
             relays.append(relay)
             targets.append(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
         there = await stack.enter_async_context(Client(first, timeout=20))
-        yield Lossy(relays, Clients(request.param, stack, *targets), there)
+        yield Lossy(relays, targets, Clients(request.param, stack, *targets), there)
 
 
 async def test_a_push_is_neither_lost_nor_doubled(lossy: Lossy) -> None:
@@ -135,7 +135,7 @@ async def test_a_condition_that_held_is_not_taken_for_a_conflict(lossy: Lossy) -
 
 
 @pytest.mark.slow
-async def test_elements_that_were_lost_on_their_way_are_told(lossy: Lossy) -> None:
+async def test_elements_that_were_lost_on_their_way_are_sent_again(lossy: Lossy) -> None:
     """And no others are taken in their place."""
     make = await lossy.clients.open(routing="proxy", codec=None)
     jobs, there = make("list", "jobs"), lossy.there.list("jobs")
@@ -144,8 +144,7 @@ async def test_elements_that_were_lost_on_their_way_are_told(lossy: Lossy) -> No
     async def is_done() -> bool:
         return await there.size() == 2
 
-    with pytest.raises(OutcomeUnknown, match="the response was lost"):
-        await lossy.losing_the_answer(jobs.pop(), is_done)
+    assert (await lossy.losing_the_answer(jobs.pop(), is_done)).elements == [b"c"]
     assert await there.range() == [b"a", b"b"]
 
 
@@ -164,7 +163,7 @@ async def test_many_pushes_at_a_time_are_neither_lost_nor_doubled(lossy: Lossy) 
 
 
 @pytest.mark.parametrize("lossy", ["Client"], indirect=True)
-async def test_that_the_last_element_was_lost_on_its_way_is_told(lossy: Lossy) -> None:
+async def test_the_last_element_is_sent_again_although_the_list_is_gone(lossy: Lossy) -> None:
     make = await lossy.clients.open(routing="proxy", codec=None)
     jobs, there = make("list", "jobs"), lossy.there.list("jobs")
     await jobs.push(b"a")
@@ -172,5 +171,23 @@ async def test_that_the_last_element_was_lost_on_its_way_is_told(lossy: Lossy) -
     async def is_done() -> bool:
         return await there.size() == 0
 
-    with pytest.raises(OutcomeUnknown, match="the response was lost"):
-        await lossy.losing_the_answer(jobs.pop(), is_done)
+    assert (await lossy.losing_the_answer(jobs.pop(), is_done)).elements == [b"a"]
+
+
+@pytest.mark.parametrize("lossy", ["Client"], indirect=True)
+@pytest.mark.parametrize("max_on_stream", [1_000, -1], ids=["batched", "unary"])
+async def test_counters_and_conditions_get_their_original_results(
+    lossy: Lossy, monkeypatch: pytest.MonkeyPatch, max_on_stream: int
+) -> None:
+    async with Client(lossy.targets[0], timeout=20, routing="proxy") as cache:
+        await cache.get("n")
+        monkeypatch.setattr("cacheservice.client.client.MAX_ON_STREAM", max_on_stream)
+        await cache.incr("n")
+
+        async def is_done() -> bool:
+            return await lossy.there.get_many(["n", "lock"]) == {"n": b"3", "lock": b"mine"}
+
+        calls = asyncio.gather(cache.incr("n"), cache.incr("n"), cache.set("lock", b"mine", if_absent=True))
+        second, third, locked = await lossy.losing_the_answer(calls, is_done)
+        assert ({second, third}, locked.stored) == ({2, 3}, True)
+        assert await is_done()

@@ -36,10 +36,6 @@ REPEATABLE: dict[str, Call] = {
     "scan": scan,
     "subscribe": subscribe,
 }
-ONCE: dict[str, Call] = {
-    "incr": lambda cache: cache.incr(NAME),
-    "publish": lambda cache: cache.publish(NAME, b"news"),
-}
 
 
 @pytest.fixture
@@ -71,14 +67,17 @@ async def test_an_address_where_nobody_listens_does_not_use_up_the_repetition(
         assert balancer.cuts == 0
 
 
-@pytest.mark.parametrize("method", ONCE)
-async def test_a_maybe_executed_operation_is_not_retried(
-    balancer: Relay, connect: Connect, method: str
-) -> None:
+async def test_an_increment_is_retried_through_any_number_of_cuts(balancer: Relay, connect: Connect) -> None:
+    cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy")
+    balancer.cuts = 3
+    assert await cache.incr(NAME) == 1
+
+
+async def test_a_maybe_published_message_is_not_retried(balancer: Relay, connect: Connect) -> None:
     cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy")
     balancer.cuts = 1
     with pytest.raises(OutcomeUnknown):
-        await ONCE[method](cache)
+        await cache.publish(NAME, b"news")
 
 
 async def test_a_subscription_that_gets_no_response_leaves_its_connection(

@@ -1,0 +1,365 @@
+"""Completion records: the results of recent writes by request id, so that a retry is not executed again.
+
+After RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015), but records
+expire instead of being acknowledged. A node therefore tracks since when its records are complete, and refuses
+a retry whose first attempt is older.
+
+A key's records belong to its state, and travel in `Change.completions`, in one of two forms:
+
+    an update  the serial number of the preceding record, and at most one new record
+    a copy     all records of the key
+
+A replica whose last record is not the preceding one has missed a write, or holds one that was rolled back. It
+drops its records, and is incomplete for that key until it gets a copy.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from struct import Struct
+from typing import Final
+from zlib import crc32
+
+from mypy_extensions import mypyc_attr
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.node.budgets import Budgets, text_bytes
+from cacheservice.node.operations import (
+    CollectionOutcome,
+    CollectionWritten,
+    Delete,
+    DeleteOutcome,
+    DeleteResult,
+    Increment,
+    IncrementResult,
+    NotStored,
+    RateLimit,
+    RateLimitResult,
+    Set,
+    SetResult,
+    Success,
+    Touch,
+    TouchResult,
+    Write,
+    WriteCollection,
+)
+
+RETENTION_MS: Final = 60_000
+MAX_COMPLETION_BYTES: Final = 32 << 20
+MAX_COPY_BYTES: Final = 1 << 20
+"""Maximum size of a copy of one key's records. It leaves out the oldest ones."""
+RECORD_BYTES: Final = 220
+KEY_BYTES: Final = 420
+"""Approximate memory of a record without its result, and of a key's history without the key."""
+
+_NEVER: Final = -(1 << 60)
+_UPDATE: Final = 1
+_COPY: Final = 2
+_HEADER: Final = Struct("<BQQIQ")
+"""Form, last serial number, preceding serial number, age in ms of the newest omitted record, request id."""
+_HEADER_BYTES: Final = 29
+_RECORD: Final = Struct("<QI")
+"""Request id and size of the result, before each result in a copy."""
+_pack_header: Final = _HEADER.pack
+_unpack_header: Final = _HEADER.unpack_from
+
+
+@mypyc_attr(acyclic=True)
+class _Record:
+    __slots__ = ("key", "request_id", "result", "time")
+
+    def __init__(self, key: str, request_id: int, result: bytes, time: int) -> None:
+        self.key = key
+        self.request_id = request_id
+        self.result = result
+        self.time = time
+
+
+class _Account:
+    """The records that are charged to one application, the oldest first."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.records: deque[_Record] = deque()
+        self.uncharged = 0
+        """Bytes that are not in the budget yet. Charging each record would slow down increments."""
+
+
+@mypyc_attr(acyclic=True)
+class _History:
+    """The records of one key, by request id."""
+
+    __slots__ = ("account", "base", "gap_until", "key", "last", "records", "updated")
+
+    def __init__(self, key: str, account: _Account) -> None:
+        self.key = key
+        self.account = account
+        self.records: dict[int, _Record] = {}
+        self.last = 0
+        """The serial number of the last record, which is unique like a version."""
+        self.updated = _NEVER
+        self.base = 0
+        self.gap_until = _NEVER
+        """Records up to this time, and up to the serial number `base`, may be missing."""
+
+
+class Completions:
+    """The completion records of a shard. Times are in milliseconds of its monotonic clock."""
+
+    def __init__(self, now: int, budgets: Budgets, max_bytes: int = MAX_COMPLETION_BYTES) -> None:
+        self.replayed = 0
+        self.refused = 0
+        """Numbers of retries that got a recorded result, and that were too old to tell."""
+        self.histories: dict[str, _History] = {}
+        self._started = now
+        self._first_version = 0
+        self._budgets = budgets
+        self._budget = budgets.add("completion records", max_bytes)
+        self._accounts: dict[str, _Account] = {}
+        self._lost_until = _NEVER
+        """Records of any key may be missing up to this time."""
+        self._evicted_until: dict[str, int] = {}
+        """The same by key prefix, so that one application's load does not fail another's retries."""
+
+    def result(self, key: str, request_id: int) -> bytes | None:
+        """Returns the recorded result of a request, if any."""
+        history = self.histories.get(key)
+        record = None if history is None else history.records.get(request_id)
+        return None if record is None else record.result
+
+    def complete_since(self, key: str, now: int) -> int:
+        """Returns the time after which every write of the key that had to be recorded has its record here."""
+        history = self.histories.get(key)
+        return max(self._horizon(key, now), _NEVER if history is None else history.gap_until)
+
+    def _horizon(self, key: str, now: int) -> int:
+        evicted = [time for prefix, time in self._evicted_until.items() if key.startswith(prefix)]
+        return max([now - RETENTION_MS, self._started, self._lost_until, *evicted])
+
+    def lost_ms(self, now: int) -> int:
+        """Returns for how much of the retention period, from its start, records were lost or evicted."""
+        return max(0, max([self._lost_until, *self._evicted_until.values()]) - now + RETENTION_MS)
+
+    def term_began(self, first_version: int, lost_ms: int, now: int) -> None:
+        """Adopts the highest `lost_ms` of the members, whose keys may move here."""
+        self._first_version = first_version
+        self._lost_until = max(self._lost_until, now - RETENTION_MS + min(lost_ms, RETENTION_MS))
+
+    def restoring(self) -> None:
+        """Notes that entries come from disk, where there are no records."""
+        self._lost_until = max(self._lost_until, self._started)
+
+    def add(self, key: str, request_id: int, result: bytes, version: int, now: int) -> bytes:
+        """Records the result of a write on its primary. Returns the update for the replicas."""
+        history = self._history(key)
+        serial = max(version, history.last + 1)
+        header: bytes = _pack_header(_UPDATE, serial, history.last, _age(history.updated, now), request_id)
+        history.last, history.updated = serial, now
+        self._append(history, request_id, result, now)
+        self._charge_if_due(history.account, now)
+        return header + result
+
+    def unchanged(self, key: str, now: int) -> bytes:
+        """Returns the update for a write that has no record."""
+        history = self.histories.get(key)
+        if history is None:
+            return b""
+        return _pack_header(_UPDATE, history.last, history.last, _age(history.updated, now), 0)
+
+    def copy(self, key: str, now: int) -> bytes:
+        """Returns a copy of the key's records."""
+        history, since = self.histories.get(key), self.complete_since(key, now)
+        parts: list[bytes] = []
+        room = MAX_COPY_BYTES
+        for record in [] if history is None else list(history.records.values())[::-1]:
+            room -= _RECORD.size + len(record.result)
+            if room < 0:
+                since = max(since, record.time)
+            elif record.request_id:
+                parts.append(_RECORD.pack(record.request_id, len(record.result)) + record.result)
+        parts.append(_pack_header(_COPY, 0 if history is None else history.last, 0, _age(since, now), 0))
+        return b"".join(parts[::-1])
+
+    def follow(self, key: str, sent: bytes, now: int) -> None:
+        """Applies the update or copy that came with the state that this node now holds."""
+        header: tuple[int, int, int, int, int] = (
+            _unpack_header(sent) if len(sent) >= _HEADER_BYTES else (_UPDATE, 0, 0, RETENTION_MS, 0)
+        )
+        form, last, preceding, age, request_id = header
+        omitted_until = now - age if age < RETENTION_MS else _NEVER
+        history = self.histories.get(key)
+        if history is None:
+            if not last and (omitted_until == _NEVER or omitted_until <= self._horizon(key, now)):
+                return
+            history = self._history(key)
+        elif history.last > last and history.last >= self._first_version:
+            self.backfill(key, sent, now)  # Within a term, no write is rolled back.
+            return
+        if form == _COPY:
+            known, history.records = history.records, {}
+            self._add_copy(history, sent, known, omitted_until, now)
+            history.updated = now if last else omitted_until
+        else:
+            if history.last not in (preceding, last) or (not preceding and omitted_until > history.gap_until):
+                self._reset(history, max(history.updated, omitted_until), now)
+                history.base = preceding
+            if request_id:
+                self._append(history, request_id, sent[_HEADER_BYTES:], now)
+                history.updated = now
+        history.last = last
+        self._charge_if_due(history.account, now)
+
+    def backfill(self, key: str, sent: bytes, now: int) -> None:
+        """Closes a gap with a copy that later writes have overtaken. Ignores updates."""
+        history = self.histories.get(key)
+        if history is None or len(sent) < _HEADER_BYTES:
+            return
+        form, last, _, age, _ = _unpack_header(sent)
+        if form == _COPY and last >= history.base and now - age < history.gap_until:
+            self._add_copy(history, sent, history.records, now - age, now)
+            self._charge_if_due(history.account, now)
+
+    def discard(self, key: str, now: int) -> None:
+        """Drops the records of a key whose state was dropped, or replaced by one of unknown descent."""
+        history = self.histories.get(key)
+        if history is not None and history.last:
+            self._reset(history, history.updated, now)
+
+    def lose(self, key: str, version: int, now: int) -> None:
+        """Notes that the key's state now includes writes whose records this node never had."""
+        history = self._history(key)
+        self._reset(history, now, now)
+        history.last = history.base = version
+        self._charge_if_due(history.account, now)
+
+    def expire(self, now: int) -> None:
+        """Frees some of the records that are past their retention."""
+        for account in self._accounts.values():
+            for _ in range(1_000):
+                if not account.records or account.records[0].time > now - RETENTION_MS:
+                    break
+                self._drop_oldest(account)
+            self._charge(account)
+
+    def _history(self, key: str) -> _History:
+        history = self.histories.get(key)
+        if history is None:
+            name = self._budgets.accounts.of(key)
+            account = self._accounts.get(name)
+            if account is None:
+                account = self._accounts[name] = _Account(name)
+            history = self.histories[key] = _History(key, account)
+            account.uncharged += KEY_BYTES + text_bytes(key)
+        return history
+
+    def _reset(self, history: _History, gap_until: int, now: int) -> None:
+        history.records, history.last, history.base = {}, 0, 0
+        history.updated = history.gap_until = max(history.gap_until, gap_until)
+        self._append(history, 0, b"", now)  # Keeps the history, and so its gap, for the retention period.
+
+    def _add_copy(
+        self, history: _History, sent: bytes, known: dict[int, _Record], gap_until: int, now: int
+    ) -> None:
+        end = _HEADER_BYTES
+        while end + _RECORD.size <= len(sent):
+            request_id, size = _RECORD.unpack_from(sent, end)
+            end += _RECORD.size + size
+            result, record = sent[end - size : end], known.get(request_id)
+            if record is not None and record.result == result:
+                history.records[request_id] = record
+            else:
+                self._append(history, request_id, result, now)
+        history.base, history.gap_until = 0, gap_until
+        self._append(history, 0, b"", now)
+
+    def _append(self, history: _History, request_id: int, result: bytes, now: int) -> None:
+        record = history.records[request_id] = _Record(history.key, request_id, result, now)
+        history.account.records.append(record)
+        history.account.uncharged += RECORD_BYTES + len(result)
+
+    def _charge(self, account: _Account) -> None:
+        self._budget.charge(account.name, account.uncharged)
+        account.uncharged = 0
+
+    def _charge_if_due(self, account: _Account, now: int) -> None:
+        """Charges in steps of a thousandth of the budget, and evicts from the largest account beyond it."""
+        budget = self._budget
+        if account.uncharged < budget.limit >> 10:
+            return
+        self._charge(account)
+        while budget.total > budget.limit:
+            largest = self._accounts[budget.largest()]
+            while largest.records and budget.total + largest.uncharged > budget.limit:
+                record = self._drop_oldest(largest)
+                prefix = self._budgets.accounts.prefix_of(record.key)
+                if record.time > self._evicted_until.get(prefix, now - RETENTION_MS):
+                    self._evicted_until[prefix] = record.time
+            self._charge(largest)
+
+    def _drop_oldest(self, account: _Account) -> _Record:
+        record = account.records.popleft()
+        account.uncharged -= RECORD_BYTES + len(record.result)
+        history = self.histories.get(record.key)
+        if history is not None and history.records.get(record.request_id) is record:
+            del history.records[record.request_id]
+            if not history.records:
+                del self.histories[record.key]
+                account.uncharged -= KEY_BYTES + text_bytes(record.key)
+        return record
+
+
+def _age(time: int, now: int) -> int:
+    return now - time if now - time < RETENTION_MS else RETENTION_MS
+
+
+_RESULT: Final = Struct("<cQq")
+"""The kind of write, the version, and the main number of the result. Some kinds append more."""
+_pack_result: Final = _RESULT.pack
+_RATE_LIMIT: Final = Struct("<?QQ")
+_COLLECTION: Final = Struct("<BI")
+
+
+def pack_result(result: Success) -> bytes:
+    """Encodes the result of a write for its record."""
+    if isinstance(result, IncrementResult):
+        return _pack_result(b"i", result.version, result.value)
+    if isinstance(result, SetResult):
+        return _pack_result(b"s", result.version, result.reason or 0)
+    if isinstance(result, DeleteResult):
+        return _pack_result(b"d", result.version, result.outcome)
+    if isinstance(result, TouchResult):
+        return _pack_result(b"t", result.version, result.touched)
+    if isinstance(result, RateLimitResult):
+        more = _RATE_LIMIT.pack(result.allowed, result.retry_after_ms, result.reset_after_ms)
+        return _pack_result(b"r", result.version, result.remaining) + more
+    assert isinstance(result, CollectionWritten)
+    response: bytes = result.response.SerializeToString()
+    more = _COLLECTION.pack(result.outcome, _type_tag(result.response))
+    return _pack_result(b"c", result.version, result.size) + more + response
+
+
+def unpack_result(operation: Write, packed: bytes) -> Success:
+    """Decodes a recorded result for a retry. Raises InvalidArgument if it is of another kind of write."""
+    kind, version, number = _RESULT.unpack_from(packed)
+    if kind == b"i" and isinstance(operation, Increment):
+        return IncrementResult(number, version)
+    if kind == b"s" and isinstance(operation, Set):
+        return SetResult(not number, version, reason=NotStored(number) if number else None)
+    if kind == b"d" and isinstance(operation, Delete):
+        return DeleteResult(DeleteOutcome(number), version)
+    if kind == b"t" and isinstance(operation, Touch):
+        return TouchResult(bool(number), version)
+    if kind == b"r" and isinstance(operation, RateLimit):
+        allowed, retry_after_ms, reset_after_ms = _RATE_LIMIT.unpack_from(packed, _RESULT.size)
+        return RateLimitResult(allowed, number, retry_after_ms, reset_after_ms, version)
+    if kind == b"c" and isinstance(operation, WriteCollection):
+        outcome, tag = _COLLECTION.unpack_from(packed, _RESULT.size)
+        response = operation.response_type()
+        if tag == _type_tag(response):  # A caller that may only push must not see the elements of a pop.
+            response.ParseFromString(packed[_RESULT.size + _COLLECTION.size :])
+            return CollectionWritten(response, CollectionOutcome(outcome), version, number)
+    raise InvalidArgument.of("request_id", "unique for its key", "the id of another kind of write")
+
+
+def _type_tag(response: object) -> int:
+    return crc32(type(response).__name__.encode())

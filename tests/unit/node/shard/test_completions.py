@@ -1,0 +1,138 @@
+"""Completion records: a retry gets its original result, or is refused, but is never executed again."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.clock import ManualClock
+from cacheservice.errors import InvalidArgument, OutcomeUnknown
+from cacheservice.node.budgets import Accounts
+from cacheservice.node.operations import Change, Delete, Get, Increment, KeyWrite, RateLimit, Set, Touch
+from cacheservice.node.shard.completions import RETENTION_MS, Completions
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.server.codecs.collections import decode
+from cacheservice.store import Store
+from cacheservice.v1 import collections_pb2 as pb
+
+
+class Pair:
+    """A primary and a replica, between which the test carries the changes."""
+
+    def __init__(self) -> None:
+        self.clock = ManualClock()
+        self.primary, self.replica = self.start(), self.start()
+        self._sent_at: dict[int, int] = {}
+
+    def start(self) -> Shard:
+        return Shard("n", Store(1 << 20), self.clock, Namespaces(NamespacePolicy(is_strict=True)), Random(0))
+
+    def send(self, shard: Shard, write: KeyWrite, request_id: int) -> tuple[object, Change]:
+        self.clock.advance(1)
+        write.request_id, write.first_sent_at = request_id, self._sent_at.get(request_id)
+        self._sent_at.setdefault(request_id, self.clock.now_ms())
+        result, change = shard.apply(write)
+        return result, change or shard.confirmation(write.key)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        Increment("k", -9),
+        Set("k", b"v"),
+        Set("k", b"v", if_present=True),
+        Delete("k"),
+        Touch("k", 5_000),
+        RateLimit("bucket", 5, 1_000, 5),
+        decode(pb.HashIncrementRequest(key="hash", name="a", delta=3)),
+    ],
+)
+def test_the_replica_repeats_the_result_even_after_later_writes(write: KeyWrite) -> None:
+    pair = Pair()
+    pair.primary.apply(Set("k", b"1"))
+    original, change = pair.send(pair.primary, write, 1)
+    _, _, later = pair.primary.set_many([(write.key, b"later", 0, 0)], with_changes=True)
+    pair.replica.merge_many([change, *later])
+    assert pair.send(pair.replica, write, 1)[0] == original
+    assert pair.replica.get(Get(write.key)).value == b"later"
+
+
+@given(st.lists(st.integers(0, 7), unique=True))
+def test_lost_and_reordered_changes_never_count_twice(delivered: list[int]) -> None:
+    pair = Pair()
+    results, messages = [], []
+    for request_id in range(1, 5):
+        result, change = pair.send(pair.primary, Increment("k"), request_id)
+        results.append(result)
+        messages += [change, pair.primary.full_state_of("k")]
+    pair.replica.merge_many([messages[number] for number in delivered])
+    for row in range(int(pair.replica.get(Get("k")).value or 0)):
+        try:
+            assert pair.send(pair.replica, Increment("k"), row + 1)[0] == results[row]
+        except OutcomeUnknown:
+            assert 7 not in delivered
+
+
+def test_a_write_that_was_rolled_back_is_executed_again() -> None:
+    pair = Pair()
+    pair.send(pair.primary, Increment("k"), 1)
+    pair.clock.advance(10)
+    pair.primary.completions.term_began(pair.replica.next_version(), 0, pair.clock.now_ms())
+    pair.primary.merge(pair.replica.full_state_of("k"))
+    pair.send(pair.primary, Increment("k"), 1)
+    assert pair.primary.get(Get("k")).value == b"1"
+
+
+def test_a_late_first_attempt_fails_like_its_retry() -> None:
+    pair = Pair()
+    pair.primary.apply(Set("k", b"theirs"))
+    lock = Set("k", b"mine", if_absent=True)
+    pair.send(pair.primary, lock, 1)
+    refusal, _ = pair.send(pair.primary, lock, 1)
+    pair.primary.apply(Delete("k"))
+    lock.first_sent_at = None
+    assert pair.primary.apply(lock)[0] == refusal
+
+
+def test_a_retry_is_refused_after_a_restart_or_the_retention() -> None:
+    pair = Pair()
+    pair.send(pair.primary, Increment("k"), 1)
+    with pytest.raises(OutcomeUnknown):
+        pair.send(pair.start(), Increment("k"), 1)
+    pair.clock.advance(RETENTION_MS)
+    pair.primary.completions.expire(pair.clock.now_ms())
+    assert pair.primary.budgets.by_resource["completion records"].total == 0
+    with pytest.raises(OutcomeUnknown):
+        pair.send(pair.primary, Increment("k"), 1)
+
+
+def test_eviction_refuses_the_retries_of_the_largest_application_also_on_the_next_owner() -> None:
+    pair = Pair()
+    shard = pair.primary
+    shard.budgets.accounts = Accounts({"busy:": "busy", "quiet:": "quiet"})
+    shard.completions = Completions(pair.clock.now_ms(), shard.budgets, 5_000)
+    quiet, _ = pair.send(shard, Increment("quiet:k"), 100)
+    for request_id in range(1, 50):
+        pair.send(shard, Increment(f"busy:{request_id}"), request_id)
+    assert shard.budgets.by_resource["completion records"].total <= 5_000
+    assert pair.send(shard, Increment("quiet:k"), 100)[0] == quiet
+    now = pair.clock.now_ms()
+    pair.replica.completions.term_began(1, shard.completions.lost_ms(now), now)
+    for owner in (shard, pair.replica):
+        with pytest.raises(OutcomeUnknown):
+            pair.send(owner, Increment("busy:1"), 1)
+
+
+def test_a_push_cannot_read_the_result_of_a_pop() -> None:
+    pair = Pair()
+    push: Any = decode(pb.ListPushRequest(key="k", elements=[b"secret"]))
+    pop: Any = decode(pb.ListPopRequest(key="k"))
+    pair.send(pair.primary, push, 1)
+    pair.send(pair.primary, pop, 2)
+    with pytest.raises(InvalidArgument, match="request_id"):
+        pair.send(pair.primary, push, 2)
