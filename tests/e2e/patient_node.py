@@ -23,7 +23,6 @@ def _without_suspects(views: ViewBuilder, members: Collection[Member]) -> Cluste
 
 CHANGES: dict[str, object] = {
     "node.cluster.peers.ViewBuilder.view_of": _without_suspects,
-    "node.cluster.ownership.SUSPENSION_MS": 60_000,
     "node.shard.leases.FIRST_PAUSE_MS": 3_000,
     "rpc.http2.channel.CONNECT_SECONDS": 5.0,
     "server.peers.channels.CONNECT_SECONDS": 5.0,
