@@ -1,182 +1,210 @@
-"""Nodes without a network: they call each other directly, as far as the test lets them."""
+"""Real nodes in virtual time. They call each other directly, and the test takes the place of gossip."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from itertools import count
 from random import Random
+from typing import Any, NamedTuple, Self, TypeVar
 
-import pytest
-
-from cacheservice.clock import ManualClock
+from cacheservice.errors import NotReady
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Change, Operation, Result
-from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.operations import Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.tasks import resolve
-from cacheservice.ring import Ring, RingMember
+from cacheservice.ring import Ring, RingMember, shared_ring
 from cacheservice.store import Store
-from tests.unit.node.no_transport import NoTransport
+from tests.simulation.transport import DirectTransport
+from tests.simulation.virtual_time import LoopClock
+
+T = TypeVar("T")
 
 NAMES = ("n1", "n2", "n3", "n4")
 RING = Ring([RingMember(name) for name in NAMES])
-VIEW = ClusterView(RING, membership_generations=dict.fromkeys(NAMES, 1), absences=dict.fromkeys(NAMES, 0))
 TIMEOUT_MS = 4_000
 NO_NAMESPACES = Namespaces()
 
 
+class Request(NamedTuple):
+    name: str
+    source: str
+    target: str
+    items: Sequence[Any]
+
+
 class Cluster:
-    """Nodes that call each other directly; `down` never get a request, `mute` get it and do not answer."""
+    """Use it as `await Cluster().start()`, with the fixture `virtual_time`."""
 
-    def __init__(self, *names: str, ring: Ring = RING) -> None:
-        self.clock = ManualClock()
-        self.down: set[str] = set()
-        self.mute: set[str] = set()
-        self.forward_ms = 0
-        """Time that the answer to forwarded operations takes."""
-        self.calls: list[tuple[str, str, int]] = []
-        self.called = asyncio.Event()
-        self.reported: list[str] = []
-        self.nodes = {name: self._make(name, ring) for name in names or NAMES}
-
-    def _make(
+    def __init__(
         self,
-        name: str,
-        ring: Ring,
-        config: NodeConfig | None = None,
+        ring: Ring = RING,
         namespaces: Namespaces = NO_NAMESPACES,
-    ) -> Node:
-        store = Store(1 << 16)
-        return Node(
-            config or NodeConfig(name),
-            Shard(name, store, self.clock, namespaces, Random(1)),
-            self.clock,
+        max_bytes: int = 1 << 16,
+        **config: int,
+    ) -> None:
+        """`config` has fields of `NodeConfig`."""
+        self.clock = LoopClock()
+        self.nodes: dict[str, Node] = {}
+        self.clocks: dict[str, LoopClock] = {}
+        self.cut_off: set[str] = set()
+        """Nodes that reach only each other."""
+        self.mute: set[str] = set()
+        """Nodes whose responses are lost."""
+        self.response_ms = 0
+        self.requests: list[Request] = []
+        self.reported: list[str] = []
+        """The peers whose failures were reported to gossip."""
+        self._places = {place.node_id: place for place in ring.members}
+        self._namespaces, self._max_bytes, self._config = namespaces, max_bytes, config
+        self._processes = count(1)
+        self._generations: dict[str, int] = {}
+        self._tasks: dict[str, list[asyncio.Task[None]]] = {}
+
+    async def start(self, *names: str) -> Self:
+        """Founds the cluster with the named nodes of the ring, or with all."""
+        for name in names or self._places:
+            self.add(name)
+        await self.settle()
+        return self
+
+    def add(self, name: str, max_bytes: int = 0) -> Node:
+        """Starts an empty node, and announces it."""
+        clock = self.clocks[name] = LoopClock()
+        process = self._generations[name] = next(self._processes)
+        node = self.nodes[name] = Node(
+            NodeConfig(name, **self._config),
+            Shard(name, Store(max_bytes or self._max_bytes), clock, self._namespaces, Random(process)),
+            clock,
             _Transport(self, name),
-            ClusterView(ring),
+            ClusterView(Ring(())),
             self.reported.append,
+            process=process,
         )
+        loops = node.agreement.run(), node.run_hinted_handoff(), node.handoff.run()
+        self._tasks[name] = [asyncio.create_task(each) for each in loops]
+        self.gossip()
+        return node
+
+    def crash(self, name: str) -> None:
+        """Stops a node. The others take it for dead only after `gossip`."""
+        for task in [*self._tasks.pop(name), *self.nodes.pop(name).coordinator.tasks]:
+            task.cancel()
+
+    def gossip(self, leaving: Collection[str] = ()) -> None:
+        """Tells each node that the nodes it can reach are alive, and that all others are dead."""
+        for name, node in self.nodes.items():
+            alive = {
+                other: self._generations[other] for other in sorted(self.nodes) if self.links(name, other)
+            }
+            ring = shared_ring(tuple(self._places[other] for other in alive if other not in leaving))
+            node.set_view(
+                ClusterView(
+                    ring, dead=frozenset(self._generations.keys() - alive), membership_generations=alive
+                )
+            )
+
+    def links(self, one: str, other: str) -> bool:
+        return {one, other} <= self.nodes.keys() and (one in self.cut_off) == (other in self.cut_off)
+
+    async def until(self, condition: Callable[[], object], seconds: float = 30) -> None:
+        """Waits for the condition. Raises the error of any background task that has failed."""
+        async with asyncio.timeout(seconds):
+            while not condition():
+                await asyncio.sleep(0.01)
+                for task in (task for tasks in self._tasks.values() for task in tasks if task.done()):
+                    task.result()
+
+    async def settle(self) -> None:
+        """Waits until all running nodes are members, and hold exactly the keys that they own."""
+        await self.until(
+            lambda: all(
+                node.is_settled
+                and node.ownership.is_serving()
+                and node.ownership.configuration.members == self.nodes.keys()
+                and node.progress().is_caught_up
+                and not (node.handoff.has_unowned or node.agreement.unreachable)
+                for node in self.nodes.values()
+            )
+        )
+
+    async def exclude(self, name: str) -> None:
+        """Cuts a node off, and waits until the others go on without it."""
+        self.cut_off.add(name)
+        others = [node for other, node in self.nodes.items() if other not in self.cut_off]
+        await self.until(lambda: all(name not in node.ownership.configuration.members for node in others))
+
+    async def heal(self) -> None:
+        self.cut_off, self.mute = set(), set()
+        self.gossip()
+        await self.settle()
 
     async def execute(self, via: str, *operations: Operation) -> list[Result]:
         return await resolve(self.nodes[via].coordinator.execute(operations, TIMEOUT_MS))
 
     async def one(self, via: str, operation: Operation) -> Result:
-        [answer] = await self.execute(via, operation)
-        return answer
+        [result] = await self.execute(via, operation)
+        return result
+
+    async def read(self, via: str, key: str, **options: Any) -> GetResult:
+        result = await self.one(via, Get(key, **options))
+        assert isinstance(result, GetResult), result
+        return result
+
+    async def write(self, via: str, key: str, value: bytes, **options: Any) -> SetResult:
+        result = await self.one(via, Set(key, value, **options))
+        assert isinstance(result, SetResult), result
+        return result
+
+    async def values(self, via: str, keys: Iterable[str]) -> list[bytes | None]:
+        results = [await self.read(via, key) for key in keys]
+        return [None if each.outcome is GetOutcome.MISS else bytes(each.value) for each in results]
 
     def holders(self, key: str) -> set[str]:
-        now = self.clock.now_ms()
-        return {name for name, node in self.nodes.items() if node.shard.store.peek(key, now)}
+        return {name for name, node in self.nodes.items() if node.shard.holds(key)}
+
+    @property
+    def calls(self) -> list[tuple[str, str, int]]:
+        """The source, target and number of items of each request."""
+        return [(each.source, each.target, len(each.items)) for each in self.requests]
 
 
-class _Transport(NoTransport):
-    def __init__(self, cluster: Cluster, source: str) -> None:
+class _Transport(DirectTransport):
+    def __init__(self, cluster: Cluster, node_id: str) -> None:
+        self.node_id = node_id
         self._cluster = cluster
-        self._source = source
 
-    async def forward(
-        self,
-        node_id: str,
-        operations: Sequence[Operation],
-        *,
-        hops_left: int,
-        unreachable: frozenset[str],
-        timeout_ms: int,
-        alone: bool = False,
-    ) -> list[Result]:
-        self._call(node_id, len(operations))
-        answers = await self._cluster.nodes[node_id].forwarder.execute(
-            operations, timeout_ms=timeout_ms, hops_left=hops_left, unreachable=unreachable
-        )
-        self._answer(node_id)
-        if timeout_ms < self._cluster.forward_ms:
-            raise PeerUnreachable(node_id, "no answer in time", maybe_executed=True)
-        return answers
+    def _record(self, request: str, node_id: str, items: Sequence[object]) -> None:
+        self._cluster.requests.append(Request(request, self.node_id, node_id, items))
 
-    async def read(
-        self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
-    ) -> Reads | None:
-        self._call(node_id, len(keys))
-        reads = self._cluster.nodes[node_id].primary.get_many(list(keys), values_only=values_only)
-        self._answer(node_id)
-        return reads
+    async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
+        cluster = self._cluster
+        if not cluster.links(self.node_id, node_id):
+            raise PeerUnreachable(
+                node_id, "down", maybe_executed=False, is_refused=node_id not in cluster.nodes
+            )
+        delay_ms = timeout_ms if node_id in cluster.mute else min(timeout_ms, cluster.response_ms)
+        try:
+            response = await work(cluster.nodes[node_id])
+        except NotReady as error:
+            raise PeerUnreachable(node_id, error.message, maybe_executed=False) from None
+        await asyncio.sleep(delay_ms / 1_000)
+        if delay_ms == timeout_ms:
+            raise PeerUnreachable(node_id, "no response in time", maybe_executed=True)
+        return response
 
-    async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
-        self._call(node_id, len(rows))
-        writes = await resolve(self._cluster.nodes[node_id].primary.set_many(rows, timeout_ms))
-        self._answer(node_id)
-        return writes
 
-    async def replicate(self, node_id: str, changes: Sequence[Change], *, timeout_ms: int) -> list[int]:
-        assert timeout_ms <= TIMEOUT_MS // 2
-        self._call(node_id, len(changes))
-        held = [self._cluster.nodes[node_id].shard.merge(change) for change in changes]
-        self._answer(node_id)
-        return held
-
-    async def fetch(
-        self, node_id: str, keys: Sequence[str], versions: Sequence[int], *, timeout_ms: int
-    ) -> list[Change]:
-        self._call(node_id, len(keys))
-        known = map(self._cluster.nodes[node_id].shard.change, keys)
-        self._answer(node_id)
-        return [change for change in known if change is not None]
-
-    async def held(self, node_id: str, keys: Sequence[str], *, are_used: bool, timeout_ms: int) -> list[int]:
-        return list(map(self._cluster.nodes[node_id].shard.version, keys))
-
-    async def hand_over(
-        self,
-        node_id: str,
-        changes: Sequence[Change],
-        *,
-        if_room: bool,
-        may_be_old: bool,
-        sender_entries: int,
-        timeout_ms: int,
-    ) -> list[int]:
-        shard = self._cluster.nodes[node_id].shard
-        return [shard.accept_handoff(change, if_room=if_room) for change in changes]
-
-    async def handed_over(self, node_id: str, ring_epoch: int, absences: int, *, timeout_ms: int) -> None:
-        self._cluster.nodes[node_id].handed_over(self._source, ring_epoch, absences)
-
-    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
-        self._call(node_id, 1)
-        return self._cluster.nodes[node_id].shard.next_version()
-
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        self._call(node_id, len(fences))
-        removed = await self._cluster.nodes[node_id].invalidations.apply(fences)
-        self._answer(node_id)
-        return removed
-
-    async def fences(self, node_id: str, *, timeout_ms: int) -> list[Fence]:
-        self._call(node_id, 1)
-        return list(self._cluster.nodes[node_id].shard.fences)
-
-    def _call(self, node_id: str, size: int) -> None:
-        self._cluster.calls.append((self._source, node_id, size))
-        self._cluster.called.set()
-        if node_id in self._cluster.down:
-            raise PeerUnreachable(node_id, "down", maybe_executed=False)
-
-    def _answer(self, node_id: str) -> None:
-        if node_id in self._cluster.mute:
-            raise PeerUnreachable(node_id, "mute", maybe_executed=True)
+def keys_owned_by(*owners: str, ring: Ring = RING, prefix: str = "") -> list[str]:
+    keys = (f"{prefix}{number}" for number in range(300))
+    return [key for key in keys if ring.owners(key, len(owners)) == owners]
 
 
 def key_owned_by(*owners: str) -> str:
-    return next(key for key in map(str, range(10_000)) if RING.owners(key, 2)[: len(owners)] == owners)
+    return keys_owned_by(*owners)[0]
 
 
 def outsider(key: str) -> str:
     return next(name for name in NAMES if name not in RING.owners(key, 2))
-
-
-@pytest.fixture(name="cluster")
-def cluster_fixture() -> Cluster:
-    return Cluster()

@@ -1,0 +1,140 @@
+"""The requests between nodes as direct method calls, without gRPC."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from cacheservice.node.cluster.configuration import Message, Status
+from cacheservice.node.deferred import MaybeDeferred
+from cacheservice.node.node import Node
+from cacheservice.node.operations import Change, Operation, Result
+from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.tasks import resolve
+from tests.simulation.network import Deadline
+
+T = TypeVar("T")
+
+
+class DirectTransport:
+    """The `Transport` of node `node_id`. Subclasses deliver the requests in `_call`."""
+
+    node_id: str
+
+    async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
+        raise NotImplementedError
+
+    def _record(self, request: str, node_id: str, items: Sequence[object]) -> None:
+        """Called with the operations, keys, changes or fences of each request."""
+
+    async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Node], MaybeDeferred[T]]) -> T:
+        async def resolved(node: Node) -> T:
+            return await resolve(work(node))
+
+        return await self._call(node_id, timeout_ms, resolved)
+
+    async def forward(
+        self,
+        node_id: str,
+        operations: Sequence[Operation],
+        *,
+        hops_left: int,
+        unreachable: frozenset[str],
+        timeout_ms: int,
+        alone: bool = False,
+    ) -> list[Result]:
+        self._record("forward", node_id, operations)
+        deadline = Deadline(timeout_ms)
+        return await self._ask(
+            node_id,
+            timeout_ms,
+            lambda node: node.coordinator.route(operations, deadline.left_ms(), hops_left, unreachable),
+        )
+
+    async def read(
+        self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
+    ) -> Reads | None:
+        self._record("read", node_id, keys)
+        return await self._ask(
+            node_id, timeout_ms, lambda node: node.primary.get_many(list(keys), values_only=values_only)
+        )
+
+    async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
+        self._record("write", node_id, rows)
+        deadline = Deadline(timeout_ms)
+
+        async def write(node: Node) -> Writes | None:
+            return await resolve(node.primary.set_many(rows, deadline.left_ms()))
+
+        return await self._call(node_id, timeout_ms, write)
+
+    async def replicate(
+        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
+    ) -> list[int]:
+        self._record("replicate", node_id, changes)
+        return await self._ask(
+            node_id,
+            timeout_ms,
+            lambda node: node.replica.apply_replicated(changes, self.node_id, term, timeout_ms),
+        )
+
+    async def held(
+        self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
+    ) -> list[int]:
+        self._record("held", node_id, keys)
+        return await self._ask(
+            node_id,
+            timeout_ms,
+            lambda node: node.replica.versions(
+                keys, self.node_id, term, are_used=are_used, timeout_ms=timeout_ms
+            ),
+        )
+
+    async def hand_over(
+        self,
+        node_id: str,
+        changes: Sequence[Change],
+        *,
+        if_room: bool,
+        term: int,
+        sender_entries: int,
+        timeout_ms: int,
+    ) -> list[int]:
+        self._record("hand_over_if_room" if if_room else "hand_over", node_id, changes)
+        return await self._ask(
+            node_id,
+            timeout_ms,
+            lambda node: node.replica.accept_handoff(
+                changes,
+                self.node_id,
+                term,
+                if_room=if_room,
+                sender_entries=sender_entries,
+                timeout_ms=timeout_ms,
+            ),
+        )
+
+    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
+        return await self._ask(node_id, timeout_ms, lambda node: node.shard.next_version())
+
+    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
+        self._record("invalidate", node_id, fences)
+        return await self._call(node_id, timeout_ms, lambda node: node.invalidations.apply(fences))
+
+    async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
+        return await self._call(
+            node_id, timeout_ms, lambda node: node.agreement.handle(self.node_id, message)
+        )
+
+    async def pass_hints(self, node_id: str, keys: Sequence[str], *, term: int, timeout_ms: int) -> None:
+        def take_over(node: Node) -> None:
+            node.agreement.admit(self.node_id, term)
+            node.hinted_handoff.take_over(keys)
+
+        await self._ask(node_id, timeout_ms, take_over)
+
+    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+        await self._call(
+            node_id, timeout_ms, lambda node: node.accept_offers(changes, adds=adds, timeout_ms=timeout_ms)
+        )
