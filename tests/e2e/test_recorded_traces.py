@@ -187,8 +187,9 @@ def test_what_stores_look_up_is_no_read_even_if_many_talk_at_a_time(tmp_path: Pa
     log = tmp_path / "watch.log"
     with running(MemcachedProcess()) as address:
         watched = Watched(address, log)
-        commands = [b"mg k%d s\r\n" % (number % 5) for number in range(300)]
-        commands += [b"set k%d 0 0 1\r\nx\r\n" % (number % 5) for number in range(700)]
+        # All lines must fit into memcached's log buffers, which drop lines if its logger falls behind.
+        commands = [b"mg k%d s\r\n" % (number % 5) for number in range(30)]
+        commands += [b"set k%d 0 0 1\r\nx\r\n" % (number % 5) for number in range(70)]
         callers = [Thread(target=watched.execute, args=(commands,)) for _ in range(4)]
         for caller in callers:
             caller.start()
@@ -196,7 +197,7 @@ def test_what_stores_look_up_is_no_read_even_if_many_talk_at_a_time(tmp_path: Pa
             caller.join()
         watched.execute([b"get end\r\n"])
         watched.stop(b"end")
-    assert Counter(request.op for request in read_trace(log)) == {"get": 4 * 300 + 1, "set": 4 * 700}
+    assert Counter(request.op for request in read_trace(log)) == {"get": 4 * 30 + 1, "set": 4 * 70}
 
 
 def test_a_store_and_its_look_up_may_be_apart(tmp_path: Path) -> None:
