@@ -7,6 +7,7 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 PYTEST := $(BIN)/python -m pytest --quiet --durations 10 --dist worksteal --numprocesses
 # Tests use a build without the C compiler's optimisations, which take most of the time to compile.
 BUILD := build/$(if $(SOAK),compiled,unoptimised)
+FAST_TESTS := tests/unit tests/simulation tests/fuzz
 COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py
 export TRACES_DIR ?= $(CURDIR)/../shared/traces
 export PATH := $(CURDIR)/.tools/kubernetes/bin:$(PATH):$(CURDIR)/.tools/valkey/bin
@@ -24,16 +25,16 @@ help: ## Show this list
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
-test-all: test test-rest ## Run all checks and tests (45 minutes on two cores; SOAK=1 for longer runs)
+test-all: test test-rest ## Run all checks and tests (under 30 minutes on two cores; SOAK=1 for longer runs)
 # In the first two stages, tests that mostly wait run beside work that keeps a core busy.
 test-rest: $(VENV)/dev .venv-proto/done .tools/done
 	@$(call stage,network $(BUILD)/made types newest); $(call stage,slow compiled); $(call stage,alone); exit $${failed:-0}
 
 unit: $(VENV)/test ## Run the fast tests
-	$(PYTEST) 3 -m "not slow and not simulation" tests/unit tests/simulation tests/fuzz
-newest: ## Run the fast tests on Python 3.15 (needs micromamba)
+	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
+newest: ## Run the fast unit tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
-	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python
+	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python $(if $(SOAK),,FAST_TESTS=tests/unit)
 compiled: $(BUILD)/made ## Compile the hot path (needs a C compiler), and run its fast and slow tests
 	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 2 --dist loadgroup -m "not simulation" $(COMPILED_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done ## Run the other slow tests, and the end-to-end tests

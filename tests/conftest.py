@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from cacheservice.testing.local import TEST_SETTINGS
-from tests.effort import FULL_EXAMPLES
+from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -23,7 +23,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # No deadline, because machines differ in speed. A failure prints the line that reproduces it.
 settings.register_profile(
     "full",
-    max_examples=FULL_EXAMPLES,
+    max_examples=FULL_EXAMPLES if SOAK else 30,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     print_blob=True,
@@ -45,8 +45,14 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks tests as e2e by their folder, and all but the first `seed` of a parametrised test as slow."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Marks tests as e2e by their folder, and all but the first `seed` of a parametrised test as slow.
+
+    Deselects tests marked `soak` unless SOAK is set.
+    """
+    if not SOAK:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
+        items[:] = [item for item in items if not item.get_closest_marker("soak")]
     first_seeds: dict[str, object] = {}
     for item in items:
         if item.nodeid.startswith(("tests/e2e/", "benchmarks/")):

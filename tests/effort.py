@@ -9,9 +9,9 @@ from hypothesis import settings
 SOAK = bool(os.environ.get("SOAK"))
 """Whether tests run with more repetitions and longer faults than CI has time for."""
 FULL_EXAMPLES = 100
-"""Examples per test in the profile `full`."""
+"""Examples per test in the profile `full` with SOAK."""
 
 
 def examples(full: int) -> int:
-    """Returns `max_examples` for a test that runs `full` examples in the profile `full`."""
+    """Returns `max_examples` for a test that runs `full` examples in the profile `full` with SOAK."""
     return max(3, full * settings().max_examples // FULL_EXAMPLES)

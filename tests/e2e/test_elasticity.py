@@ -155,6 +155,7 @@ async def fill(addresses: Sequence[str], keys: Iterable[str], *tags: str) -> Non
             await cache.set(key, b"v", tags=tags)
 
 
+@pytest.mark.soak
 async def test_a_rolling_restart_is_not_noticed(start_cluster: StartCluster) -> None:
     cluster = start_cluster(5)
     load = Load(cluster.addresses)

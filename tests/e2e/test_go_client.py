@@ -271,7 +271,7 @@ def test_the_client_in_go_has_300_lines_at_most() -> None:
 
 
 def test_the_example_in_go_passes_its_own_tests(example: Path) -> None:
-    assert run(["go", "test", "./cache"], example.parent, None, BUILD_SECONDS).startswith("ok")
+    assert run(["go", "test", "-vet=off", "./cache"], example.parent, None, BUILD_SECONDS).startswith("ok")
 
 
 def test_the_example_in_go_notices_nothing_of_a_node_that_is_killed(

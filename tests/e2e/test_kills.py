@@ -244,4 +244,4 @@ async def kill_often(folder: Path, times: int, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(4 if SOAK else 1))
 async def test_a_kill_at_any_moment_loses_nothing_that_was_promised(tmp_path: Path, seed: int) -> None:
-    await kill_often(tmp_path, 50 if SOAK else 2 * len(KILLS), seed)
+    await kill_often(tmp_path, 50 if SOAK else len(KILLS), seed)

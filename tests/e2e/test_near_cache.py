@@ -83,8 +83,15 @@ class Values:
                 await self.check()
 
 
-@pytest.mark.parametrize("routing", ["direct", "proxy"])
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize(
+    ("routing", "fault"),
+    [
+        ("direct", signal.SIGSTOP),
+        ("proxy", signal.SIGKILL),
+        pytest.param("direct", signal.SIGKILL, marks=pytest.mark.soak),
+        pytest.param("proxy", signal.SIGSTOP, marks=pytest.mark.soak),
+    ],
+)
 async def test_nothing_old_is_served_when_a_node_fails(
     cluster: ProcessCluster,
     stack: AsyncExitStack,

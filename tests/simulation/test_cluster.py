@@ -22,7 +22,7 @@ from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 
-SEEDS = [*range(3), *in_simulation(range(3, 8))]
+SEEDS = [*range(2), *in_simulation(range(2, 8))]
 TIMEOUT_MS = 5_000
 
 

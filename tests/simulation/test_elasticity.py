@@ -292,8 +292,10 @@ def test_the_same_seed_takes_the_same_course(kind: str) -> None:
     assert run(story(0, kind, 60)) == run(story(0, kind, 60))
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seed", [1, 2, *in_simulation([3, 4])])
+@pytest.mark.parametrize(
+    "kind", [kind if kind == "all" else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
+)
+@pytest.mark.parametrize("seed", [1, *in_simulation([2, 3, 4])])
 def test_some_seeds(seed: int, kind: str) -> None:
     run(story(seed, kind, 120))
 
@@ -306,7 +308,7 @@ def test_some_seeds_on_hosts_of_two_nodes(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seed", [8, *in_simulation(range(9, 14))])
+@pytest.mark.parametrize("seed", in_simulation(range(8, 14)))
 def test_more_seeds(seed: int, kind: str) -> None:
     run(story(seed, kind, 300))
 

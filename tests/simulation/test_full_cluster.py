@@ -98,7 +98,7 @@ def fill_tightly(world: World, entry: Entry, most: int) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("value_bytes", [100, 4_000])
+@pytest.mark.parametrize("value_bytes", [pytest.param(100, marks=pytest.mark.soak), 4_000])
 def test_nothing_is_lost_if_each_primary_has_just_enough_room(value_bytes: int) -> None:
     """Almost every second copy has to go for that, though the last ones are hard to find."""
     entry = Entry(bytes(value_bytes), 1, 0)

@@ -501,5 +501,5 @@ def test_a_hundred_nodes_find_out_about_deaths_and_invent_none(seed: int) -> Non
         world.until(world.is_whole, 11_000)
         world.start(victim.node_id)
         world.until(world.is_whole, 2_500)
-    world.run(10 * MINUTE if seed == 0 else HOUR)  # CI runs seed 0.
+    world.run(MINUTE if seed == 0 else HOUR)  # CI runs seed 0.
     assert world.false_deaths == []

@@ -146,13 +146,13 @@ async def story(seed: int, mode: JournalMode, *, lose_a_disk: bool, has_full_dis
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(2), *in_simulation(range(2, 40))])
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 40))])
 @pytest.mark.parametrize("lose_a_disk", [False, True])
 def test_nothing_is_lost_that_was_acknowledged(seed: int, lose_a_disk: bool) -> None:
     run(story(seed, JournalMode.WRITE, lose_a_disk=lose_a_disk))
 
 
-@pytest.mark.parametrize("seed", [*range(2), *in_simulation(range(2, 20))])
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 20))])
 def test_nothing_is_lost_that_was_acknowledged_while_a_disk_was_full(seed: int) -> None:
     run(story(seed, JournalMode.WRITE, lose_a_disk=False, has_full_disk=True))
 

@@ -215,13 +215,13 @@ async def story(seed: int, seconds: float) -> list[str]:
         world.stop()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, *in_simulation(range(2, 6))])
 def test_nothing_removed_comes_back_by_a_load(seed: int) -> None:
     run(story(seed, 120))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [6, *in_simulation(range(7, 12))])
+@pytest.mark.parametrize("seed", in_simulation(range(6, 12)))
 def test_more_seeds(seed: int) -> None:
     run(story(seed, 300))
 

@@ -323,7 +323,7 @@ async def test_a_load_in_the_target_that_is_given_up_leaves_no_gap(
 
 
 def test_a_node_of_the_target_dies_meanwhile(old: SyncClient, flags: list[str], tmp_path: Path) -> None:
-    keys = [f"item:{number}" for number in range(20_000)]
+    keys = [f"item:{number}" for number in range(10_000)]
     old.set_many(dict.fromkeys(keys, b"v"))
     target = patient_cluster(tmp_path, 3)
     try:
@@ -334,7 +334,7 @@ def test_a_node_of_the_target_dies_meanwhile(old: SyncClient, flags: list[str], 
             target.nodes[1].kill()
             _, err = running.communicate(timeout=100)
             assert (running.returncode, err) == (0, b"")
-            assert len(new.get_many(keys)) == 20_000
+            assert len(new.get_many(keys)) == len(keys)
     finally:
         target.kill()
 

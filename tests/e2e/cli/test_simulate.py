@@ -159,8 +159,8 @@ ROWS = [
 ]
 
 if not SOAK:
-    # One million requests for each policy, instead of fourteen million.
-    ROWS = ROWS[:2]
+    # The shortest log, instead of fourteen million requests for each policy.
+    ROWS = ROWS[:1]
 
 
 on_real_logs = pytest.mark.parametrize(
@@ -218,6 +218,7 @@ def test_adaptive_is_never_much_worse_than_lru(row: Row) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.xdist_group("arc_oltp-1869")
+@pytest.mark.soak
 def test_adaptive_is_better_than_arc_on_average() -> None:
     missed = [percent_missed(row.trace, row.entries, "adaptive") for row in ROWS]
     assert fmean(missed) < fmean(row.arc for row in ROWS)

@@ -123,7 +123,7 @@ def test_the_oldest_supported_fastapi(tmp_path: Path) -> None:
             *tests,
         ],
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        env={**os.environ, "PYTHONPATH": str(tmp_path), "EXAMPLES": "quick"},
         capture_output=True,
         text=True,
         check=False,

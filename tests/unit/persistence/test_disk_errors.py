@@ -18,7 +18,6 @@ import pytest
 from cacheservice import files
 from cacheservice.errors import ResourceExhausted
 from cacheservice.persistence.files import UnusableFiles
-from tests.effort import SOAK
 from tests.resource_limits import limited
 from tests.unit.persistence.lives import KEYS, contents, fill, life
 from tests.waiting import until
@@ -143,7 +142,8 @@ async def test_an_error_of_any_call_costs_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("error", ERRORS if SOAK else ERRORS[:1], ids=errno.errorcode.get)
+@pytest.mark.parametrize("error", ERRORS, ids=errno.errorcode.get)
+@pytest.mark.soak
 async def test_each_error_of_each_call_costs_nothing(tmp_path: Path, error: int) -> None:
     await fail_each_call(tmp_path, lambda _: [(error, False), (error, True)])
 

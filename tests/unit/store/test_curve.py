@@ -28,7 +28,7 @@ def run(store: Store, requests: list[str]) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("policy", ["lru", "adaptive"])
+@pytest.mark.parametrize("policy", [pytest.param("lru", marks=pytest.mark.soak), "adaptive"])
 def test_the_estimate_is_what_such_a_store_would_do(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 1 / 32)
     requests = zipf_requests(150_000, keys=60_000, seed=1)
