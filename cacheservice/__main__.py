@@ -1,5 +1,7 @@
 """The command `cacheservice`, which is also `python -m cacheservice`."""
 
+import atexit
+import gc
 import signal
 import sys
 
@@ -9,6 +11,9 @@ from cacheservice.cli.early_signals import exit_on_signals
 def main() -> None:
     """Runs the command line. Exits with a hint if the `server` extra is not installed."""
     exit_on_signals(sys.argv[1] if len(sys.argv) > 1 else "")
+    # Scanning the modules for garbage, during imports and at exit, would take a fifth of a short command.
+    gc.set_threshold(20_000)
+    atexit.register(gc.freeze)
     try:
         from cacheservice.cli.main import main as run
     except ModuleNotFoundError as error:
