@@ -38,6 +38,7 @@ class Network:
         """Links whose messages are retransmitted with backoff, as by TCP, and so arrive after the outage."""
         self._context = Context()
         """Belongs to no process: a message travels on while its sender is suspended."""
+        self._loop = asyncio.get_running_loop()
         self._rng = rng
 
     def part(self, one: Sequence[str], other: Sequence[str]) -> None:
@@ -46,19 +47,17 @@ class Network:
 
     def send(self, source: str, destination: str, arrive: Callable[[], object]) -> None:
         """Calls `arrive` when a message reaches the destination's machine, unless it is lost."""
-        loop = asyncio.get_running_loop()
-
-        def transmit(backoff: float) -> None:
-            if (source, destination) in self.cut or source in self.hung or destination in self.hung:
-                return
-            if (source, destination) in self.interrupted:
-                loop.call_later(backoff, transmit, min(2 * backoff, MAX_RETRANSMISSION_SECONDS))
-            else:
-                arrive()
-
         if self._rng.random() >= self.loss:
             delay = self._rng.uniform(0.1, self.max_delay_ms) / 1_000
-            loop.call_later(delay, transmit, MIN_RETRANSMISSION_SECONDS, context=self._context)
+            self._loop.call_later(delay, self._transmit, (source, destination), arrive, context=self._context)
+
+    def _transmit(self, link: Link, arrive: Callable[[], object], backoff: float = MIN_RETRANSMISSION_SECONDS) -> None:
+        if link in self.cut or not self.hung.isdisjoint(link):
+            return
+        if link in self.interrupted:
+            self._loop.call_later(backoff, self._transmit, link, arrive, min(2 * backoff, MAX_RETRANSMISSION_SECONDS))
+        else:
+            arrive()
 
     async def call(
         self,
@@ -68,7 +67,7 @@ class Network:
         work: Callable[[SimNode], Coroutine[Any, Any, T]],
     ) -> T:
         """Runs `work` on the destination, even if the caller no longer waits. Raises PeerUnreachable."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         outcome: asyncio.Future[asyncio.Task[T] | str] = loop.create_future()
 
         def finish(response: asyncio.Task[T] | str) -> None:

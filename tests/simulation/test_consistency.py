@@ -9,6 +9,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -24,7 +25,7 @@ from tests.simulation.workload import CACHED, Workload
 from tests.simulation.world import SimNode, World
 
 FAULT_SECONDS = (0.3, 0.5, 0.8, 0.8, 1.2, 2, 4, 12)
-STORY_SECONDS = 15
+STORY_SECONDS = 10
 """No round of faults begins later."""
 FAILOVER_SECONDS = 10
 RECOVERY_SECONDS = 40
@@ -52,7 +53,7 @@ class Story:
         """Short stalls around the timeouts of the nodes, as of a throttled process."""
         for _ in range(6):
             await self._nemesis.stall(self._random.uniform(0.3, 1.3))
-            await asyncio.sleep(self._random.uniform(0, 0.5))
+            await self._pause(0.5)
 
     async def links(self) -> None:
         await self._in_turn(self._nemesis.stall, self._nemesis.outage, self._nemesis.cut)
@@ -71,7 +72,12 @@ class Story:
         nemesis = self._nemesis
         faults = partial(self._in_turn, nemesis.stall, nemesis.outage, nemesis.cut, nemesis.partition)
         crash = partial(nemesis.crash, self._random.choice(FAULT_SECONDS))
-        await self._together(faults, *self._random.sample([faults, crash, nemesis.change_ring], 2))
+        events: list[Callable[[], Awaitable[None]]] = [faults, crash, nemesis.change_ring]
+        await self._together(faults, *self._random.sample(events, 2))
+
+    async def split(self) -> None:
+        """A partition that lasts until each side has declared the other dead, beside other faults."""
+        await self._together(partial(self._nemesis.partition, self._random.uniform(10, 18)), self.ring)
 
     async def lasting_fault(self) -> None:
         """One long fault, during which the majority must serve."""
@@ -89,15 +95,23 @@ class Story:
     async def _in_turn(self, *faults: Callable[[float], Awaitable[None]]) -> None:
         for _ in range(self._random.randint(1, 3)):
             await self._random.choice(faults)(self._random.choice(FAULT_SECONDS))
-            await asyncio.sleep(self._random.random())
+            await self._pause(1)
 
     async def _together(self, *events: Callable[[], Awaitable[None]]) -> None:
         async def soon(event: Callable[[], Awaitable[None]]) -> None:
-            await asyncio.sleep(self._random.uniform(0, spread))
+            await self._pause(spread)
             await event()
 
         spread = self._random.choice((0.1, 1, 3))
         await asyncio.gather(*map(soon, events))
+
+    async def _pause(self, max_seconds: float) -> None:
+        """Often ends in the middle of a change of the term, which lasts too briefly to be hit by chance."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._random.uniform(0, max_seconds)):
+                for _ in range(self._random.randint(1, 6 * len(self.world.nodes))):
+                    self.world.election.clear()
+                    await self.world.election.wait()
 
     async def _require_service(self, nodes: list[SimNode]) -> None:
         for node in nodes:
@@ -106,22 +120,22 @@ class Story:
 
     async def _rounds(self) -> None:
         end = now() + STORY_SECONDS
-        await asyncio.sleep(3)
+        await self._workload.fill()
+        await asyncio.sleep(1)
         while now() < end:
             await self._kind.round(self)
             await asyncio.sleep(max(until for _, until in self._nemesis.excused) - now() + 0.001)
-            for node in self._nemesis.victims:
-                await self._workload.read_all(node)
             await self.world.until_whole(RECOVERY_SECONDS)
-        await asyncio.sleep(2)
+        await asyncio.sleep(1)
         await self._require_service(list(self.world.nodes.values()))
-        await self._workload.read_all(self._random.choice(list(self.world.nodes.values())))
 
     async def violations(self) -> list[BaseException]:
         """Runs the story. Returns the broken promises, and the unexpected exceptions of nodes."""
         await self.world.until_whole(RECOVERY_SECONDS)
         rounds = asyncio.create_task(self._rounds())
+        audit = asyncio.create_task(self._workload.audit())
         await self._workload.run_until(rounds.done)
+        assert audit.cancel(), audit.exception()
         found = [*self.world.bugs, *filter(None, [rounds.exception()])]
         for key, calls in self._workload.history.items():
             try:
@@ -154,6 +168,8 @@ KINDS = {
     "ring": Kind(Story.ring),
     "evictions": Kind(Story.ring, is_exact=False, max_bytes=3_000),
     "overlap": Kind(Story.overlap, is_exact=False),
+    "split": Kind(Story.split, is_exact=False),
+    "strict-split": Kind(Story.split, is_strict=True),
     "strict": Kind(Story.overlap, is_strict=True),
     "majority": Kind(Story.lasting_fault, is_strict=True),
 }

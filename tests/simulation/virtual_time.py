@@ -7,6 +7,7 @@ import selectors
 from collections import deque
 from collections.abc import Coroutine
 from contextvars import Context, ContextVar
+from functools import cached_property
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -21,8 +22,12 @@ class LoopClock:
     def __init__(self, skew_ms: int = 0) -> None:
         self.skew_ms = skew_ms
 
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
+
     def now_ms(self) -> int:
-        return 1_000 + int(asyncio.get_running_loop().time() * 1_000)
+        return 1_000 + int(self._loop.time() * 1_000)
 
     def wall_ms(self) -> int:
         return WALL_START_MS + self.now_ms() + self.skew_ms

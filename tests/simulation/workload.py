@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import count
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -33,6 +33,7 @@ from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.node.tasks import resolve
 from cacheservice.server.codecs import collections as codec
+from cacheservice.store import Packed, value_of
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.history import UNKNOWN, Call
 from tests.simulation.network import Deadline
@@ -48,7 +49,8 @@ REGISTERS, COUNTERS, QUEUES = (
 )
 TIMEOUTS_MS = (300, 1_000, 2_500)
 MAX_ATTEMPTS = 4
-BURSTS_PER_SECOND = 20
+BURSTS_PER_SECOND = 14
+AUDIT_SECONDS = 0.4
 
 
 class Workload:
@@ -73,8 +75,20 @@ class Workload:
                     requests.create_task(request(key))
                 await asyncio.sleep(self._random.expovariate(BURSTS_PER_SECOND))
 
-    async def read_all(self, node: SimNode) -> None:
-        await asyncio.gather(*(self._attempt(node, Get(key), "get", None, 1_000) for key in CACHED))
+    async def fill(self) -> None:
+        await asyncio.gather(*(self._set(key, tags=(key[:-1],)) for key in CACHED))
+
+    async def audit(self) -> None:
+        """Keeps recording the value that each node would serve, as a primary or as a nearby replica."""
+        while True:
+            await asyncio.sleep(AUDIT_SECONDS)
+            time = now()
+            for name, host in self._world.nodes.items():
+                node = host.node
+                for key in CACHED:
+                    value = value_of(cast("Packed | None", node.shard.store.peek(key, node.now_ms())))
+                    if value and node.router.can_read_locally((key,)):
+                        self.history[key].append(Call("get", None, int(value), time, time, f"audit of {name}"))
 
     async def is_served_by(self, node: SimNode) -> bool:
         """Whether all counters can be incremented through the node."""

@@ -250,6 +250,8 @@ class SimNode:
         async def handle(node: Node) -> Status:
             if epoch != node.ring_epoch() and node_id in self.world.nodes:
                 self.world.nodes[node_id].handle(PeerDiffers(self.node_id))
+            if message.step:
+                self.world.election.set()
             return await node.agreement.handle(self.node_id, message)
 
         return await self._call(node_id, timeout_ms, handle)
@@ -437,6 +439,8 @@ class World:
         self.trace: list[str] = []
         self.bugs: list[BaseException] = []
         """Unexpected exceptions that ended tasks of nodes."""
+        self.election = asyncio.Event()
+        """Set whenever a node is asked to promise or accept a term."""
         self.has_evicted = False
         """Whether a node was seen to have had too little memory."""
         self._max_skew_ms = max_skew_ms
