@@ -211,6 +211,7 @@ class Placement(_message.Message):
     RANKS_FIELD_NUMBER: _builtins.int
     RANKS_AFTER_HINTS_FIELD_NUMBER: _builtins.int
     IS_CONTESTED_FIELD_NUMBER: _builtins.int
+    FORKED_AFTER_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The last term in which it had its quorum."""
     majority_term: _builtins.int
@@ -219,6 +220,8 @@ class Placement(_message.Message):
     """The number of owners of each key in that ring."""
     is_contested: _builtins.bool
     """True if the members are exactly half of the live voters."""
+    forked_after: _builtins.int
+    """The majority_term at the time of the last fork."""
     @_builtins.property
     def forks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The versions at which the cluster was founded, and later went on without a majority; 1 to 64."""
@@ -261,10 +264,11 @@ class Placement(_message.Message):
         ranks: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         ranks_after_hints: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         is_contested: _builtins.bool = ...,
+        forked_after: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forks", b"forks", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

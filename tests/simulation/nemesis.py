@@ -45,10 +45,13 @@ class Nemesis:
         links = _between([one.address], [other.address])[: self._random.randint(1, 2)]
         await self._break(f"{len(links)}-way cut from {one.node_id} to {other.node_id}", links, seconds)
 
-    async def partition(self, seconds: float) -> None:
-        """A minority loses the other nodes. Clients reach both sides."""
-        size = self._random.randint(1, max(1, (len(self._open_nodes()) - 1) // 2))
+    async def partition(self, seconds: float, *, may_halve: bool = False) -> None:
+        """A minority loses the other nodes. Clients reach both sides, and new nodes start on either."""
+        most = max(1, (len(self._open_nodes()) - 1 + may_halve) // 2)
+        size = self._random.choice((1, most, most))
         minority = {node.address: node.node_id for node in self._hit(size, seconds + PARTITION_GRACE_SECONDS)}
+        if self._random.random() < 0.5:
+            minority[self._world.addresses(spare=1)[-1]] = "the next node"
         others = [address for address in self._world.addresses(spare=4) if address not in minority]
         await self._break(f"partition of {list(minority.values())}", _between(minority, others), seconds)
 
@@ -63,13 +66,15 @@ class Nemesis:
         """A node joins, leaves or restarts. This is no fault, and excuses nothing."""
         nodes = self._open_nodes()
         if len(nodes) < MIN_NODES or self._random.random() < 0.4:
-            name = next(self._names)
-        else:
-            node = self._random.choice(nodes)
-            await self._world.drain(node)
-            if len(nodes) > MIN_NODES and self._random.random() < 0.5:
-                return
-            name = node.node_id
+            await self.join()
+            return
+        node = self._random.choice(nodes)
+        await self._world.drain(node)
+        if len(nodes) == MIN_NODES or self._random.random() < 0.5:
+            await self.join(node.node_id)
+
+    async def join(self, name: str = "") -> None:
+        name = name or next(self._names)
         self._world.note(f"{name} starts")
         self._world.start(name)
 

@@ -51,11 +51,15 @@ class Network:
             delay = self._rng.uniform(0.1, self.max_delay_ms) / 1_000
             self._loop.call_later(delay, self._transmit, (source, destination), arrive, context=self._context)
 
-    def _transmit(self, link: Link, arrive: Callable[[], object], backoff: float = MIN_RETRANSMISSION_SECONDS) -> None:
+    def _transmit(
+        self, link: Link, arrive: Callable[[], object], backoff: float = MIN_RETRANSMISSION_SECONDS
+    ) -> None:
         if link in self.cut or not self.hung.isdisjoint(link):
             return
         if link in self.interrupted:
-            self._loop.call_later(backoff, self._transmit, link, arrive, min(2 * backoff, MAX_RETRANSMISSION_SECONDS))
+            self._loop.call_later(
+                backoff, self._transmit, link, arrive, min(2 * backoff, MAX_RETRANSMISSION_SECONDS)
+            )
         else:
             arrive()
 

@@ -24,7 +24,10 @@ from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import CACHED, Workload
 from tests.simulation.world import SimNode, World
 
-FAULT_SECONDS = (0.3, 0.5, 0.8, 0.8, 1.2, 2, 4, 12)
+NODES = (3, 5, 3, 7, 4, 5, 3, 2)
+SHORT_SECONDS = (0.3, 0.5, 0.8, 0.8, 1.2, 2)
+"""Durations of faults that end before gossip declares a node dead."""
+FAULT_SECONDS = (*SHORT_SECONDS, 4, 7, 12)
 STORY_SECONDS = 10
 """No round of faults begins later."""
 FAILOVER_SECONDS = 10
@@ -39,13 +42,19 @@ class Story:
         self._random = random = Random(f"{kind.round.__name__} {seed}")
         self.world = World(
             seed,
-            (3, 5, 3, 7)[seed % 4],
+            0,
             virtual_nodes=8,
             max_skew_ms=random.choice((0, 500, 5_000)),
             max_bytes=kind.max_bytes,
             namespaces=Namespaces(NamespacePolicy(is_strict=kind.is_strict)),
         )
         self.world.network.max_delay_ms = random.choice((1, 5, 30))
+        self.world.replication_factor = random.choice((2, 2, 3))
+        # These few entries take seconds to hand off, and overflow the hints, only under tight limits.
+        self.world.handoff_bytes_per_second = random.choice((2_000, 1 << 20))
+        max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
+        for number in range(max(NODES[seed % len(NODES)], 3 if kind.is_strict else 2)):
+            self.world.start(f"n{number + 1}").node.replicator.hints._max_bytes = max_hint_bytes
         self._nemesis = Nemesis(self.world, Random(random.random()))
         self._workload = Workload(self.world, Random(random.random()))
 
@@ -73,11 +82,18 @@ class Story:
         faults = partial(self._in_turn, nemesis.stall, nemesis.outage, nemesis.cut, nemesis.partition)
         crash = partial(nemesis.crash, self._random.choice(FAULT_SECONDS))
         events: list[Callable[[], Awaitable[None]]] = [faults, crash, nemesis.change_ring]
-        await self._together(faults, *self._random.sample(events, 2))
+        events = self._random.sample(events, 2)
+        if self._kind.is_strict and len(self.world.nodes) == 3 and faults not in events:
+            events = [crash, nemesis.join]  # A stop beside the crash would erase a majority of the votes.
+        await self._together(faults, *events)
 
     async def split(self) -> None:
         """A partition that lasts until each side has declared the other dead, beside other faults."""
-        await self._together(partial(self._nemesis.partition, self._random.uniform(10, 18)), self.ring)
+        seconds = self._random.uniform(10, 16)
+        partition = asyncio.create_task(self._nemesis.partition(seconds, may_halve=True))
+        await asyncio.sleep(self._random.uniform(0, seconds))
+        await self._together(self._nemesis.join if self._random.random() < 0.3 else self.links)
+        await partition
 
     async def lasting_fault(self) -> None:
         """One long fault, during which the majority must serve."""
@@ -93,8 +109,10 @@ class Story:
         await lasting
 
     async def _in_turn(self, *faults: Callable[[float], Awaitable[None]]) -> None:
-        for _ in range(self._random.randint(1, 3)):
-            await self._random.choice(faults)(self._random.choice(FAULT_SECONDS))
+        # A volatile key is lost if one owner is declared dead while the other is still catching up.
+        later = SHORT_SECONDS if self._kind.is_exact and not self._kind.is_strict else FAULT_SECONDS
+        for durations in (FAULT_SECONDS, later, SHORT_SECONDS)[: self._random.randint(1, 3)]:
+            await self._random.choice(faults)(self._random.choice(durations))
             await self._pause(1)
 
     async def _together(self, *events: Callable[[], Awaitable[None]]) -> None:

@@ -88,7 +88,9 @@ class Workload:
                 for key in CACHED:
                     value = value_of(cast("Packed | None", node.shard.store.peek(key, node.now_ms())))
                     if value and node.router.can_read_locally((key,)):
-                        self.history[key].append(Call("get", None, int(value), time, time, f"audit of {name}"))
+                        self.history[key].append(
+                            Call("get", None, int(value), time, time, f"audit of {name}")
+                        )
 
     async def is_served_by(self, node: SimNode) -> bool:
         """Whether all counters can be incremented through the node."""
@@ -121,9 +123,9 @@ class Workload:
         if not isinstance(found, GetResult) or found.lease is None:
             return
         await asyncio.sleep(self._random.choice((0, 0.1, 2)))
-        token = found.lease.token
+        token, load_ms = found.lease.token, round((now() - read.ended) * 1_000)
         if self._random.random() < 0.5:
-            write = await self._set(key, tags=(key[:-1],), lease_token=token)
+            write = await self._set(key, tags=(key[:-1],), lease_token=token, load_ms=load_ms)
         else:
             write, _ = await self._request(Set(key, b"", 300, lease_token=token, absent=True), "set")
         write.lease = read

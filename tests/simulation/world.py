@@ -126,7 +126,7 @@ class SimNode:
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
         store = Store(world.max_bytes)
         self.node = TracedNode(
-            NodeConfig(node_id),
+            NodeConfig(node_id, handoff_bytes_per_second=world.handoff_bytes_per_second),
             Shard(
                 node_id,
                 store,
@@ -435,6 +435,7 @@ class World:
         self.virtual_nodes = virtual_nodes
         self.replication_factor = 2
         """As virtual_nodes, of the nodes that are started from now on."""
+        self.handoff_bytes_per_second = 64 << 20
         self.network = Network(Random(self.rng.random()))
         self.trace: list[str] = []
         self.bugs: list[BaseException] = []

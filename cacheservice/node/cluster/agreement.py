@@ -105,6 +105,8 @@ class Agreement:
         self._proposer = ""
         self._participants: frozenset[str] = frozenset()
         """The participants of the promised term. Only their writes are still stored."""
+        self._responded_at: dict[str, int] = {}
+        """By node, when the latest message was sent that it has responded to."""
         self._suspects: set[str] = set()
         self._ended_term = -1
         self._excluded_since: dict[str, int] = {}
@@ -286,6 +288,7 @@ class Agreement:
         self._ticked_at = now
         known, members = self._known_nodes(), self._ownership.configuration.members
         self.unreachable = {each: is_closed for each, is_closed in self.unreachable.items() if each in known}
+        self._responded_at = {each: time for each, time in self._responded_at.items() if each in known}
         # Each node starts its round after itself, so that all members are pinged equally often.
         others = sorted(members - {self._node_id}, key=lambda each: (each < self._node_id, each))
         for node_id in [*self.unreachable, *others[tick % max(1, len(others)) :][:1]]:
@@ -333,10 +336,13 @@ class Agreement:
             else:
                 status = await self._transport.agree(node_id, message, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
+            if self._responded_at.get(node_id, 0) > sent_at and not failure.is_refused:
+                return None  # The message was lost in a fault that has ended.
             if node_id not in self.unreachable:
                 self._peers.failed(failure, timeout_ms)
             self.unreachable[node_id] = failure.is_refused
             return None
+        self._responded_at[node_id] = max(sent_at, self._responded_at.get(node_id, 0))
         if self.unreachable.pop(node_id, None) is not None:
             self._peers.succeeded(node_id)
         if status.vote.accepted.term == known.term:

@@ -61,6 +61,8 @@ class Placement:
     """The ranks that apply once all hints are delivered."""
     is_contested: bool = False
     """Whether the members are exactly half of the live voters, so that the other half may be serving too."""
+    forked_after: int = 0
+    """The `majority_term` at the time of the last fork."""
 
     @property
     def is_minority(self) -> bool:
@@ -90,6 +92,14 @@ class Placement:
             if absent.issuperset(in_sync):
                 awaited.update(in_sync or absent.intersection(owners))
         return awaited
+
+    def has_missed(self, other: Placement) -> bool:
+        """Whether `other` had a majority after this placement forked from it. Such writes are not tracked."""
+        return (
+            self.forks[0] == other.forks[0]
+            and self.forks[-1] not in other.forks
+            and other.majority_term > self.forked_after
+        )
 
     def diverged_at(self, winner: Placement) -> int:
         """Returns the version from which `winner` lacks the writes under this placement; 0 if it has all."""

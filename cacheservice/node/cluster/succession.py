@@ -144,6 +144,10 @@ class _Succession:
         is_outdated = self._may_have_missed_terms(last.volatile) or any(
             self._present[node_id].progress.dropped_forked_keys for node_id in diverged
         )
+        is_outdated |= any(
+            status.vote.is_committed and last.volatile.has_missed(status.vote.accepted.volatile)
+            for status in self._present.values()
+        )
         unbroken = set() if is_outdated else self._running - diverged
         seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
         target = self._target(seats)
@@ -366,6 +370,7 @@ class _Succession:
             term=self._term,
             majority_term=self._term if quorum is _Quorum.MAJORITY else placed.majority_term,
             forks=forks,
+            forked_after=placed.forked_after if forks == placed.forks else placed.majority_term,
             voters=(*(each for each in placed.voters if each != voters), voters),
             members=next_.members,
             is_contested=quorum is _Quorum.HALF,

@@ -108,11 +108,18 @@ class Reconciliation:
             own[each].diverged_at(current.placements[each]) for each in own if each in current.placements
         ]
         self._diverged_at = min(filter(None, [self._diverged_at, *points]), default=0)
-        self.served_under = current
-        if not self._diverged_at:
-            self._knows_keys = self._ownership.is_minority
-            if not self._knows_keys:
-                self._replicator.forked.clear()
+        before, self.served_under = self.served_under, current
+        was_minority = any(each.is_minority for each in own.values())
+        if not (self._diverged_at or self._ownership.is_minority):
+            self._knows_keys = False
+            self._replicator.forked.clear()
+        elif was_minority:
+            # Only the primary of a write records its key.
+            self._knows_keys &= all(
+                current.joined(each, before.seats[each].process) for each in before.members
+            )
+        elif not self._diverged_at:
+            self._knows_keys = True
 
     async def deliver(self) -> None:
         """Offers the pending writes. Raises PeerUnreachable or NotReady; it must then be called again."""
@@ -175,7 +182,7 @@ class Reconciliation:
             guarantee = shard.namespaces.of(key).guarantee
             if theirs is None or guarantee is Guarantee.STRICT:
                 continue
-            if ours is not None and (ours.version == theirs.version or ours.created >= theirs.created):
+            if ours is not None and (ours.version == theirs.version or _valid_at(ours) >= _valid_at(theirs)):
                 continue
             if ours is None and not (
                 (adds or guarantee is Guarantee.DURABLE) and shard.version(key) < offer.version
@@ -194,6 +201,11 @@ class Reconciliation:
             shard.completions.lose(key, version, now)
             changes.append(Change(key, version, stored, completions=shard.completions.unchanged(key, now)))
         return changes
+
+
+def _valid_at(entry: Entry) -> int:
+    """Returns when the entry was written or, if it was loaded, when the load began."""
+    return entry.created - (0 if entry.collection else entry.load_ms)
 
 
 def _deletion(removal: Change, time: int) -> Change:

@@ -146,6 +146,7 @@ def _placement_to_proto(placement: Placement) -> pb.Placement:
         ranks=placement.ranks,
         ranks_after_hints=placement.ranks_after_hints,
         is_contested=placement.is_contested,
+        forked_after=placement.forked_after,
     )
 
 
@@ -167,6 +168,7 @@ def _placement(message: pb.Placement) -> Placement:
         dict(message.ranks),
         dict(message.ranks_after_hints),
         message.is_contested,
+        message.forked_after,
     )
 
 

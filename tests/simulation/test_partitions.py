@@ -1,0 +1,116 @@
+"""Sequences of network faults that are too rare in the random stories of test_consistency.py."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Any
+
+import pytest
+
+from cacheservice.node.cluster.configuration import Message
+from cacheservice.node.operations import TO_LOAD, Delete, Get, Operation, Set
+from tests.simulation.virtual_time import run
+from tests.simulation.world import World
+
+
+def simulate(nodes: int, story: Callable[[World], Awaitable[None]]) -> None:
+    async def once() -> None:
+        world = World(0, nodes, virtual_nodes=8)
+        try:
+            await world.until_whole(30)
+            await story(world)
+        finally:
+            print(*world.trace, sep="\n")
+            world.stop()
+
+    run(once())
+
+
+async def call(world: World, node_id: str, operation: Operation) -> Any:
+    """Repeats the operation until the node serves it."""
+    node = world.nodes[node_id]
+    async with asyncio.timeout(60):
+        while True:
+            [result] = await node.spawn(node.serve(operation, 2_000))
+            if not isinstance(result, Exception):
+                return result
+            await asyncio.sleep(0.5)
+
+
+def key_of(world: World, *owners: str) -> str:
+    ring = world.nodes["n1"].ring
+    return next(key for key in map(str, count()) if ring.owners(key, len(owners)) == owners)
+
+
+def isolate(world: World, *node_ids: str) -> None:
+    """Cuts the nodes off from all others, and from the next node that starts."""
+    side = [world.nodes[node_id].address for node_id in node_ids]
+    world.network.part(side, [address for address in world.addresses(spare=1) if address not in side])
+
+
+async def heal(world: World) -> None:
+    world.network.cut.clear()
+    await asyncio.sleep(5)
+
+
+def test_a_minority_that_grows_into_the_majority_resurrects_nothing() -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n2")
+        await call(world, "n1", Set(key, b"old"))
+        isolate(world, "n2", "n3")
+        await call(world, "n2", Delete(key))
+        await call(world, "n1", Set("other", b""))
+        world.start("n4")
+        await asyncio.sleep(10)
+        for _ in range(3):  # The side with the higher term wins.
+            world.nodes["n1"].node.agreement.end_term(world.nodes["n1"].node.ownership.term, "n4")
+            await asyncio.sleep(0.1)
+        await heal(world)
+        assert not (await call(world, "n1", Get(key))).value
+
+    simulate(3, story)
+
+
+def test_a_deletion_in_the_minority_outlives_its_primary() -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n3")
+        await call(world, "n1", Set(key, b"old"))
+        isolate(world, "n1", "n2")
+        await call(world, "n1", Delete(key))
+        world.crash("n1")
+        await heal(world)
+        assert not (await call(world, "n3", Get(key))).value
+
+    simulate(5, story)
+
+
+@pytest.mark.parametrize(("loader", "writer"), [("n1", "n3"), ("n3", "n1")])
+def test_a_load_loses_against_a_write_during_it_on_the_other_side(loader: str, writer: str) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n3")
+        isolate(world, "n1", "n2")
+        await call(world, "n1", Delete(key))
+        token = (await call(world, loader, Get(key, lease=TO_LOAD))).lease.token
+        await asyncio.sleep(0.5)
+        await call(world, writer, Set(key, b"new"))
+        await asyncio.sleep(0.5)
+        assert (await call(world, loader, Set(key, b"old", load_ms=1_000, lease_token=token))).stored
+        await heal(world)
+        assert (await call(world, "n3", Get(key))).value == b"new"
+
+    simulate(5, story)
+
+
+def test_a_lost_ping_does_not_count_against_a_node_that_has_responded_since() -> None:
+    async def story(world: World) -> None:
+        agreement = world.nodes["n1"].node.agreement
+        isolate(world, "n2")
+        lost = asyncio.create_task(agreement._call("n2", Message(0), 1_000))
+        await asyncio.sleep(0.01)
+        world.network.cut.clear()
+        assert await lost is None
+        assert not agreement.unreachable
+
+    simulate(3, story)
