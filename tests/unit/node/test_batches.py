@@ -10,13 +10,12 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
 from cacheservice.errors import EntryTooLarge, NoOwnerReachable
-from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.operations import Change, Delete, Get, GetOutcome, Operation, Set
 from cacheservice.node.shard.columns import Reads, Writes, rows_of
 from cacheservice.node.tasks import resolve
-from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry
+from tests.simulation.virtual_time import run
 from tests.unit.node.cluster import NAMES, RING, TIMEOUT_MS, Cluster, key_owned_by, outsider
 
 KEYS = [key_owned_by(first, second) for first in NAMES for second in NAMES if first != second]
@@ -54,9 +53,12 @@ def one_by_one(kind: str, key: str, value: bytes) -> Operation:
 
 
 @given(steps=operations, names=st.sampled_from([NAMES[:1], NAMES[:2], NAMES]))
-async def test_as_one_by_one(steps: list[tuple[str, list[str]]], names: tuple[str, ...]) -> None:
-    ring = Ring([RingMember(name) for name in names])
-    in_columns, singly = Cluster(*names, ring=ring), Cluster(*names, ring=ring)
+def test_as_one_by_one(steps: list[tuple[str, list[str]]], names: tuple[str, ...]) -> None:
+    run(compare(steps, names))
+
+
+async def compare(steps: list[tuple[str, list[str]]], names: tuple[str, ...]) -> None:
+    in_columns, singly = await Cluster().start(*names), await Cluster().start(*names)
     coordinator = in_columns.nodes[names[0]].coordinator
     for number, (kind, keys) in enumerate(steps):
         value = str(number).encode()
@@ -75,8 +77,7 @@ async def test_as_one_by_one(steps: list[tuple[str, list[str]]], names: tuple[st
         assert [in_columns.holders(key) for key in keys] == [singly.holders(key) for key in keys]
 
 
-async def test_own_keys_are_done_before_the_method_returns() -> None:
-    cluster = Cluster()
+async def test_own_keys_are_done_before_the_method_returns(cluster: Cluster) -> None:
     coordinator = cluster.nodes["n1"].coordinator
     own = [key_owned_by("n1", other) for other in ("n2", "n3")]
     writing: Any = coordinator.set_many(rows_of(own, [b"1", b"2"], [], []), TIMEOUT_MS)
@@ -90,8 +91,9 @@ async def test_own_keys_are_done_before_the_method_returns() -> None:
     assert min(each.version for each in await resolve(removing)) > max(written.versions)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_key_that_is_written_twice_has_two_versions_even_after_a_clock_far_ahead() -> None:
-    cluster = Cluster("n1", ring=Ring([RingMember("n1")]))
+    cluster = await Cluster().start("n1")
     shard = cluster.nodes["n1"].shard
     ahead = cluster.clock.wall_ms() + 10 * MAX_AHEAD_MS << LOGICAL_BITS
     shard.merge(Change.of("k", Entry(b"v", ahead, 0)))
@@ -101,9 +103,8 @@ async def test_a_key_that_is_written_twice_has_two_versions_even_after_a_clock_f
     assert written.versions == [ahead + 1, ahead + 2]
 
 
-async def test_replicas_that_are_down_are_hinted() -> None:
-    cluster = Cluster()
-    cluster.down.add("n2")
+async def test_replicas_that_are_down_are_hinted(cluster: Cluster) -> None:
+    cluster.cut_off.add("n2")
     key = key_owned_by("n1", "n2")
     written = await resolve(
         cluster.nodes["n1"].coordinator.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS)
@@ -112,8 +113,7 @@ async def test_replicas_that_are_down_are_hinted() -> None:
     assert len(cluster.nodes["n1"].replicator.hints) == 1
 
 
-async def test_each_key_has_its_own_error() -> None:
-    cluster = Cluster()
+async def test_each_key_has_its_own_error(cluster: Cluster) -> None:
     coordinator = cluster.nodes["n1"].coordinator
     small, large = key_owned_by("n1", "n2"), key_owned_by("n1", "n3")
     written = await resolve(
@@ -121,7 +121,8 @@ async def test_each_key_has_its_own_error() -> None:
     )
     assert (written.replicas, written.versions[1]) == ([2, 0], 0)
     assert {row: type(error) for row, error in written.errors.items()} == {1: EntryTooLarge}
-    cluster.down.update(NAMES[1:])
+    cluster.crash("n2")
+    cluster.crash("n3")
     lost = key_owned_by("n2", "n3")
     for result in (
         await resolve(coordinator.get_many([small, lost], TIMEOUT_MS)),
@@ -145,8 +146,7 @@ def test_refused_rows_come_back_to_their_places(refused: set[int]) -> None:
     assert writes.versions == writes.replicas == reads.outcomes
 
 
-async def test_keys_of_others_are_forwarded() -> None:
-    cluster = Cluster()
+async def test_keys_of_others_are_forwarded(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     coordinator = cluster.nodes[outsider(key)].coordinator
     assert (await resolve(coordinator.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS))).replicas == [2]
@@ -155,15 +155,14 @@ async def test_keys_of_others_are_forwarded() -> None:
     )
 
 
-async def test_a_batch_goes_out_in_one_call_to_each_owner() -> None:
-    cluster = Cluster()
+async def test_a_batch_goes_out_in_one_call_to_each_owner(cluster: Cluster) -> None:
     coordinator = cluster.nodes["n1"].coordinator
     keys = [f"k{number}" for number in range(100)]
     written = await resolve(
         coordinator.set_many(rows_of(keys, [key.encode() for key in keys], [], []), TIMEOUT_MS)
     )
     assert written.replicas == [2] * 100
-    cluster.calls.clear()
+    cluster.requests.clear()
     found = await resolve(coordinator.get_many(keys, TIMEOUT_MS))
     assert found.values == [key.encode() for key in keys]
     assert found.versions == written.versions
@@ -172,9 +171,8 @@ async def test_a_batch_goes_out_in_one_call_to_each_owner() -> None:
     assert cluster.nodes["n1"].stats.forwarded == 2 * others
 
 
-@pytest.mark.parametrize("fault", ["down", "mute"])
-async def test_the_next_owner_does_what_the_first_one_does_not_respond(fault: str) -> None:
-    cluster = Cluster()
+@pytest.mark.parametrize("fault", ["cut_off", "mute"])
+async def test_the_next_owner_does_what_the_first_one_does_not_respond(cluster: Cluster, fault: str) -> None:
     coordinator = cluster.nodes["n1"].coordinator
     keys = [key_owned_by("n2", "n3"), key_owned_by("n1", "n2"), key_owned_by("n3", "n4")]
     await resolve(coordinator.set_many(rows_of(keys, [b"1"] * 3, [], []), TIMEOUT_MS))
@@ -183,18 +181,10 @@ async def test_the_next_owner_does_what_the_first_one_does_not_respond(fault: st
     written = await resolve(coordinator.set_many(rows_of(keys, [b"2"] * 3, [], []), TIMEOUT_MS))
     assert (written.errors, min(written.replicas) > 0) == ({}, True)
     assert (await resolve(coordinator.get_many(keys, TIMEOUT_MS, values_only=True))).values == [b"2"] * 3
-    assert set(cluster.reported) == {"n2"}
+    assert "n2" in cluster.reported
 
 
-async def test_what_a_node_with_another_ring_refuses_goes_on_one_by_one() -> None:
-    cluster = Cluster()
-    key = key_owned_by("n2", "n3")
-    cluster.nodes["n2"].set_view(ClusterView(Ring([RingMember("n3"), RingMember("n4")])))
-    coordinator = cluster.nodes["n1"].coordinator
-    written = await resolve(coordinator.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS))
-    assert written.errors == {}
-    cluster.calls.clear()
-    found = await resolve(coordinator.get_many([key], TIMEOUT_MS, values_only=True))
-    assert (found.values, found.errors) == ([b"v"], {})
-    assert [target for _, target, _ in cluster.calls if target == "n2"] == ["n2"] * 2
-    assert cluster.reported == []
+async def test_a_node_refuses_columns_of_another_primary(cluster: Cluster) -> None:
+    key, replica = key_owned_by("n2", "n3"), cluster.nodes["n3"].primary
+    assert replica.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS) is None
+    assert replica.get_many([key]) is None

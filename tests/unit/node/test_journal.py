@@ -40,7 +40,7 @@ from cacheservice.persistence.recovery import restore
 from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store
-from tests.unit.node.no_transport import NoTransport
+from tests.unit.node.no_transport import NoTransport, found_cluster
 from tests.unit.store.entries import entry_with
 
 NAMESPACES = Namespaces(
@@ -60,8 +60,8 @@ def node_at(clock: ManualClock) -> Node:
     return Node(NodeConfig("n1"), shard, clock, NoTransport(), view)
 
 
-def with_journal(clock: ManualClock) -> tuple[Node, Journal]:
-    node = node_at(clock)
+async def with_journal(clock: ManualClock) -> tuple[Node, Journal]:
+    node = await found_cluster(node_at(clock))
     node.shard.journal = Journal("n1", NAMESPACES)
     return node, node.shard.journal
 
@@ -160,7 +160,7 @@ def test_another_process_has_what_was_flushed_last(
 ) -> None:
     async def story() -> None:
         clock = ManualClock()
-        node, journal = with_journal(clock)
+        node, journal = await with_journal(clock)
         disk = Disk(clock)
         in_flight = set()
         for step in some:
@@ -201,7 +201,7 @@ def test_another_process_has_what_was_flushed_last(
 
 
 async def test_a_write_is_acknowledged_when_it_is_on_the_disk() -> None:
-    node, journal = with_journal(ManualClock())
+    node, journal = await with_journal(ManualClock())
     written = node.primary.set_many([("cart:1", b"v", 0, 0), ("page:1", b"v", 0, 0)], TIMEOUT_MS)
     removed = node.coordinator.execute([Delete("cart:2")], TIMEOUT_MS)
     counted = node.coordinator.execute([Increment("cart:3")], TIMEOUT_MS)
@@ -219,7 +219,7 @@ async def test_a_write_is_acknowledged_when_it_is_on_the_disk() -> None:
 
 
 async def test_nobody_waits_for_other_namespaces() -> None:
-    node, journal = with_journal(ManualClock())
+    node, journal = await with_journal(ManualClock())
     rows = [("seen:1", b"v", 0, 0), ("page:1", b"v", 0, 0)]
     assert not isinstance(node.primary.set_many(rows, TIMEOUT_MS), Deferred)
     assert not isinstance(node.coordinator.execute([Delete("seen:1"), Get("cart:1")], TIMEOUT_MS), Deferred)
@@ -230,7 +230,7 @@ async def test_nobody_waits_for_other_namespaces() -> None:
 
 
 async def test_a_disk_that_is_left_behind_is_waited_for_in_any_case() -> None:
-    node, journal = with_journal(ManualClock())
+    node, journal = await with_journal(ManualClock())
     value = bytes(MAX_PENDING_BYTES // 4)
     done = [node.primary.set_many([(f"seen:{number}", value, 0, 0)], TIMEOUT_MS) for number in range(4)]
     assert [isinstance(each, Deferred) for each in done] == [False, False, False, True]
@@ -241,7 +241,7 @@ async def test_a_disk_that_is_left_behind_is_waited_for_in_any_case() -> None:
 
 
 async def test_writes_that_a_full_disk_could_not_take_are_errors_and_others_are_not() -> None:
-    node, journal = with_journal(ManualClock())
+    node, journal = await with_journal(ManualClock())
     keys = ["page:1", "cart:1", "seen:1"]
     written = node.primary.set_many([(key, b"v", 0, 0) for key in keys], TIMEOUT_MS)
     removed = node.coordinator.execute([Delete(key) for key in keys], TIMEOUT_MS)
@@ -260,7 +260,7 @@ async def test_writes_that_a_full_disk_could_not_take_are_errors_and_others_are_
 
 async def test_what_was_written_but_not_to_the_disk_is_not_to_be_repeated_blindly() -> None:
     """If the caller repeated an increment as one that was refused, it would count twice."""
-    node, journal = with_journal(ManualClock())
+    node, journal = await with_journal(ManualClock())
     some = (Increment("cart:1"), Set("cart:2", b"v", if_absent=True), Touch("cart:2"))
     answered = node.coordinator.execute(some, TIMEOUT_MS)
     assert answered is not None
@@ -271,7 +271,7 @@ async def test_what_was_written_but_not_to_the_disk_is_not_to_be_repeated_blindl
 
 
 async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> None:
-    node, journal = with_journal(ManualClock())
+    node, journal = await with_journal(ManualClock())
     held = node.coordinator.execute([Set(name, b"1") for name in ("cart:1", "page:1", "seen:1")], TIMEOUT_MS)
     assert held is not None
     journal.take().settle()
@@ -290,7 +290,7 @@ async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> No
 
 
 async def test_who_waits_for_a_disk_that_does_not_respond_is_told_in_time() -> None:
-    node, _ = with_journal(ManualClock())
+    node, _ = await with_journal(ManualClock())
     written = node.primary.set_many([("cart:1", b"v", 0, 0)], 40)
     assert written is not None
     assert "no answer within 30 ms" in str((await resolve(written)).errors[0])
@@ -298,23 +298,25 @@ async def test_who_waits_for_a_disk_that_does_not_respond_is_told_in_time() -> N
 
 async def test_a_copy_counts_once_it_is_on_the_disk() -> None:
     clock = ManualClock()
-    node, journal = with_journal(clock)
+    node, journal = await with_journal(clock)
     keys = ["page:1", "cart:1"]
     changes = [Change.of(name, Entry(b"v", 7, clock.now_ms())) for name in keys]
-    taken = node.replica.apply_replicated(changes, "n2", node.ring_epoch(), TIMEOUT_MS)
-    known = node.replica.versions(keys, are_used=False, timeout_ms=TIMEOUT_MS)
+    taken = node.replica.apply_replicated(changes, "n2", node.ownership.term, TIMEOUT_MS)
+    known = node.replica.versions(keys, "n2", node.ownership.term, are_used=False, timeout_ms=TIMEOUT_MS)
     assert isinstance(taken, Deferred)
     assert isinstance(known, Deferred)
     journal.take().settle("full")
     assert await later(taken) == await later(known) == [7, 0]
-    assert node.replica.versions(["page:1"], are_used=False, timeout_ms=TIMEOUT_MS) == [7]
+    assert node.replica.versions(
+        ["page:1"], "n2", node.ownership.term, are_used=False, timeout_ms=TIMEOUT_MS
+    ) == [7]
 
 
 @pytest.mark.parametrize(
     ("pattern", "waits"), [("cart:", True), ("", True), ("page:", False), ("seen:", False)]
 )
 async def test_an_invalidation_is_on_the_disk_if_what_it_covers_has_to_be(pattern: str, waits: bool) -> None:
-    node, journal = with_journal(ManualClock())
+    node, journal = await with_journal(ManualClock())
     invalidating = asyncio.create_task(node.invalidations.invalidate(FenceKind.PREFIX, pattern, TIMEOUT_MS))
     for _ in range(20):
         await asyncio.sleep(0)

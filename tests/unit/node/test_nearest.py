@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from cacheservice.node.cluster.ownership import READ_REPAIR_AFTER_PAUSE_MS, SUSPENSION_MS
-from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.errors import NotReady
+from cacheservice.node.cluster.agreement import LEASE_MS
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.node import NodeConfig
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import RING as WITHOUT_ZONES
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 ZONES = {"n1": "a", "n2": "b", "n3": "a", "n4": "b"}
 RING = Ring([RingMember(name, zone) for name, zone in ZONES.items()])
@@ -29,10 +32,10 @@ KEY = keys_of("n1", "n2")[0]
 
 @pytest.fixture
 async def cluster() -> Cluster:
-    made = Cluster(ring=RING)
+    made = await Cluster(ring=RING).start()
     await made.one("n1", Set(KEY, b"v", ttl_ms=60_000))
-    made.clock.advance(300)
-    made.calls.clear()
+    await asyncio.sleep(0.3)
+    made.requests.clear()
     return made
 
 
@@ -61,7 +64,7 @@ async def test_without_the_preference_the_primary_is_asked(cluster: Cluster) -> 
 
 async def test_a_node_that_is_no_owner_asks_the_one_in_its_zone(cluster: Cluster) -> None:
     for via, owner in (("n4", "n2"), ("n3", "n1")):
-        cluster.calls.clear()
+        cluster.requests.clear()
         found = result(await cluster.one(via, Get(KEY, nearest=True)))
         assert (found.value, found.served_by, found.hops) == (b"v", owner, 1)
         assert found.from_replica == (owner == "n2")
@@ -69,10 +72,10 @@ async def test_a_node_that_is_no_owner_asks_the_one_in_its_zone(cluster: Cluster
 
 
 async def test_without_zones_a_node_that_is_no_owner_asks_the_first_one() -> None:
-    cluster = Cluster()
+    cluster = await Cluster().start()
     key = keys_of("n1", "n2", ring=WITHOUT_ZONES)[0]
     await cluster.one("n1", Set(key, b"v"))
-    cluster.calls.clear()
+    cluster.requests.clear()
     assert result(await cluster.one("n2", Get(key, nearest=True))).served_by == "n2"
     assert result(await cluster.one("n4", Get(key, nearest=True))).served_by == "n1"
     assert cluster.calls == [("n4", "n1", 1)]
@@ -89,9 +92,7 @@ async def test_a_replica_that_lacks_the_entry_asks_the_primary(cluster: Cluster)
 
 
 async def test_a_replica_that_is_behind_the_caller_asks_the_primary(cluster: Cluster) -> None:
-    cluster.down.add("n2")
-    await cluster.one("n1", Set(KEY, b"w"))
-    cluster.down.clear()
+    cluster.nodes["n1"].shard.apply(Set(KEY, b"w"))
     known = result(await cluster.one("n1", Get(KEY))).version
     found = result(await cluster.one("n2", Get(KEY, nearest=True)))
     assert (found.value, found.served_by) == (b"v", "n2")
@@ -99,26 +100,24 @@ async def test_a_replica_that_is_behind_the_caller_asks_the_primary(cluster: Clu
     assert (found.value, found.version, found.served_by) == (b"", known, "n1")
 
 
-async def test_a_replica_that_stood_still_asks_the_primary(cluster: Cluster) -> None:
-    cluster.clock.advance(SUSPENSION_MS + 1)
-    assert result(await cluster.one("n2", Get(KEY, nearest=True))).served_by == "n1"
-    for _ in range(READ_REPAIR_AFTER_PAUSE_MS // SUSPENSION_MS + 1):
-        cluster.clock.advance(SUSPENSION_MS)
-        await cluster.nodes["n2"].catch_up()
-    assert result(await cluster.one("n2", Get(KEY, nearest=True))).served_by == "n2"
+async def test_an_excluded_replica_serves_nothing_until_it_has_caught_up(cluster: Cluster) -> None:
+    await cluster.exclude("n2")
+    await cluster.write("n1", KEY, b"w")
+    await asyncio.sleep(LEASE_MS / 1_000)
+    assert isinstance(await cluster.one("n2", Get(KEY, nearest=True)), NotReady)
+    await cluster.heal()
+    found = await cluster.read("n2", KEY, nearest=True)
+    assert (found.value, found.served_by) == (b"w", "n2")
 
 
 async def test_a_replica_in_bad_standing_is_passed_over(cluster: Cluster) -> None:
-    cluster.down.add("n2")
+    cluster.cut_off.add("n2")
     assert result(await cluster.one("n4", Get(KEY, nearest=True))).served_by == "n1"
     assert cluster.calls == [("n4", "n2", 1), ("n4", "n1", 1)]
-    cluster.calls.clear()
+    await cluster.exclude("n2")
+    cluster.requests.clear()
     assert result(await cluster.one("n4", Get(KEY, nearest=True))).served_by == "n1"
     assert cluster.calls == [("n4", "n1", 1)]
-    cluster.clock.advance(NodeConfig("n4").breaker_pause_ms)
-    cluster.down.clear()
-    cluster.nodes["n4"].set_view(ClusterView(RING, suspects=frozenset({"n2"})))
-    assert result(await cluster.one("n4", Get(KEY, nearest=True))).served_by == "n1"
 
 
 async def test_the_last_hop_is_not_spent_on_a_replica_that_could_not_pass_it_on(cluster: Cluster) -> None:
@@ -132,7 +131,7 @@ async def test_the_last_hop_is_not_spent_on_a_replica_that_could_not_pass_it_on(
 async def test_a_read_from_a_replica_says_so_when_the_primary_gave_no_answer(
     cluster: Cluster, nearest: bool
 ) -> None:
-    cluster.down.add("n1")
+    cluster.cut_off.add("n1")
     for via in ("n2", "n4"):
         found = result(await cluster.one(via, Get(KEY, nearest=nearest)))
         assert (found.served_by, found.from_replica) == ("n2", True)
@@ -160,7 +159,7 @@ async def test_of_a_batch_only_what_the_replica_lacks_is_asked_of_others(cluster
     lacking = keys_of("n1", "n2")[1]
     await cluster.one("n1", Set(lacking, b"w"))
     evict(cluster, "n2", lacking)
-    cluster.calls.clear()
+    cluster.requests.clear()
     reads, at_once = await read(cluster, [lacking, KEY])
     assert (at_once, cluster.calls) == (False, [("n2", "n1", 1)])
     assert (reads.values, reads.from_replica) == ([b"w", b"v"], [False, True])

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
+import pytest
 
-from cacheservice.errors import EntryTooLarge, NoOwnerReachable, TooFewReplicas, WrongOwner
+from cacheservice.errors import EntryTooLarge, NotReady, TooFewReplicas, WrongOwner
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import (
-    TO_LOAD,
-    Change,
     Delete,
     Get,
     GetOutcome,
@@ -20,16 +18,16 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
-from cacheservice.store import Entry, Packed, unpack
+from cacheservice.store import Packed, unpack
 from tests.unit.node.cluster import (
     NAMES,
     RING,
     TIMEOUT_MS,
-    VIEW,
     Cluster,
-    cluster_fixture,  # noqa: F401
     key_owned_by,
 )
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 async def test_a_write_reaches_owner_and_replica_from_anywhere(cluster: Cluster) -> None:
@@ -53,7 +51,7 @@ async def test_a_read_says_who_served_it_and_over_how_many_nodes_it_went(cluster
 async def test_a_batch_goes_out_in_one_call_a_node_and_comes_back_in_order(cluster: Cluster) -> None:
     keys = [f"k{number}" for number in range(100)]
     await cluster.execute("n1", *(Set(key, key.encode()) for key in keys))
-    cluster.calls.clear()
+    cluster.requests.clear()
     answers = await cluster.execute("n1", *(Get(key) for key in keys))
     assert [answer.value for answer in answers if isinstance(answer, GetResult)] == [k.encode() for k in keys]
     assert {target for _, target, _ in cluster.calls} == {"n2", "n3", "n4"}
@@ -91,7 +89,7 @@ async def test_writes_of_one_key_that_overtake_each_other_are_all_confirmed(clus
     assert later is not None
     cluster.nodes["n3"].shard.merge(later)
     commit = owner.primary.commit(owner.router.new_budget(TIMEOUT_MS, 0), [earlier])
-    assert await resolve(commit) == [(earlier.version, 2)]
+    assert await resolve(commit) == [2]
     for name in ("n2", "n3"):
         entry = cluster.nodes[name].shard.store.peek(key, cluster.clock.now_ms())
         assert entry is not None
@@ -101,31 +99,25 @@ async def test_writes_of_one_key_that_overtake_each_other_are_all_confirmed(clus
 async def test_an_owner_that_is_new_has_what_the_others_hold(cluster: Cluster) -> None:
     key, counter = key_owned_by("n2", "n3"), key_owned_by("n2", "n4")
     await cluster.execute("n1", Set(key, b"v", ttl_ms=5_000, tags=("t",)), Increment(counter, 41))
-    newcomer = cluster.nodes["n2"] = cluster._make("n2", Ring([]))
-    newcomer.set_view(VIEW)
+    cluster.crash("n2")
+    cluster.add("n2")
     found = await cluster.one("n1", Get(key))
     assert isinstance(found, GetResult)
-    assert (found.value, found.ttl_ms, found.served_by) == (b"v", 5_000, "n2")
+    assert (found.value, found.served_by) == (b"v", "n3")
     counted = await cluster.one("n1", Increment(counter, 1))
     assert isinstance(counted, IncrementResult)
     assert counted.value == 42
-    cluster.calls.clear()
-    await cluster.one("n2", Get(key))
-    assert cluster.calls == []
-    for other in ("n1", "n3", "n4"):
-        assert not newcomer.is_settled
-        newcomer.handed_over(other, RING.epoch, 0)
-    assert newcomer.is_settled
-    await cluster.one("n2", Get(key_owned_by("n2", "n1")))
-    assert cluster.calls == []
+    await cluster.settle()
+    found = await cluster.read("n1", key)
+    assert (found.value, found.ttl_ms + found.age_ms, found.served_by) == (b"v", 5_000, "n2")
 
 
 async def test_what_was_removed_is_not_fetched_back(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     await cluster.one("n1", Set(key, b"v"))
     await cluster.one("n1", Delete(key))
-    newcomer = cluster.nodes["n2"] = cluster._make("n2", Ring([]))
-    newcomer.set_view(VIEW)
+    cluster.crash("n2")
+    cluster.add("n2")
     answer = await cluster.one("n2", Get(key))
     assert isinstance(answer, GetResult)
     assert answer.outcome is GetOutcome.MISS
@@ -133,12 +125,12 @@ async def test_what_was_removed_is_not_fetched_back(cluster: Cluster) -> None:
 
 async def test_on_one_host_there_is_one_copy() -> None:
     ring = Ring(RingMember(name, failure_domain="h") for name in NAMES)
-    cluster = Cluster(ring=ring)
+    cluster = await Cluster(ring=ring).start()
     written = await cluster.one("n1", Set("k", b"v"))
     assert isinstance(written, SetResult)
     assert written.replicas == 1
     assert cluster.holders("k") == set(ring.owners("k", 1))
-    assert not any(node.ownership.has_replicas for node in cluster.nodes.values())
+    assert not any(node.ownership.needs_replication for node in cluster.nodes.values())
     refused = await cluster.one("n1", Set("k", b"w", min_replicas=2))
     assert isinstance(refused, TooFewReplicas)
     read = await cluster.one("n1", Get("k"))
@@ -146,44 +138,27 @@ async def test_on_one_host_there_is_one_copy() -> None:
     assert read.value == b"v"
 
 
-async def test_nodes_with_different_rings_never_loop() -> None:
-    """Each of n1, n2 takes the other for the owner of everything, for ever."""
-    cluster = Cluster("n1", "n2")
-    cluster.nodes["n1"].set_view(ClusterView(Ring([RingMember("n2")])))
-    cluster.nodes["n2"].set_view(ClusterView(Ring([RingMember("n1")])))
-    node = cluster.nodes["n1"]
-    [answer] = await node.forwarder.execute([Set("a", b"v")], timeout_ms=100)
-    assert isinstance(answer, WrongOwner)
-    assert 2 <= len(cluster.calls) <= 2 * 10
-    assert cluster.holders("a") == set()
+async def test_requests_follow_the_configuration_while_gossip_disagrees() -> None:
+    cluster = await Cluster().start("n1", "n2")
+    for name, node in cluster.nodes.items():
+        alone = Ring(place for place in RING.members if place.node_id == name)
+        node.set_view(ClusterView(alone, membership_generations={name: 1}))
+    for name in cluster.nodes:
+        await cluster.one(name, Increment("a"))
+    assert await cluster.values("n1", "a") == await cluster.values("n2", "a") == [b"2"]
 
 
-async def test_a_request_that_went_round_is_done_once_the_rings_agree() -> None:
-    cluster = Cluster("n1", "n2")
-    both = Ring([RingMember("n1"), RingMember("n2")])
-    cluster.nodes["n1"].set_view(ClusterView(Ring([RingMember("n2")])))
-    cluster.nodes["n2"].set_view(ClusterView(Ring([RingMember("n1")])))
-    writing = asyncio.create_task(cluster.one("n1", Set("a", b"v")))
-    await cluster.called.wait()
-    for node in cluster.nodes.values():
-        node.set_view(ClusterView(both))
-    answer = await writing
-    assert isinstance(answer, SetResult)
-    assert answer.replicas == 2
-
-
-async def test_a_replica_serves_what_may_not_be_passed_on(cluster: Cluster) -> None:
+async def test_a_replica_refuses_a_request_without_hops_left(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     await cluster.one("n1", Set(key, b"v"))
-    cluster.calls.clear()
+    cluster.requests.clear()
     [answer] = await cluster.nodes["n3"].forwarder.execute([Get(key)], timeout_ms=TIMEOUT_MS, hops_left=0)
-    assert isinstance(answer, GetResult)
-    assert (answer.value, answer.served_by) == (b"v", "n3")
+    assert isinstance(answer, WrongOwner)
     assert cluster.calls == []
 
 
 async def test_a_lone_node_holds_everything_itself() -> None:
-    alone = Cluster("n1", ring=Ring([RingMember("n1")]))
+    alone = await Cluster().start("n1")
     answer = await alone.one("n1", Set("a", b"v"))
     assert isinstance(answer, SetResult)
     assert answer.replicas == 1
@@ -191,20 +166,7 @@ async def test_a_lone_node_holds_everything_itself() -> None:
 
 
 async def test_nothing_is_asked_of_an_empty_ring() -> None:
-    empty = Cluster("n1", ring=Ring([]))
-    assert isinstance(await empty.one("n1", Get("a")), NoOwnerReachable)
+    empty = Cluster()
+    empty.add("n1").set_view(ClusterView(Ring(())))
+    assert isinstance(await empty.one("n1", Get("a")), NotReady)
     assert await empty.execute("n1") == []
-
-
-async def test_a_write_survives_the_voided_fill_before_it_in_its_batch(cluster: Cluster) -> None:
-    key = key_owned_by("n2", "n3")
-    miss = await cluster.one("n2", Get(key, lease=TO_LOAD))
-    assert isinstance(miss, GetResult)
-    assert miss.lease is not None
-    missed_version = cluster.nodes["n2"].shard.next_version() + 100
-    cluster.nodes["n3"].shard.merge(Change.of(key, Entry(b"missed", missed_version, 0)))
-    results = await cluster.execute("n2", Set(key, b"loaded", lease_token=miss.lease.token), Set(key, b"new"))
-    assert [isinstance(result, SetResult) and result.stored for result in results] == [False, True]
-    found = await cluster.one("n2", Get(key))
-    assert isinstance(found, GetResult)
-    assert found.value == b"new"

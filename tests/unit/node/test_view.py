@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.membership import Member, Phase, State
-from cacheservice.node.cluster.peers import ClusterView, ViewBuilder
+from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.ring import Ring, RingMember
 
 IN_RING = {Phase.WARMING, Phase.SERVING}
@@ -38,14 +38,9 @@ def test_what_a_member_is_in_each_state_and_phase(builder: ViewBuilder, state: S
     before = view.ring if view.before is None else view.before
     assert ("n2" in ids(view.ring), "n2" in ids(before)) == (owns, owned)
     assert (view.before is None) is (owns == owned)
-    assert (
-        view.membership_generations.keys()
-        == view.absences.keys()
-        == ({"n1", "n2"} if owns or owned else {"n1"})
-    )
+    assert view.membership_generations.keys() == ({"n1", "n2"} if owns or owned else {"n1"})
     assert view.suspects == ({"n2"} if owns and state is State.SUSPECT else set())
     assert view.dead == ({"n2"} if state is State.DEAD else set())
-    assert view.others("n1") == (["n2"] if owns or owned else [])
 
 
 def test_zones_weights_and_hosts_are_those_of_the_members(builder: ViewBuilder) -> None:
@@ -77,14 +72,6 @@ def test_a_replication_factor_holds_from_the_first_who_enters_with_it_to_the_las
     assert factors == [(2, None), (3, 2), (3, None), (2, 3)]
 
 
-def test_the_same_nodes_with_another_replication_factor_place_keys_otherwise() -> None:
-    def view(factor: int) -> ClusterView:
-        return ClusterView(Ring([RingMember("n1")], replication_factor=factor))
-
-    assert not view(2).has_same_placement(view(3))
-    assert view(2).has_same_placement(view(2))
-
-
 def test_an_unchanged_ring_is_not_computed_again(builder: ViewBuilder) -> None:
     first = builder.view_of([member("n1"), member("n2"), member("n3", Phase.WARMING)])
     again = builder.view_of(
@@ -97,19 +84,6 @@ def test_an_unchanged_ring_is_not_computed_again(builder: ViewBuilder) -> None:
     )
     assert again.ring is first.ring is builder.ring
     assert again.before is first.before
-    assert again.has_same_placement(first)
-
-
-def test_who_comes_or_goes_moves_keys(builder: ViewBuilder) -> None:
-    alone = builder.view_of([member("n1")])
-    both = builder.view_of([member("n1"), member("n2", Phase.WARMING)])
-    assert not both.has_same_placement(alone)
-    assert builder.view_of([member("n1"), member("n2")]).has_same_placement(both)
-    leaving = builder.view_of([member("n1"), member("n2", Phase.LEAVING)])
-    assert not leaving.has_same_placement(both)
-    left = builder.view_of([member("n1"), member("n2", state=State.LEFT)])
-    assert left.ring.epoch == leaving.ring.epoch
-    assert not left.has_same_placement(leaving)
 
 
 @pytest.mark.parametrize("changed", [{"epoch": 2}, {"absences": 1}])
@@ -120,9 +94,7 @@ def test_who_may_have_missed_something_has_another_stay(
     second = builder.view_of([member("n1"), replace(member("n2"), **changed)])  # type: ignore[arg-type]
     assert second.membership_generations["n1"] == first.membership_generations["n1"]
     assert second.membership_generations["n2"] not in first.membership_generations.values()
-    assert not second.has_same_placement(first)
     assert second.ring is first.ring
-    assert second.absences == {"n1": 0, "n2": changed.get("absences", 0)}
 
 
 @pytest.mark.parametrize("gone", [State.DEAD, State.LEFT, None])
@@ -169,22 +141,3 @@ def test_stays_beside_a_model(steps: list[list[Member | None]]) -> None:
             now[each.node_id] = sign, stay
         assert view.membership_generations.keys() == now.keys()
         known = now
-
-
-def test_who_owned_a_key_before_holds_it_after_those_who_own_it_now() -> None:
-    now = Ring([RingMember(name) for name in ("n1", "n2", "n4", "n5")])
-    before = Ring([RingMember(name) for name in ("n1", "n2", "n3", "n6")])
-    view = ClusterView(now, before=before)
-    seen = set()
-    for key in map(str, range(200)):
-        owners = now.owners(key, 2)
-        holders = view.holders(key)
-        assert holders[:2] == owners
-        assert set(holders) == {*owners, *before.owners(key, 2)}
-        assert len(holders) == len(set(holders))
-        for node_id in ("n1", "elsewhere"):
-            others = [holder for holder in holders if holder != node_id]
-            assert view.other_holders([key, key], node_id) == [others, others]
-        assert ClusterView(now).holders(key) == owners
-        seen.add(len(holders))
-    assert seen == {2, 3, 4}

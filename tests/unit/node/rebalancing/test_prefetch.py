@@ -9,7 +9,8 @@ from contextlib import aclosing
 import pytest
 
 from cacheservice.node.rebalancing.transfer import prefetched
-from tests.unit.node.giver import in_virtual_time
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 class Source:
@@ -33,7 +34,6 @@ class Source:
             self.is_closed = True
 
 
-@in_virtual_time
 async def test_the_next_item_is_made_while_the_caller_works() -> None:
     source = Source(5)
     loop = asyncio.get_running_loop()
@@ -47,7 +47,6 @@ async def test_the_next_item_is_made_while_the_caller_works() -> None:
     assert loop.time() - begin == pytest.approx(1 + 5 * 1.5)
 
 
-@in_virtual_time
 async def test_whoever_stops_early_leaves_nothing_running() -> None:
     source = Source(5)
     async with aclosing(prefetched(source.numbers())) as numbers:
@@ -57,7 +56,6 @@ async def test_whoever_stops_early_leaves_nothing_running() -> None:
     assert source.made == [0]
 
 
-@in_virtual_time
 async def test_errors_reach_the_caller_after_the_items_before_them() -> None:
     numbers = prefetched(Source(2, ValueError("no more")).numbers())
     assert [await anext(numbers), await anext(numbers)] == [0, 1]

@@ -1,25 +1,21 @@
 from __future__ import annotations
 
-from cacheservice.node.replication.hints import Hints
+from cacheservice.node.replication.hints import HINT_BYTES, Hints
 
 
-def test_keys_by_node_the_oldest_first_each_once() -> None:
+def test_each_key_is_kept_once_and_the_oldest_comes_first() -> None:
     hints = Hints()
     for key in "abca":
-        hints.add("n1", key)
-    hints.add("n2", "a")
-    assert (len(hints), hints.nodes()) == (4, ["n1", "n2"])
-    assert hints.take("n1", 2) == ["a", "b"]
-    hints.add("n1", "a")
-    assert hints.take("n1", 10) == ["c", "a"]
-    assert hints.take("n1", 10) == []
-    assert (len(hints), hints.nodes()) == (1, ["n2"])
+        hints.add(key)
+    assert (len(hints), hints.oldest(2)) == (3, ["a", "b"])
 
 
-def test_beyond_the_limit_the_node_with_the_most_loses_its_oldest() -> None:
-    hints = Hints(limit=3)
-    hints.add("n1", "x")
-    for key in "abcd":
-        hints.add("n2", key)
-    assert (len(hints), hints.dropped) == (3, 2)
-    assert (hints.take("n1", 9), hints.take("n2", 9)) == (["x"], ["c", "d"])
+def test_an_overflow_leaves_a_gap_until_the_hints_are_cleared() -> None:
+    hints = Hints(2 * (HINT_BYTES + 1))
+    for key in "abc":
+        hints.add(key)
+    hints.remove("a")
+    hints.add("d")
+    assert (hints.oldest(9), hints.dropped, hints.has_gap) == (["b", "d"], 1, True)
+    hints.clear()
+    assert (len(hints), hints.has_gap) == (0, False)

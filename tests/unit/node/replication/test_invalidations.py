@@ -3,39 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from dataclasses import replace
 
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
-from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.replication import invalidations as invalidations_module
 from cacheservice.node.replication.invalidations import InvalidationResult
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
-from cacheservice.ring import Ring, RingMember
+from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import Entry
-from tests.simulation.virtual_time import run
-from tests.unit.node.cluster import NAMES, RING, TIMEOUT_MS, VIEW, Cluster, key_owned_by
-from tests.unit.node.no_transport import NoTransport
+from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 KEYS = [f"user:{number}" for number in range(40)]
-BREAKER_PAUSE_MS = NodeConfig("n1").breaker_pause_ms
 
 
 @pytest.fixture
-async def cluster() -> Cluster:
-    """Four nodes that hold `KEYS`, tagged "t", and know of each other."""
-    cluster = Cluster()
-    for node in cluster.nodes.values():
-        node.set_view(VIEW)
-        for other in NAMES:
-            node.handed_over(other, RING.epoch, 0)
+async def cluster(cluster: Cluster) -> Cluster:
+    """Four nodes that hold `KEYS`, tagged "t"."""
     await cluster.execute("n1", *(Set(key, b"v", tags=("t",)) for key in KEYS))
-    cluster.calls.clear()
+    cluster.requests.clear()
     return cluster
 
 
@@ -43,9 +31,12 @@ async def invalidate(cluster: Cluster, via: str, kind: FenceKind, pattern: str) 
     return await cluster.nodes[via].invalidations.invalidate(kind, pattern, TIMEOUT_MS)
 
 
-async def spread(cluster: Cluster, via: str) -> None:
-    cluster.clock.advance(BREAKER_PAUSE_MS)
-    await cluster.nodes[via].invalidations.propagate(TIMEOUT_MS)
+def fences_sent(cluster: Cluster) -> list[tuple[str, str, int]]:
+    return [
+        (each.source, each.target, len(each.items))
+        for each in cluster.requests
+        if each[:2] == ("invalidate", "n1")
+    ]
 
 
 def held(cluster: Cluster) -> set[str]:
@@ -73,7 +64,7 @@ async def test_what_the_pattern_does_not_cover_stays(cluster: Cluster) -> None:
 async def test_what_is_written_afterwards_stays(cluster: Cluster) -> None:
     await invalidate(cluster, "n1", FenceKind.PREFIX, "")
     await cluster.execute("n4", *(Set(key, b"w", tags=("t",)) for key in KEYS))
-    await spread(cluster, "n1")
+    await asyncio.sleep(1)
     assert held(cluster) == set(KEYS)
 
 
@@ -95,20 +86,20 @@ async def test_an_older_write_that_was_in_flight_is_not_taken_in(cluster: Cluste
 
 
 async def test_whoever_gives_no_answer_is_named_and_told_later(cluster: Cluster) -> None:
-    cluster.down.add("n4")
+    cluster.cut_off.add("n4")
     there = {key for key in KEYS if "n4" in cluster.holders(key)}
     done = await invalidate(cluster, "n1", FenceKind.TAG, "t")
     assert done.unreachable == ("n4",)
     assert done.removed == sum(RING.owners(key, 1) != ("n4",) for key in KEYS)
     assert held(cluster) == there
-    await spread(cluster, "n1")
+    await asyncio.sleep(1)
     assert held(cluster) == there
-    cluster.down.clear()
-    await spread(cluster, "n1")
+    cluster.cut_off.clear()
+    await asyncio.sleep(1)
     assert held(cluster) == set()
-    cluster.calls.clear()
-    await spread(cluster, "n1")
-    assert cluster.calls == []
+    cluster.requests.clear()
+    await asyncio.sleep(1)
+    assert fences_sent(cluster) == []
 
 
 async def test_whoever_heard_and_did_not_respond_is_told_again(cluster: Cluster) -> None:
@@ -116,154 +107,76 @@ async def test_whoever_heard_and_did_not_respond_is_told_again(cluster: Cluster)
     assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
     assert held(cluster) == set()
     cluster.mute.clear()
-    cluster.calls.clear()
-    await spread(cluster, "n1")
-    assert {target for _, target, _ in cluster.calls} == {"n4"}
+    cluster.requests.clear()
+    await asyncio.sleep(1)
+    assert {target for _, target, _ in fences_sent(cluster)} == {"n4"}
 
 
 async def test_each_is_told_what_it_lacks_and_no_more(cluster: Cluster) -> None:
     for tag, gone in (("one", set()), ("two", {"n3"}), ("three", {"n3", "n4"}), ("four", {"n3", "n4"})):
-        cluster.down = gone
+        cluster.cut_off = gone
         await invalidate(cluster, "n1", FenceKind.TAG, tag)
-    cluster.down = set()
-    cluster.calls.clear()
-    await spread(cluster, "n1")
-    assert sorted(cluster.calls) == [("n1", "n3", 3), ("n1", "n4", 2)]
+    cluster.cut_off = set()
+    cluster.requests.clear()
+    await asyncio.sleep(1)
+    assert sorted(fences_sent(cluster)) == [("n1", "n3", 3), ("n1", "n4", 2)]
 
 
 async def test_who_was_away_gets_all_that_is_remembered(cluster: Cluster) -> None:
     for tag in ("one", "two", "three"):
         await invalidate(cluster, "n1", FenceKind.TAG, tag)
-    away = replace(VIEW, membership_generations={**VIEW.membership_generations, "n4": 2})
-    cluster.nodes["n1"].set_view(away)
-    cluster.nodes["n4"] = cluster._make("n4", RING)
-    cluster.calls.clear()
-    await spread(cluster, "n1")
-    assert cluster.calls == [("n1", "n4", 3)]
+    cluster.crash("n4")
+    cluster.add("n4")
+    cluster.requests.clear()
+    await asyncio.sleep(1)
+    assert set(fences_sent(cluster)) == {("n1", "n4", 3)}
     assert len(cluster.nodes["n4"].shard.fences) == 3
 
 
 async def test_many_go_some_at_a_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(invalidations_module, "FENCES_PER_REQUEST", 2)
-    cluster.down.add("n4")
+    cluster.cut_off.add("n4")
     for number in range(5):
         await invalidate(cluster, "n1", FenceKind.TAG, str(number))
-    cluster.down.clear()
-    cluster.calls.clear()
-    await spread(cluster, "n1")
-    assert cluster.calls == [("n1", "n4", 2), ("n1", "n4", 2), ("n1", "n4", 1)]
+    cluster.cut_off.clear()
+    cluster.requests.clear()
+    await asyncio.sleep(1)
+    assert fences_sent(cluster) == [("n1", "n4", 2), ("n1", "n4", 2), ("n1", "n4", 1)]
 
 
-async def test_who_died_of_late_is_named(cluster: Cluster) -> None:
-    survivors = Ring([RingMember(name) for name in ("n1", "n2", "n3")])
-    membership_generations = dict.fromkeys(("n1", "n2", "n3"), 1)
-    view = ClusterView(
-        survivors,
-        dead=frozenset({"n4"}),
-        membership_generations=membership_generations,
-        absences=dict.fromkeys(membership_generations, 0),
-    )
-    node = cluster.nodes["n1"]
-    node.set_view(view)
-    assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
-    cluster.clock.advance(FENCE_MS - 1)
-    assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
-    cluster.clock.advance(1)
-    assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ()
-    node.set_view(replace(view, dead=frozenset()))
-    await spread(cluster, "n1")
-    node.set_view(view)
-    assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
+async def test_a_node_that_died_recently_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(invalidations_module, "FENCE_MS", 3_000)
+    for _ in range(2):
+        cluster.crash("n4")
+        cluster.gossip()
+        for unreachable in (("n4",), ("n4",), ()):
+            assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == unreachable
+            await asyncio.sleep(2)
+        cluster.add("n4")
+        await asyncio.sleep(1)
 
 
-async def brought_level(node: Node) -> None:
-    """Waits until the node has given the others all that they own."""
-    handing_over = asyncio.create_task(node.handoff.run())
-    await node.handoff.completed()
-    handing_over.cancel()
-
-
-class Rings:
-    """Views for which a removal by tag must be remembered, and one for which it need not be."""
-
-    calm = VIEW
-    suspicious = replace(VIEW, suspects=frozenset({"n4"}))
-    moving = replace(VIEW, before=Ring([RingMember(name) for name in NAMES[:3]]))
-    after_a_death = replace(VIEW, dead=frozenset({"n9"}))
-
-
-@pytest.mark.parametrize(
-    ("view", "remembers"),
-    [(Rings.calm, False), (Rings.suspicious, True), (Rings.moving, True), (Rings.after_a_death, True)],
-)
-async def test_somebody_may_have_an_older_entry_under_another_tag(
-    cluster: Cluster, view: ClusterView, remembers: bool
+@pytest.mark.parametrize("is_declared_dead", [False, True])
+async def test_an_older_entry_under_another_tag_does_not_return(
+    cluster: Cluster, is_declared_dead: bool
 ) -> None:
-    node = cluster.nodes["n1"]
-    await brought_level(node)
-    node.set_view(view)
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
-    here = [key for key in KEYS if "n1" in RING.owners(key, 2)]
-    assert sorted(node.shard.tombstones.keys()) == (sorted(here) if remembers else [])
-
-
-async def test_who_is_back_may_have_an_older_entry_until_it_is_brought_level(cluster: Cluster) -> None:
-    node = cluster.nodes["n1"]
-    await brought_level(node)
-    node.set_view(replace(VIEW, ring=Ring([RingMember(name) for name in NAMES if name != "n2"])))
-    node.set_view(VIEW)
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
-    assert sorted(node.shard.tombstones.keys()) == sorted(key for key in KEYS if "n1" in RING.owners(key, 2))
-
-
-async def test_after_the_loss_of_all_nodes_others_may_return_with_older_snapshots(cluster: Cluster) -> None:
-    node = cluster.nodes["n1"]
-    node.invalidations.expect_rejoins()
-    await brought_level(node)
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
-    assert sorted(node.shard.tombstones.keys()) == sorted(key for key in KEYS if "n1" in RING.owners(key, 2))
-
-
-async def test_the_removal_of_what_a_replica_missed_is_remembered(cluster: Cluster) -> None:
-    key = next(key for key in KEYS if RING.owners(key, 1) == ("n1",))
-    await brought_level(cluster.nodes["n1"])
-    cluster.nodes["n1"].replicator.hints.add("n2", key)
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
-    assert cluster.nodes["n1"].shard.tombstones.keys() == [key]
+    await cluster.exclude("n2")
+    if is_declared_dead:
+        cluster.gossip()
+    await cluster.execute("n1", *(Set(key, b"w", tags=("other",)) for key in KEYS))
+    await invalidate(cluster, "n1", FenceKind.TAG, "other")
+    await asyncio.sleep(1)
+    await cluster.heal()
+    assert held(cluster) == set()
 
 
 async def test_a_newer_entry_under_another_tag_that_was_missed_stays(cluster: Cluster) -> None:
-    cluster.nodes["n1"].set_view(Rings.after_a_death)
     shard = cluster.nodes["n1"].shard
     key = next(key for key in KEYS if shard.holds(key))
     newer = Entry(b"newer", shard.version(key) + 1, 0, tags=("other",))
     await invalidate(cluster, "n1", FenceKind.TAG, "t")
     shard.merge(Change.of(key, newer))
     assert shard.change(key) == Change.of(key, newer)
-
-
-async def test_a_new_node_fetches_fences_from_the_first_node_that_responds(cluster: Cluster) -> None:
-    await invalidate(cluster, "n2", FenceKind.TAG, "t")
-    newcomer = cluster.nodes["n1"] = cluster._make("n1", RING)
-    newcomer.set_view(VIEW)
-    old = Change.of(KEYS[0], Entry(b"v", 1, 0, tags=("t",)))
-    newcomer.shard.merge(old)
-    cluster.calls.clear()
-    cluster.down.add("n2")
-    assert await newcomer.invalidations.fetch_fences(TIMEOUT_MS)
-    assert cluster.calls == [("n1", "n2", 1), ("n1", "n3", 1)]
-    assert list(newcomer.shard.fences) == list(cluster.nodes["n3"].shard.fences)
-    assert not newcomer.shard.holds(KEYS[0])
-    assert await newcomer.invalidations.fetch_fences(TIMEOUT_MS)
-    assert cluster.calls[2:] == [("n1", "n3", 1)]
-
-
-async def test_no_fences_are_fetched_if_no_node_responds(cluster: Cluster) -> None:
-    cluster.down |= {"n2", "n3", "n4"}
-    assert not await cluster.nodes["n1"].invalidations.fetch_fences(TIMEOUT_MS)
-    alone = ClusterView(Ring([RingMember("n1")]), membership_generations={"n1": 1}, absences={"n1": 0})
-    cluster.nodes["n1"].set_view(alone)
-    assert await cluster.nodes["n1"].invalidations.fetch_fences(TIMEOUT_MS)
 
 
 @pytest.mark.parametrize("told", [False, True], ids=["asked", "told"])
@@ -288,28 +201,8 @@ async def test_the_same_fence_removes_nothing_twice(cluster: Cluster) -> None:
     assert await cluster.nodes["n1"].invalidations.apply([fence]) == 0
 
 
-class Hanging(NoTransport):
-    """Nobody answers, and nobody refuses."""
-
-    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
-        return await self._hang(node_id, timeout_ms)
-
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        return await self._hang(node_id, timeout_ms)
-
-    async def _hang(self, node_id: str, timeout_ms: int) -> int:
-        await asyncio.sleep(timeout_ms / 1_000)
-        raise PeerUnreachable(node_id, "hangs", maybe_executed=True)
-
-
-def test_the_response_comes_in_time_though_others_hang() -> None:
-    async def work() -> None:
-        invalidations = Cluster().nodes["n1"].invalidations
-        invalidations._transport = Hanging()
-        invalidations._peers.set_view(VIEW)
-        started = asyncio.get_running_loop().time()
-        done = await invalidations.invalidate(FenceKind.TAG, "t", 1_000)
-        assert done.unreachable == ("n2", "n3", "n4")
-        assert asyncio.get_running_loop().time() - started < 0.9
-
-    run(work())
+async def test_the_response_comes_in_time_though_others_hang(cluster: Cluster) -> None:
+    cluster.mute = {"n2", "n3", "n4"}
+    async with asyncio.timeout(0.9):
+        done = await cluster.nodes["n1"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+    assert done.unreachable == ("n2", "n3", "n4")

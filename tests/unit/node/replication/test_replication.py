@@ -1,146 +1,98 @@
+"""Owners agree again after an exclusion (hinted handoff) and after a partition (reconciliation)."""
+
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 
 import pytest
 
-from cacheservice.clock import ManualClock
-from cacheservice.node.cluster.peers import ClusterView, Peers
-from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change
-from cacheservice.node.replication.repair import replay
-from cacheservice.node.replication.replicator import ReplicaStatus, Replicator
-from cacheservice.ring import Ring
-from cacheservice.store import Entry
-from tests.unit.node.no_transport import NoTransport
+from cacheservice.node.operations import Delete, Set
+from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
+from cacheservice.node.replication.hints import HINT_BYTES
+from tests.unit.node.cluster import Cluster, keys_owned_by
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
-class SlowTransport(NoTransport):
-    """Answers a replica's request once it is let go; refuses while `is_down`."""
-
-    def __init__(self) -> None:
-        self.is_down = False
-        self.fails = False
-        self.defect: Exception | None = None
-        self.answered = 0
-        self.lacks = 0
-        self.sent: list[list[str]] = []
-        self.started = asyncio.Event()
-        self.let_go = asyncio.Event()
-
-    async def replicate(self, node_id: str, changes: Sequence[Change], *, timeout_ms: int) -> list[int]:
-        if self.is_down:
-            raise PeerUnreachable(node_id, "down", maybe_executed=False)
-        if self.defect is not None:
-            raise self.defect
-        self.sent.append([change.key for change in changes])
-        self.started.set()
-        await self.let_go.wait()
-        self.answered += 1
-        if self.fails:
-            raise PeerUnreachable(node_id, "fails", maybe_executed=True)
-        return [change.version for change in changes[self.lacks :]]
+KEYS = keys_owned_by("n2", "n3")[:5]
 
 
-def change(key: str, version: int, size: int = 1) -> Change:
-    return Change.of(key, Entry(bytes(size), version, 0))
-
-
-@pytest.fixture
-def transport() -> SlowTransport:
-    return SlowTransport()
-
-
-@pytest.fixture
-def replicator(transport: SlowTransport) -> Replicator:
-    peers = Peers("n1", ClusterView(Ring(())), 0, ManualClock(), lambda _: None)
-    return Replicator(transport, peers)
-
-
-async def test_a_write_missed_while_an_older_one_is_replayed_is_hinted_anew(
-    transport: SlowTransport, replicator: Replicator
-) -> None:
-    replicator.hints.add("n2", "k")
-    peers = replicator._peers
-    replaying = asyncio.create_task(
-        replay("n2", replicator.hints, lambda key: change(key, 1), transport, peers, 100)
+async def change_all_but_the_last(cluster: Cluster, via: str) -> None:
+    """Overwrites the first key. The next three are deleted, expire and are evicted."""
+    written, deleted, expired, evicted, _ = KEYS
+    results = await cluster.execute(
+        via, Set(written, b"new"), Delete(deleted), Set(expired, b"new", 10), Set(evicted, b"new")
     )
-    await transport.started.wait()
-    transport.is_down = True
-    assert await replicator.replicate([change("k", 2)], [["n2"]], 100) == [ReplicaStatus(missed=("n2",))]
-    transport.let_go.set()
-    await replaying
-    assert len(replicator.hints) == 1
+    assert not any(isinstance(each, Exception) for each in results)
+    for name, node in cluster.nodes.items():
+        if cluster.links(via, name):
+            node.shard.store.delete(evicted)
+    await asyncio.sleep(0.1)
 
 
-async def test_a_replay_that_fails_keeps_its_hints(transport: SlowTransport, replicator: Replicator) -> None:
-    transport.is_down = True
-    replicator.hints.add("n2", "k")
-    await replay("n2", replicator.hints, lambda key: change(key, 1), transport, replicator._peers, 100)
-    assert len(replicator.hints) == 1
+async def partition(cluster: Cluster) -> None:
+    await cluster.execute("n1", *(Set(key, b"old") for key in KEYS))
+    await cluster.exclude("n2")
+    cluster.gossip()
+    await asyncio.sleep(2)
 
 
-async def test_large_entries_are_replayed_one_by_one_and_the_rest_is_kept(
-    transport: SlowTransport, replicator: Replicator
+@pytest.mark.parametrize("overflows", [False, True])
+@pytest.mark.parametrize("absent", ["n2", "n3"])
+async def test_a_returning_owner_learns_of_every_change(
+    cluster: Cluster, absent: str, overflows: bool
 ) -> None:
-    """All of them together would not fit into a message."""
-    for key in "abcd":
-        replicator.hints.add("n2", key)
-
-    def change_of(key: str) -> Change | None:
-        transport.is_down = key == "d"
-        return None if key == "a" else change(key, 1, 1 << 20)
-
-    transport.let_go.set()
-    await replay("n2", replicator.hints, change_of, transport, replicator._peers, 100)
-    assert transport.sent == [["b"], ["c"]]
-    assert replicator.hints.take("n2", 9) == ["d"]
+    for node in cluster.nodes.values() if overflows else ():
+        node.replicator.hints._max_bytes = 2 * HINT_BYTES
+    handoff = cluster.nodes["n1"].ownership.configuration.handoff
+    await cluster.execute("n1", *(Set(key, b"old") for key in KEYS))
+    await cluster.exclude(absent)
+    await change_all_but_the_last(cluster, "n1")
+    await cluster.heal()
+    assert (cluster.nodes["n1"].ownership.configuration.handoff != handoff) == overflows
+    cluster.crash("n3" if absent == "n2" else "n2")
+    assert await cluster.values(absent, KEYS) == [b"new", None, None, None, b"old"]
 
 
-async def test_a_key_of_which_nothing_is_known_any_longer_needs_no_hint(
-    transport: SlowTransport, replicator: Replicator
+async def test_large_hints_go_one_by_one_and_survive_an_interrupted_delivery() -> None:
+    cluster = await Cluster(max_bytes=1 << 24).start()
+    await cluster.exclude("n3")
+    await cluster.execute("n2", *(Set(key, bytes(MAX_BATCH_BYTES)) for key in KEYS))
+    cluster.requests.clear()
+    cluster.cut_off, cluster.response_ms = set(), 20
+    await cluster.until(lambda: "n3" in cluster.holders(KEYS[0]))
+    await cluster.exclude("n3")
+    assert "n3" not in cluster.holders(KEYS[-1])
+    await cluster.write("n2", KEYS[0], b"later")
+    await cluster.heal()
+    assert (
+        max(
+            sum(change.size for change in each.items) for each in cluster.requests if each.name == "replicate"
+        )
+        < 2 * MAX_BATCH_BYTES
+    )
+    cluster.crash("n2")
+    assert await cluster.values("n3", KEYS) == [b"later", *[bytes(MAX_BATCH_BYTES)] * 4]
+
+
+@pytest.mark.parametrize("skew_ms", [-30_000, 0, 30_000])
+@pytest.mark.parametrize(("first", "last"), [("n1", "n2"), ("n2", "n1")])
+async def test_the_later_write_wins_after_a_partition(
+    cluster: Cluster, first: str, last: str, skew_ms: int
 ) -> None:
-    replicator.hints.add("n2", "k")
-    await replay("n2", replicator.hints, lambda _: None, transport, replicator._peers, 100)
-    assert len(replicator.hints) == 0
+    cluster.clocks["n2"].skew_ms = skew_ms
+    await partition(cluster)
+    for key in KEYS:
+        await cluster.write(first, key, b"first")
+    await asyncio.sleep(0.1)
+    await change_all_but_the_last(cluster, last)
+    await cluster.heal()
+    assert await cluster.values("n4", KEYS) == [b"new", None, None, None, b"first"]
 
 
-@pytest.mark.parametrize("targets", [["n2"], ["n2", "n3"]])
-@pytest.mark.parametrize("answers", [True, False])
-async def test_when_the_caller_goes_the_copies_go_on(
-    transport: SlowTransport, replicator: Replicator, targets: list[str], answers: bool
-) -> None:
-    """And replicas that give no answer then are hinted."""
-    copies = replicator.replicate([change("k", 1)], [targets], 100)
-    await transport.started.wait()
-    copies.cancel()
-    transport.fails = not answers
-    transport.let_go.set()
-    async with asyncio.timeout(10):
-        while transport.answered != len(targets):
-            await asyncio.sleep(0)
-    await asyncio.sleep(0)
-    assert sorted(replicator.hints.nodes()) == ([] if answers else targets)
-
-
-async def test_a_response_that_lacks_versions_is_none(
-    transport: SlowTransport, replicator: Replicator
-) -> None:
-    transport.lacks = 1
-    transport.let_go.set()
-    changes = [change("k", 1), change("l", 2)]
-    async with asyncio.timeout(10):
-        copies = await replicator.replicate(changes, [["n2"], ["n2"]], 100)
-    assert copies == [ReplicaStatus(missed=("n2",))] * 2
-    assert replicator.hints.nodes() == ["n2"]
-
-
-async def test_what_is_no_answer_at_all_is_the_writers_error_and_the_replica_is_hinted(
-    transport: SlowTransport, replicator: Replicator
-) -> None:
-    transport.defect = ZeroDivisionError("defect")
-    with pytest.raises(ZeroDivisionError, match="defect"):
-        await replicator.replicate([change("k", 1)], [["n2", "n3"]], 100)
-    await asyncio.sleep(0)
-    assert sorted(replicator.hints.nodes()) == ["n2", "n3"]
+async def test_no_replaced_value_returns_if_the_minority_wrote_too_many_keys(cluster: Cluster) -> None:
+    cluster.nodes["n2"].replicator.forked._max_bytes = 0
+    await partition(cluster)
+    await change_all_but_the_last(cluster, "n2")
+    await cluster.heal()
+    assert b"old" not in await cluster.values("n4", KEYS[:-1])

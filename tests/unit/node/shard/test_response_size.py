@@ -33,11 +33,10 @@ def test_what_is_kept_fits_in_but_for_a_first_value_that_does_not(sizes: list[in
 
 
 @pytest.fixture
-def cluster() -> Cluster:
-    made = Cluster()
-    for node in made.nodes.values():
+def cluster(cluster: Cluster) -> Cluster:
+    for node in cluster.nodes.values():
         node.shard.max_response_bytes = MAX_ANSWER
-    return made
+    return cluster
 
 
 async def columns(cluster: Cluster, name: str, keys: list[str]) -> list[bytes | None]:

@@ -1,0 +1,172 @@
+"""The rules by which one configuration follows another. Nodes are single letters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from cacheservice.node.cluster.configuration import Configuration, Message, Progress, Status, Step, Vote
+from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.ring import RingMember
+from cacheservice.server.codecs import configuration as codec
+from cacheservice.v1.peer_pb2 import PeerHeader
+
+VOLATILE, DURABLE, STRICT = Guarantee.VOLATILE, Guarantee.DURABLE, Guarantee.STRICT
+
+
+class Nodes:
+    """The statuses of nodes with disks, of which `founders` have founded a cluster."""
+
+    def __init__(self, founders: str) -> None:
+        self.statuses = {
+            name: Status(
+                ord(name),
+                1_000 + ord(name),
+                RingMember(name, "", 1, "", 4, 2),
+                guarantees=frozenset(Guarantee),
+            )
+            for name in "abcdefg"
+        }
+        self._term = 0
+        self.first = self.elect(founders)
+
+    def update(self, names: str, **fields: Any) -> None:
+        self.statuses |= {name: replace(self.statuses[name], **fields) for name in names}
+
+    def draft(self, names: str, **known: str) -> Configuration | None:
+        """`known` has the sets of `Survey`."""
+        self._term += 1
+        sets: dict[str, Any] = {field: frozenset(nodes) for field, nodes in known.items()}
+        return successor(
+            Survey({name: self.statuses[name] for name in names}, **sets), frozenset(names), self._term
+        )
+
+    def elect(self, names: str, **known: str) -> Configuration:
+        elected = self.draft(names, **known)
+        assert elected is not None
+        self.update(
+            names, vote=Vote(elected.term, elected, True), version=elected.first_version, progress=Progress()
+        )
+        return elected
+
+    def catch_up(self, names: str) -> Configuration:
+        self.update(names, progress=Progress(True, self.statuses[names[0]].vote.accepted.handoff))
+        return self.elect(names)
+
+
+def served(draft: Configuration | None) -> set[Guarantee]:
+    return (
+        {each for each, placed in draft.placements.items() if placed.term == draft.term} if draft else set()
+    )
+
+
+@pytest.mark.parametrize(
+    ("present", "alive", "guarantees", "is_contested"),
+    [
+        pytest.param("abc", "d", {VOLATILE, DURABLE, STRICT}, False, id="majority"),
+        pytest.param("ab", "", {VOLATILE, DURABLE}, False, id="surviving half"),
+        pytest.param("ab", "cd", {VOLATILE}, True, id="contested half"),
+        pytest.param("a", "", {VOLATILE}, False, id="last survivor"),
+        pytest.param("a", "bc", set(), False, id="minority"),
+    ],
+)
+def test_each_guarantee_has_its_quorum(
+    present: str, alive: str, guarantees: set[Guarantee], is_contested: bool
+) -> None:
+    draft = Nodes("abcd").draft(present, alive=alive)
+    assert served(draft) == guarantees
+    assert bool(draft and draft.volatile.is_contested) == is_contested
+
+
+def test_strict_keys_need_three_failure_domains_to_begin() -> None:
+    assert served(Nodes("ab").first) == {VOLATILE, DURABLE}
+
+
+def test_no_cluster_is_founded_beside_a_silent_node() -> None:
+    assert Nodes("a").draft("bc", alive="a") is None
+
+
+def test_a_quiet_cluster_needs_no_new_term() -> None:
+    nodes = Nodes("abc")
+    assert changes_nothing(nodes.first, nodes.catch_up("abc"))
+
+
+def test_a_lost_disk_has_no_strict_vote_until_an_operator_gives_it_up() -> None:
+    nodes = Nodes("abc")
+    nodes.update("b", process=1, disk=2, vote=Vote())
+    assert STRICT not in served(nodes.draft("ab", dead="c"))
+    assert STRICT in served(nodes.draft("ab", dead="c", forgotten="bc"))
+
+
+def test_excluded_nodes_rank_by_the_order_of_their_exclusion_until_hints_are_delivered() -> None:
+    nodes = Nodes("abcde")
+    nodes.elect("abcd")
+    nodes.elect("abc")
+    back = nodes.elect("abcde")
+    assert [back.volatile.in_sync(owners) for owners in ("ab", "da", "ed")] == [["a", "b"], ["a"], ["d"]]
+    assert (back.is_lagging, back.is_moving) == (True, False)
+    assert nodes.catch_up("abcde").volatile.in_sync("eda") == ["e", "d", "a"]
+
+
+def test_a_restart_loses_only_volatile_entries() -> None:
+    nodes = Nodes("abc")
+    nodes.update("c", process=1)
+    after = nodes.elect("abc")
+    assert after.is_moving
+    assert {each for each, placed in after.placements.items() if "c" in placed.disks} == {DURABLE, STRICT}
+
+
+def test_new_voters_need_the_old_ones_until_their_term_is_known_to_be_committed() -> None:
+    nodes = Nodes("abc")
+    grown = nodes.elect("abcdefg")
+    assert STRICT in served(nodes.draft("defg", alive="abc"))
+    nodes.update("abcdefg", vote=Vote(grown.term, grown))
+    assert STRICT not in served(nodes.draft("defg", alive="abc"))
+    assert STRICT in served(nodes.draft("abde", alive="cfg"))
+
+
+def test_the_majority_wins_over_a_fork_with_a_later_term() -> None:
+    nodes = Nodes("abc")
+    majority, fork = nodes.elect("ab", dead="c"), nodes.elect("c", dead="ab")
+    assert majority.supersedes(fork)
+    merged = nodes.elect("abc").volatile
+    assert (majority.volatile.diverged_at(merged), fork.volatile.diverged_at(merged)) == (
+        0,
+        fork.first_version,
+    )
+    assert merged.in_sync("ca") == ["a"]
+
+
+def test_a_survivor_that_was_suspended_distrusts_its_entries() -> None:
+    nodes = Nodes("ab")
+    nodes.update("a", was_suspended=True)
+    alone = nodes.elect("a", dead="b")
+    assert (served(alone), alone.volatile.in_sync("ab")) == ({VOLATILE}, [])
+
+
+def test_a_cut_link_excludes_one_end_and_never_the_other_in_turn() -> None:
+    nodes = Nodes("abcdefg")
+    nodes.elect("bcdefg")
+    nodes.update("a", unreachable=frozenset("g"))
+    assert choose_participants(Survey(nodes.statuses)) == set("bcdefg")
+
+
+def test_messages_and_statuses_survive_their_encoding() -> None:
+    nodes = Nodes("abcd")
+    proposal = nodes.elect("abe", alive="cd")
+    nodes.update(
+        "a", entries=7, unreachable=frozenset("cd"), restored=9, progress=Progress(True, 3, False, True)
+    )
+    nodes.update("b", place=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True))
+    nodes.update("c", was_suspended=True, has_journal_gap=True, completions_lost_ms=5)
+    for status in nodes.statuses.values():
+        assert codec.status_from_proto(codec.status_to_proto(status), 0) == status
+    for message in (
+        Message(1),
+        Message(1, Step.PREPARE, 2, frozenset("ab")),
+        Message(1, Step.ACCEPT, proposal=proposal),
+    ):
+        assert codec.message_from_proto(codec.message_to_proto(PeerHeader(), message)) == message
