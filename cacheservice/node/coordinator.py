@@ -90,26 +90,21 @@ class Coordinator:
         operations: Sequence[Operation],
         timeout_ms: int,
         hops_left: int = MAX_HOPS,
-        unreachable: frozenset[str] = NOWHERE,
     ) -> MaybeDeferred[list[Result]]:
         """Routes each operation to an owner of its key, and returns the results in order.
 
         Operations on one key are applied in order, except for reads with `nearest`. A forwarded request
-        brings its own `hops_left`, and in `unreachable` the nodes that its sender has tried in vain.
+        brings its own `hops_left`.
         """
         budget = self._router.new_budget(timeout_ms, hops_left)
         date_retries(operations, budget.deadline)
         if self._ownership.may_serve(keys_of(operations)):
             return self._primary.apply(budget, operations)
-        if len(operations) == 1 and hops_left == MAX_HOPS and not unreachable:
+        if len(operations) == 1 and hops_left == MAX_HOPS:
             node_id = self._router.next_node(budget, operations[0], NOWHERE)
             if node_id is not None and node_id != self._router.node_id:
                 return self._forward(operations[0], node_id, budget, timeout_ms)
-        return self.spawn(
-            self._forwarder.execute(
-                operations, timeout_ms=timeout_ms, hops_left=hops_left, unreachable=unreachable
-            )
-        )
+        return self.spawn(self._forwarder.execute(operations, timeout_ms=timeout_ms, hops_left=hops_left))
 
     def get_many(
         self,
@@ -139,7 +134,7 @@ class Coordinator:
         if not lease and self._router.can_read_locally(keys):
             reads = self._shard.get_many(keys, values_only=values_only, keep_compressed=keep_compressed)
             if not values_only:
-                reads.from_replica = [not self._router.is_first_owner(key) for key in keys]
+                reads.from_replica = [not self._ownership.is_first_owner(key) for key in keys]
             return reads
         operations = [Get(key, nearest=nearest, lease=lease) for key in keys]
         return self.spawn(
@@ -168,9 +163,7 @@ class Coordinator:
         set_retry_windows((operation,), attempt.sent_at + limit_ms)
         if attempt.waits is not None:
             attempt.waits.begin(OWNERS)
-        sent = self._transport.forward(
-            node_id, (operation,), hops_left=MAX_HOPS - 1, unreachable=NOWHERE, timeout_ms=limit_ms
-        )
+        sent = self._transport.forward(node_id, (operation,), hops_left=MAX_HOPS - 1, timeout_ms=limit_ms)
         (sent if isinstance(sent, asyncio.Future) else asyncio.ensure_future(sent)).add_done_callback(
             partial(self._on_response, attempt)
         )

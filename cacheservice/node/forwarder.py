@@ -78,7 +78,7 @@ class Forwarder:
         hops_left: int = MAX_HOPS,
         unreachable: frozenset[str] = NOWHERE,
     ) -> Coroutine[Any, Any, list[Result]]:
-        """Executes each operation on its primary; see `Coordinator.route`."""
+        """Executes each operation like `Coordinator.route`. The `unreachable` nodes have just failed."""
         # The deadline is fixed now, because the process may stall before the coroutine starts.
         return self._execute(self._router.new_budget(timeout_ms, hops_left), operations, unreachable)
 
@@ -115,7 +115,7 @@ class Forwarder:
                 node_id = self._router.next_node(budget, operations[row], unreachable)
                 by_node.setdefault(node_id, []).append(row)
             attempts = [
-                self._attempt(budget, node_id, [operations[row] for row in rows], unreachable)
+                self._attempt(budget, node_id, [operations[row] for row in rows])
                 for node_id, rows in by_node.items()
             ]
             parts = await asyncio.gather(*attempts) if len(attempts) > 1 else [await attempts[0]]
@@ -154,7 +154,6 @@ class Forwarder:
         budget: RequestBudget,
         node_id: str | None,
         operations: Sequence[Operation],
-        unreachable: frozenset[str],
     ) -> Sequence[Result | None]:
         """Tries the operations on one node. An operation that must be routed again gets None."""
         if node_id is None:
@@ -165,11 +164,11 @@ class Forwarder:
             return await self._apply_locally(budget, operations)
         if not budget.hops_left:
             return [_wrong_owner(self._node_id, operation) for operation in operations]
-        results = await self._forward(budget, node_id, operations, unreachable, alone=False)
+        results = await self._forward(budget, node_id, operations, alone=False)
         # Requests to a peer share a message. Results that did not fit get a message of their own.
         if cut := [row for row, result in enumerate(results) if isinstance(result, AnswerTooLarge)]:
             rest = [operations[row] for row in cut]
-            retried = await self._forward(budget, node_id, rest, unreachable, alone=True)
+            retried = await self._forward(budget, node_id, rest, alone=True)
             for row, result in zip(cut, retried, strict=True):
                 results[row] = result
         return results
@@ -184,7 +183,7 @@ class Forwarder:
         results = await resolve(self._primary.apply(budget, operations))
         for operation, result in zip(operations, results, strict=True):
             if isinstance(result, GetResult):
-                result.from_replica = not self._router.is_first_owner(operation.key)
+                result.from_replica = not self._ownership.is_first_owner(operation.key)
         return results
 
     async def _forward(
@@ -192,7 +191,6 @@ class Forwarder:
         budget: RequestBudget,
         node_id: str,
         operations: Sequence[Operation],
-        unreachable: frozenset[str],
         *,
         alone: bool,
     ) -> list[Result | None]:
@@ -201,7 +199,6 @@ class Forwarder:
             node_id,
             operations,
             hops_left=budget.hops_left - 1,
-            unreachable=unreachable,
             alone=alone,
         )
         timeout_ms = self._router.attempt_timeout_ms(

@@ -127,7 +127,13 @@ class Node:
         self.hot_replicas = HotReplicas(node_id, shard, ownership, transfer)
         self._spare_replicas = SpareReplicas(shard, self.handoff.is_spare)
         self.replica = Replica(
-            node_id, shard, ownership, agreement, self._spare_replicas, lambda: self.reconciliation.is_pending
+            node_id,
+            shard,
+            ownership,
+            agreement,
+            self._spare_replicas,
+            lambda: self.reconciliation.is_pending,
+            replicator.hints,
         )
 
         self.router = Router(clock, peers, shard, ownership, agreement, config.forward_timeout_ms)

@@ -112,10 +112,10 @@ class Primary:
                     if is_limited and used + result.size > room:
                         is_full = True
                         raise too_large()
-                    if result.copy_ttl_ms is not None and self._peers.view.ring.owns(
-                        self._peers.node_id, [operation.key]
-                    ):
+                    if result.copy_ttl_ms is not None and self._ownership.is_first_owner(operation.key):
                         result.owner_epoch = self._ownership.ring_epoch()
+                elif isinstance(result, GetResult) and not self._ownership.matches_gossip():
+                    result.from_replica = not self._ownership.is_first_owner(operation.key)
                 used += result_bytes(operation, result)
             except CacheServiceError as error:
                 result = error.without_traceback()
@@ -172,9 +172,12 @@ class Primary:
         """
         if not self._ownership.may_read_locally(keys):
             return None
-        return self._shard.get_many(
+        reads = self._shard.get_many(
             keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
         )
+        if not (values_only or self._ownership.matches_gossip()):
+            reads.from_replica = [not self._ownership.is_first_owner(key) for key in keys]
+        return reads
 
     def set_many(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes] | None:
         """Applies and commits unconditional writes, as columns.

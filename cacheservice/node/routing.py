@@ -66,10 +66,6 @@ class Router:
         """Returns the deadline and hop limit of a request that starts now."""
         return RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, hops_left)
 
-    def is_first_owner(self, key: str) -> bool:
-        """Whether this node comes first for the key in the ring that clients route by."""
-        return self._peers.view.ring.owns(self.node_id, (key,))
-
     def can_read_locally(self, keys: Collection[str], min_version: int = 0) -> bool:
         """Whether this node is in sync for all keys, as their primary or as a replica with an entry."""
         for key in keys:

@@ -40,7 +40,6 @@ class DirectTransport:
         operations: Sequence[Operation],
         *,
         hops_left: int,
-        unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
     ) -> list[Result]:
@@ -49,7 +48,7 @@ class DirectTransport:
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda node: node.coordinator.route(operations, deadline.left_ms(), hops_left, unreachable),
+            lambda node: node.coordinator.route(operations, deadline.left_ms(), hops_left),
         )
 
     async def read(

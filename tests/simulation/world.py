@@ -173,16 +173,13 @@ class SimNode:
         operations: Sequence[Operation],
         *,
         hops_left: int,
-        unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
     ) -> list[Result]:
         deadline = Deadline(timeout_ms)
 
         async def work(node: Node) -> list[Result]:
-            return await resolve(
-                node.coordinator.route(operations, deadline.left_ms(), hops_left, unreachable)
-            )
+            return await resolve(node.coordinator.route(operations, deadline.left_ms(), hops_left))
 
         return await self._call(node_id, timeout_ms, work)
 

@@ -174,6 +174,14 @@ class Ownership:
         """Returns the epoch of the ring that gossip gives, by which clients route."""
         return self._peers.view.ring.epoch
 
+    def matches_gossip(self) -> bool:
+        """Whether each key's primary is its first owner in the ring that clients route by."""
+        return self.is_stable and self._ring is self._peers.view.ring
+
+    def is_first_owner(self, key: str) -> bool:
+        """Whether clients take this node for the key's primary, and so watch it for their near caches."""
+        return self._peers.view.ring.owns(self._node_id, (key,))
+
     def holders(self, key: str) -> Holders:
         layout = self._only_layout or self._layouts.get(self._namespaces.of(key).guarantee)
         return _UNKNOWN if layout is None else layout.holders(key)

@@ -38,10 +38,6 @@ class ClusterView:
         """Returns the nodes that should hold `key`, the primary first."""
         return self.ring.owners(key, self.ring.replication_factor)
 
-    def others(self, node_id: str) -> list[str]:
-        """Returns all nodes that hold keys, except `node_id`."""
-        return [other for other in self.membership_generations if other != node_id]
-
 
 class ViewBuilder:
     """Builds views from the members that gossip knows. Rings that have not changed are reused."""

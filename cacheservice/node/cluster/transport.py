@@ -37,7 +37,6 @@ class Transport(Protocol):
         operations: Sequence[Operation],
         *,
         hops_left: int,
-        unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
     ) -> Coroutine[Any, Any, list[Result]] | asyncio.Future[list[Result]]:

@@ -104,7 +104,7 @@ class Invalidations:
             if version is None or count is None
         ]
         self._prune()
-        unreachable += self.recently_dead()
+        unreachable += [node_id for node_id in self.recently_dead() if node_id not in unreachable]
         if durable is not None:
             await durable.future
             unreachable += [self._node_id] if durable.result() else []
@@ -144,7 +144,7 @@ class Invalidations:
 
     async def _sweep(self, fence: Fence) -> int:
         try:
-            return await self._sweeps.remove(fence, lambda key, _: self._ownership.is_primary(key))
+            return await self._sweeps.remove(fence, self._ownership.is_primary)
         finally:
             self._shard.changes.invalidated(fence)
 

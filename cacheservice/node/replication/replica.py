@@ -9,7 +9,7 @@ from cacheservice.errors import NotReady
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import CHECK, Change, bytes_in
+from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.journal import Journal
@@ -33,6 +33,7 @@ class Replica:
         agreement: Agreement,
         spare_replicas: SpareReplicas,
         has_offers: Callable[[], bool],
+        hints: Hints,
     ) -> None:
         """`has_offers` returns `Reconciliation.is_pending`."""
         self.borrowed = Hints()
@@ -43,6 +44,7 @@ class Replica:
         self._agreement = agreement
         self._spare_replicas = spare_replicas
         self._has_offers = has_offers
+        self._hints = hints
 
     def apply_replicated(
         self, changes: Sequence[Change], sender: str, term: int, timeout_ms: int
@@ -58,14 +60,30 @@ class Replica:
             for key in keys:
                 if self._node_id not in ownership.holders(key).owners:
                     self.borrowed.add(key)
-        self._discard_unacknowledged(changes)
-        versions = self._shard.merge_many(changes)
+        if not ownership.is_stable and self._has_offers():
+            versions = [self._merge_or_postpone(change) for change in changes]
+        else:
+            self._discard_unacknowledged(changes)
+            versions = self._shard.merge_many(changes)
         for row, change in enumerate(changes):
             if change.kind == CHECK and change.version < versions[row] < ownership.first_version:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.
         if journal is None or not journal.needs_sync(keys):
             return versions
         return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
+
+    def _merge_or_postpone(self, change: Change) -> int:
+        """Keeps a state from an earlier term from replacing a write that this node has yet to offer.
+
+        The node is not in sync for such a key, and its hint has the state sent again before it is.
+        """
+        key, ownership = change.key, self._ownership
+        is_old = change.kind != WRITE or change.version < ownership.first_version
+        if is_old and not (ownership.is_strict(key) or self._node_id in ownership.holders(key).in_sync):
+            self._hints.add(key)
+            return change.version
+        self._discard_unacknowledged((change,))
+        return self._shard.merge(change)
 
     def _discard_unacknowledged(self, changes: Sequence[Change]) -> None:
         """Lets the primary's state replace an unacknowledged higher version of an earlier term."""

@@ -890,16 +890,12 @@ class Shard:
     def remove(self, key: str, version: int) -> None:
         """Deletes the key's entry, if any, and records a tombstone with `version`."""
         self.store.delete(key)
-        self.add_tombstone(key, version)
-        self.changes.key_changed(key, version)
-
-    def add_tombstone(self, key: str, version: int) -> None:
-        """Records a tombstone for the key."""
         self.tombstones.add(key, version)
         if self.journal is not None:
             self.journal.removed(key, version)
         if self.leases.may_exist:
             self.leases.settle(key)
+        self.changes.key_changed(key, version)
 
     def _stored_version(self, key: str) -> int:
         """Returns the version of the entry held here; 0 if there is none."""

@@ -70,8 +70,8 @@ class Sweeps:
         self._usage: Usage = {}
         self._counts_at = 0
 
-    async def remove(self, fence: Fence, counts: Callable[[str, int], bool]) -> int:
-        """Removes the entries that the fence invalidates; returns how many satisfy `counts(key, version)`.
+    async def remove(self, fence: Fence, counts: Callable[[str], bool]) -> int:
+        """Removes the entries that the fence invalidates; returns how many satisfy `counts(key)`.
 
         By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """
@@ -81,7 +81,7 @@ class Sweeps:
             steps = self._store.invalidate_prefix(fence.pattern, fence.version)
         counted = 0
         for removed in steps:
-            counted += sum(counts(key, version) for key, version in removed)
+            counted += sum(counts(key) for key, _ in removed)
             await asyncio.sleep(0)
         return counted
 

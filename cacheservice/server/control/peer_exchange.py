@@ -175,8 +175,7 @@ class PeerExchange:
         )
         identify_forwarded(batch, forward)
         hops_left = min(forward.hops_left, MAX_HOPS - 1)
-        tried = frozenset(codec.listed(forward.unreachable))
-        done = self._coordinator.route(batch.operations, _time_left(request, timeout_ms), hops_left, tried)
+        done = self._coordinator.route(batch.operations, _time_left(request, timeout_ms), hops_left)
         return self._respond(request, done, partial(_forward_response, batch))
 
     def _respond(

@@ -468,17 +468,14 @@ MAX_ROUTES: Final = 1_000
 
 
 class ForwardRoute:
-    """Destination, hop limit, failed nodes and caller. Operations with one route can share a message."""
+    """Destination, hop limit and caller. Operations with one route can share a message."""
 
-    def __init__(
-        self, headers: PeerHeaders, node_id: str, hops_left: int, tried: frozenset[str], caller: str
-    ) -> None:
+    def __init__(self, headers: PeerHeaders, node_id: str, hops_left: int, caller: str) -> None:
         self._headers = headers
         self._node_id = node_id
         self.hops_left = hops_left
-        self.tried = tried
         self.caller = caller
-        self.kind = f"forward {hops_left} {sorted(tried)} {caller}"
+        self.kind = f"forward {hops_left} {caller}"
 
     def request(self, rows: list[Operation]) -> peer_pb2.PeerServiceExchangeRequest:
         request = peer_pb2.PeerServiceExchangeRequest()
@@ -488,8 +485,6 @@ class ForwardRoute:
         if self.caller:
             header.caller = self.caller
         forward.hops_left = self.hops_left
-        if self.tried:
-            forward.unreachable.extend(sorted(self.tried))
         add = forward.operations.add
         for row in rows:
             fill_operation(add(), row)
@@ -515,7 +510,6 @@ class ForwardRequests:
         node_id: str,
         operations: Sequence[Operation],
         hops_left: int,
-        tried: frozenset[str],
         timeout_ms: int,
         *,
         alone: bool,
@@ -533,15 +527,10 @@ class ForwardRequests:
                 size += row.request.ByteSize()
         caller: str = CALLER.get()
         route = self._routes.get(node_id)
-        if (
-            route is None
-            or route.caller != caller
-            or route.hops_left != hops_left
-            or route.tried is not tried
-        ):
+        if route is None or route.caller != caller or route.hops_left != hops_left:
             if len(self._routes) >= MAX_ROUTES:
                 self._routes.clear()
-            route = self._routes[node_id] = ForwardRoute(self._headers, node_id, hops_left, tried, caller)
+            route = self._routes[node_id] = ForwardRoute(self._headers, node_id, hops_left, caller)
         kind = "" if alone else route.kind
         return PeerRequest(kind, rows, size, timeout_ms, route.request, _results, route.failed)
 

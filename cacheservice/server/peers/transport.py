@@ -91,11 +91,10 @@ class GrpcTransport:
         operations: Sequence[Operation],
         *,
         hops_left: int,
-        unreachable: frozenset[str],
         timeout_ms: int,
         alone: bool = False,
     ) -> asyncio.Future[list[Result]]:
-        request = self._forwards.of(node_id, operations, hops_left, unreachable, timeout_ms, alone=alone)
+        request = self._forwards.of(node_id, operations, hops_left, timeout_ms, alone=alone)
         if self._awaits_disk is not None:
             self._separate_durable(request, [operation.key for operation in operations])
         return self._send(node_id, FORWARDS, request)

@@ -126,7 +126,7 @@ class Cluster:
                 and node.ownership.is_serving()
                 and node.ownership.configuration.members == self.nodes.keys()
                 and node.progress().is_caught_up
-                and not (node.handoff.has_unowned or node.agreement.unreachable)
+                and not (node.handoff.has_unowned or node.agreement.unreachable.keys() & self.nodes)
                 for node in self.nodes.values()
             )
         )

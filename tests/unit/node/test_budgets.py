@@ -143,7 +143,7 @@ FILLS: dict[str, Callable[[Shard, str], object]] = {
     "leases": lambda shard, key: shard.leases.take(key, shard.next_version, 1_000),
     "failed loads": lambda shard, key: shard.leases._record_failure(key, key[::-1], 0, 1_000),
     "fences": invalidate,
-    "tombstones": lambda shard, key: shard.add_tombstone(key, shard.next_version()),
+    "tombstones": lambda shard, key: shard.tombstones.add(key, shard.next_version()),
 }
 
 

@@ -137,6 +137,8 @@ async def test_a_read_from_a_replica_says_so_when_the_primary_gave_no_answer(
         assert (found.served_by, found.from_replica) == ("n2", True)
         missing = result(await cluster.one(via, Get(keys_of("n1", "n2")[1], nearest=nearest)))
         assert (missing.outcome, missing.from_replica) == (GetOutcome.MISS, True)
+        reads = await resolve(cluster.nodes[via].coordinator.get_many([KEY], TIMEOUT_MS, nearest=nearest))
+        assert reads.from_replica == [True]
 
 
 async def read(cluster: Cluster, keys: list[str], *, values_only: bool = False) -> tuple[Reads, bool]:

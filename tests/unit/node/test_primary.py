@@ -79,7 +79,7 @@ async def test_an_asynchronous_write_of_a_deposed_primary_counts_if_it_is_the_la
         assert (await cluster.read(name, ASYNC_KEY, nearest=True)).value == writers[-1].encode()
 
 
-async def test_an_attempt_has_half_of_the_time_that_is_left() -> None:
+def test_an_attempt_has_half_of_the_time_that_is_left() -> None:
     clock = ManualClock()
     call = RequestBudget(clock, clock.now_ms() + 1_000, 0)
     assert (call.attempt_ms(400), call.attempt_ms(900)) == (400, 500)

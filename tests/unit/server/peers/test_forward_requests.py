@@ -9,18 +9,18 @@ from cacheservice.node.operations import Get
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.server.peers.requests import ForwardRequests, PeerHeaders
 
-WAYS = list(product(("n2", "n3"), (0, 1), (frozenset[str](), frozenset(("n5", "n4"))), ("", "shop")))
+WAYS = list(product(("n2", "n3"), (0, 1), ("", "shop")))
 
 
 async def test_each_request_has_its_own_way_whatever_the_one_before_had() -> None:
     requests = ForwardRequests(PeerHeaders("cluster", "n1"))
 
-    def kind_of(node_id: str, hops_left: int, tried: frozenset[str], caller: str) -> tuple[str, str]:
+    def kind_of(node_id: str, hops_left: int, caller: str) -> tuple[str, str]:
         CALLER.set(caller)
-        request = requests.of(node_id, [Get("key")], hops_left, tried, 100, alone=False)
+        request = requests.of(node_id, [Get("key")], hops_left, 100, alone=False)
         sent = request.to_request(request.rows).forward
         assert (sent.header.to_node, sent.header.caller) == (node_id, caller)
-        assert (sent.hops_left, list(sent.unreachable)) == (hops_left, sorted(tried))
+        assert sent.hops_left == hops_left
         return node_id, request.kind
 
     for one, other in product(WAYS, WAYS):
