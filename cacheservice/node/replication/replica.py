@@ -89,10 +89,13 @@ class Replica:
         """Lets the primary's state replace an unacknowledged higher version of an earlier term."""
         first_version = self._ownership.first_version
         for change in changes:
+            if change.version >= first_version or change.kind == CHECK:
+                continue
+            held = self._shard.version(change.key)
+            is_same = held == change.version and self._shard.holds(change.key)
             if (
-                change.version < first_version
-                and change.kind != CHECK
-                and change.version <= self._shard.version(change.key) < first_version
+                change.version <= held < first_version
+                and not is_same
                 and not self._ownership.holders(change.key).is_merging
             ):
                 self._shard.discard(change.key, is_replaced=True)

@@ -786,7 +786,8 @@ class Shard:
         if self.journal is not None:
             self.journal.dropped(key, version)
         if self.store.drop(key):
-            self.changes.key_changed(key, self._versions.next())
+            # Near caches refuse entries below this version, so it must not exceed that of a successor.
+            self.changes.key_changed(key, version + 1)
 
     def observe(self, version: int) -> None:
         """Makes all versions that are assigned here from now on higher than `version`."""
