@@ -17,7 +17,7 @@ _view_of = ViewBuilder.view_of
 
 
 def _without_suspects(views: ViewBuilder, members: Collection[Member]) -> ClusterView:
-    """Gossip still suspects members and declares them dead, but until then requests go to them."""
+    """Gossip still suspects members and declares them dead, but until then their topics stay with them."""
     return replace(_view_of(views, members), suspects=frozenset())
 
 

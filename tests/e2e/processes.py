@@ -8,11 +8,17 @@ from pathlib import Path
 from cacheservice.certificates import Tls
 from cacheservice.client import SyncClient
 from cacheservice.errors import CacheServiceError
-from cacheservice.testing import NodeProcess, ProcessCluster
+from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT, BatchGetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.v1.peer_pb2 import HeldRequest, PeerHeader, PeerServiceExchangeRequest
+from cacheservice.v1.peer_pb2 import (
+    AgreeRequest,
+    HeldRequest,
+    PeerHeader,
+    PeerServiceExchangeRequest,
+    PeerServiceExchangeResponse,
+)
 from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
 from cacheservice.wire import from_status
 
@@ -26,8 +32,7 @@ PATIENT = (
 def patient_cluster(folder: Path, nodes: int, *flags: str, tls: Tls | None = None) -> ProcessCluster:
     """Starts nodes that do not treat a stall of a few seconds as a failure.
 
-    Otherwise a busy machine makes them refuse writes, skip replicas, and fail over. Not for tests of failover
-    from a paused node.
+    Otherwise a busy machine makes them exclude each other. Not for tests of failover from a paused node.
     """
     return ProcessCluster(nodes, *PATIENT, *flags, folder=folder, tls=tls, module="tests.e2e.patient_node")
 
@@ -42,11 +47,23 @@ def stored_versions(node: NodeProcess, keys: Sequence[str]) -> dict[str, int]:
     """Returns the version of each key that has an entry or a tombstone in the node's own store."""
     topology = node.topology()
     header = PeerHeader(cluster_id=topology.cluster_id, to_node=node.node_id, ring_epoch=topology.ring_epoch)
-    request = PeerServiceExchangeRequest(held=HeldRequest(header=header, keys=keys))
+    response = PeerServiceExchangeResponse()
+
+    def exchange(request: PeerServiceExchangeRequest) -> PeerServiceExchangeResponse:
+        return next(PeerServiceStub(channel).Exchange(iter([request]), timeout=DEADLINE_SECONDS))
+
+    def responds() -> bool:
+        """The node refuses requests of other terms, and all requests between two terms."""
+        nonlocal response
+        vote = exchange(PeerServiceExchangeRequest(agree=AgreeRequest(header=header))).agree.vote
+        if vote.is_committed:  # Otherwise the request would tell the node that the term is committed.
+            held = HeldRequest(header=header, keys=keys)
+            response = exchange(PeerServiceExchangeRequest(held=held, term=vote.accepted.term))
+        return response.HasField("held")
+
     with node.channel() as channel:
-        responses = PeerServiceStub(channel).Exchange(iter([request]), timeout=DEADLINE_SECONDS)
-        versions = next(responses).held.versions
-    return {key: version for key, version in zip(keys, versions, strict=True) if version}
+        wait_until(responds, f"{node.node_id} is a member")
+    return {key: version for key, version in zip(keys, response.held.versions, strict=True) if version}
 
 
 def read_via(node: NodeProcess, keys: Sequence[str]) -> dict[str, tuple[int, bytes] | CacheServiceError]:

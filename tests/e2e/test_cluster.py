@@ -20,7 +20,7 @@ from typer.testing import CliRunner, Result
 
 from cacheservice.cli.main import app
 from cacheservice.client import Client
-from cacheservice.errors import CacheServiceError, OutcomeUnknown
+from cacheservice.errors import CacheServiceError
 from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cluster_pb2 import DescribeRequest
@@ -102,25 +102,19 @@ async def test_losing_a_node_under_load(request: pytest.FixtureRequest, fault: s
 
 
 @pytest.mark.usefixtures("patient_connections")
-async def test_no_increment_is_made_twice_when_its_owner_dies(own_cluster: ProcessCluster) -> None:
-    """A counter is never beyond the number of attempts, of which few have an unknown outcome."""
+async def test_each_increment_is_made_once_when_its_owner_dies(own_cluster: ProcessCluster) -> None:
     attempts = [0] * 100
-    unknown = 0
     is_over = False
     async with Client(own_cluster.addresses, timeout=TIMEOUT) as cache:
 
         async def count(counter: int) -> None:
-            nonlocal unknown
             while not is_over:
                 attempts[counter] += 1
-                try:
-                    assert await cache.incr(f"n:{counter}") <= attempts[counter]
-                except OutcomeUnknown:
-                    unknown += 1
+                assert await cache.incr(f"n:{counter}") == attempts[counter]
 
         async def until(attempt: int) -> None:
             async with asyncio.timeout(60):
-                while sum(attempts) < attempt:
+                while sum(attempts) < attempt and not counting.done():
                     await asyncio.sleep(0.01)
 
         counting = asyncio.gather(*map(count, range(len(attempts))))
@@ -134,7 +128,6 @@ async def test_no_increment_is_made_twice_when_its_owner_dies(own_cluster: Proce
         await until(sum(attempts) + 5_000)
         is_over = True
         await counting
-    assert 0 < unknown <= len(attempts)
 
 
 def test_a_node_that_comes_back_elsewhere_is_taken_in(own_cluster: ProcessCluster, tmp_path: Path) -> None:

@@ -256,8 +256,6 @@ async def test_an_invalidated_tag_is_gone_everywhere_even_where_it_could_not_be_
     await fill(cluster.addresses, keys, "two")
     stopped.pause()
     done = invalidate_tag(first, "two")
-    ring = Ring(RingMember(node.node_id) for node in cluster.nodes)
-    owned_by_others = [key for key in keys if ring.owners(key, 1) != (stopped.node_id,)]
-    assert (done.removed, list(done.unreachable)) == (len(owned_by_others), [stopped.node_id])
+    assert (done.removed, list(done.unreachable)) == (len(keys), [stopped.node_id])
     stopped.resume()
     assert [read_via(node, keys) for node in (stopped, *cluster.nodes)] == [{}] * 6

@@ -3,35 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
 import pytest
 
 from cacheservice.client import Client
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, TooFewMembers
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import InvalidatePrefixRequest, InvalidatePrefixResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.network import NodesOnHosts, require_privileges
-from tests.e2e.processes import read_via, stored_versions
+from tests.e2e.processes import read_via
+from tests.e2e.test_elasticity import COPIES, all_owners_have
 from tests.effort import SOAK
 
 TIMEOUT = 5.0
-COPIES = 2
-PAUSE_SECONDS = 0.2
+RING = Ring(RingMember(f"n{number}") for number in range(1, 6))
+AGE_SECONDS = 2.5
+"""Time between competing writes. An entry's age leaves out its time in transit, which is less than this."""
 FAULT_SECONDS = 60 if SOAK else 35
 """Longer than it takes to declare a node dead on an unconfirmed suspicion."""
 
 pytestmark = pytest.mark.network
-
-Versions = dict[str, tuple[int, bytes]]
-"""The highest version of each key that a writer was told of, with its value."""
 
 
 @pytest.fixture
@@ -43,72 +42,41 @@ def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[NodesOnHos
     nodes.stop()
 
 
-class Writer:
-    """Writes its keys by way of these nodes alone: nothing beyond them can be reached."""
-
-    def __init__(self, name: str, nodes: Sequence[NodeProcess], keys: Sequence[str]) -> None:
-        self.acknowledged: Versions = {}
-        self._name = name
-        self._addresses = [node.address for node in nodes]
-        self._keys = keys
-        self._failures: list[tuple[float, str]] = []
-        """When each failed write was begun, and how it failed."""
-
-    async def write(self, seconds: float = 0) -> None:
-        """Writes each key once, and then again and again for so many seconds."""
-        until = time.monotonic() + seconds
-        async with Client(self._addresses, routing="proxy", timeout=TIMEOUT) as cache:
-            for number in itertools.count(1):
-                value = f"{self._name} {number}".encode()
-                await asyncio.gather(*(self._set(cache, key, value) for key in self._keys))
-                if time.monotonic() >= until:
-                    return
-                await asyncio.sleep(PAUSE_SECONDS)
-
-    def failures(self, since: float = 0) -> list[str]:
-        return [failure for begun, failure in self._failures if begun >= since]
-
-    async def _set(self, cache: Client, key: str, value: bytes) -> None:
-        begun = time.monotonic()
-        try:
-            result = await cache.set(key, value)
-        except CacheServiceError as error:
-            self._failures.append((begun, f"{key} = {value!r}: {error!r}"))
-        else:
-            found = (result.version, value)
-            self.acknowledged[key] = max(found, self.acknowledged.get(key, found))
+async def write(nodes: Sequence[NodeProcess], keys: Sequence[str], value: bytes) -> dict[str, bytes]:
+    """Writes the keys by way of these nodes alone, and returns their new values."""
+    async with Client([node.address for node in nodes], routing="proxy", timeout=TIMEOUT) as cache:
+        await cache.set_many(values := dict.fromkeys(keys, value))
+    return values
 
 
 def keys_of(namespace: str) -> list[str]:
     return [f"{namespace}:{number}" for number in range(50)]
 
 
-def latest(*writers: Writer) -> Versions:
-    """Of each key the highest version that any of the writers was told of."""
-    versions: Versions = {}
-    for writer in writers:
-        for key, found in writer.acknowledged.items():
-            versions[key] = max(found, versions.get(key, found))
-    return versions
+def values_via(node: NodeProcess, keys: Sequence[str]) -> dict[str, bytes | CacheServiceError]:
+    return {key: each[1] if isinstance(each, tuple) else each for key, each in read_via(node, keys).items()}
 
 
-def all_agree(nodes: Sequence[NodeProcess], keys: Sequence[str], expected: Versions) -> bool:
-    """Whether every node finds just that of the keys, and all owners of each have it in their stores."""
-    ring = Ring(RingMember(node.node_id) for node in nodes)
-    held = {node.node_id: stored_versions(node, keys) for node in nodes}
-    return all(read_via(node, keys) == expected for node in nodes) and all(
-        held[owner].get(key) == version
-        for key, (version, _) in expected.items()
-        for owner in ring.owners(key, COPIES)
-    )
+def held_by(side: Sequence[NodeProcess], values: dict[str, bytes]) -> dict[str, bytes]:
+    """Returns the values that had an owner on one side when the network was parted."""
+    node_ids = {node.node_id for node in side}
+    return {key: value for key, value in values.items() if node_ids.intersection(RING.owners(key, COPIES))}
 
 
-async def until_parted(nodes: NodesOnHosts) -> float:
-    """Waits until nodes 1 and 2, and the others, take each other for dead; when that was."""
+def wait_agreed(nodes: Sequence[NodeProcess], keys: Sequence[str], expected: dict[str, bytes]) -> None:
+    """Waits until every node serves just these values of the keys, and all their owners store them."""
+    with suppress(TimeoutError):  # The assertion shows the difference.
+        wait_until(lambda: all(values_via(node, keys) == expected for node in nodes), "all agree")
+    for node in nodes:
+        assert values_via(node, keys) == expected
+    wait_until(lambda: all_owners_have(nodes, list(expected)), "all owners have every key")
+
+
+def part(nodes: NodesOnHosts) -> None:
+    """Parts nodes 1 and 2 from the others, and waits until the sides take each other for dead."""
+    nodes.network.part({1, 2}, {3, 4, 5})
     small, large = {"n1", "n2"}, {"n3", "n4", "n5"}
-    parted = [small, small, large, large, large]
-    await asyncio.to_thread(wait_until, lambda: nodes.views() == parted, "two clusters")
-    return time.monotonic()
+    wait_until(lambda: nodes.views() == [small, small, large, large, large], "two clusters")
 
 
 def invalidate_prefix(node: NodeProcess, prefix: str) -> InvalidatePrefixResponse:
@@ -165,58 +133,44 @@ async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterward
     nodes: NodesOnHosts,
 ) -> None:
     small, large = nodes.nodes[:2], nodes.nodes[2:]
-    shared, removed = keys_of("shared"), keys_of("removed")
-    before = Writer("before", nodes.nodes, [*keys_of("before"), *shared])
-    await before.write()
-    await Writer("before", nodes.nodes, removed).write()
+    groups = [keys_of(name) for name in ("untouched", "small", "small-last", "large-last", "removed")]
+    _, only_small, small_last, large_last, removed = groups
+    old, new = [key for group in groups for key in group], keys_of("new")
+    expected = held_by(large, await write(nodes.nodes, old, b"before"))
 
-    nodes.network.part({1, 2}, {3, 4, 5})
-    left = Writer("left", small, [*keys_of("left"), *shared])
-    right = Writer("right", large, [*keys_of("right"), *shared])
-    parted_at, *_ = await asyncio.gather(
-        until_parted(nodes), left.write(FAULT_SECONDS), right.write(FAULT_SECONDS)
-    )
-    assert left.failures(parted_at) == right.failures(parted_at) == []
-    await Writer("right", large, removed).write()
-    invalidated = invalidate_prefix(small[0], "removed:")
-    assert set(invalidated.unreachable) == {node.node_id for node in large}
-    after = Writer("after", large, removed[:5])
-    await after.write()
+    part(nodes)
+    await write(small, large_last, b"earlier")
+    await write(large, small_last + removed, b"earlier")
+    # A key of which the winning side has no entry stays a miss: that side may have deleted it.
+    await write(small, new, b"small")
+    expected |= held_by(large, await write(small, only_small, b"small"))
+    await asyncio.sleep(AGE_SECONDS)
+    expected |= await write(small, small_last, b"later")
+    expected |= await write(large, large_last, b"later")
+    assert set(invalidate_prefix(small[0], "removed:").unreachable) == {node.node_id for node in large}
+    expected = {key: value for key, value in expected.items() if key not in removed}
+    expected |= await write(large, removed[:5], b"after")
 
     nodes.network.heal()
-    expected = latest(before, left, right, after)
-    keys = [*latest(before, left, right), *removed]
-    wait_until(lambda: all_agree(nodes.nodes, keys, expected), "all agree on every key")
     nodes.wait_converged()
+    wait_agreed(nodes.nodes, old + new, expected)
 
 
 @pytest.mark.parametrize("nodes", [("--min-members", "3")], indirect=True)
 async def test_with_min_members_the_smaller_side_of_a_parted_network_only_reads(nodes: NodesOnHosts) -> None:
     small, large = nodes.nodes[:2], nodes.nodes[2:]
     keys = keys_of("key")
-    before = Writer("before", nodes.nodes, keys)
-    await before.write()
-    wait_until(lambda: all_agree(nodes.nodes, keys, before.acknowledged), "all owners have every key")
+    before = await write(nodes.nodes, keys, b"before")
+    wait_agreed(nodes.nodes, keys, before)
 
-    nodes.network.part({1, 2}, {3, 4, 5})
-    await until_parted(nodes)
-    refused = Writer("refused", small, keys)
-    await refused.write()
-    assert refused.acknowledged == {}
-    assert all("TooFewMembers" in failure for failure in refused.failures())
-    ring = Ring(RingMember(node.node_id) for node in nodes.nodes)
-    held_there = {
-        key: found
-        for key, found in before.acknowledged.items()
-        if {"n1", "n2"} & set(ring.owners(key, COPIES))
-    }
-    assert [read_via(node, keys) for node in small] == [held_there] * 2
-    during = Writer("during", large, keys)
-    await during.write()
-    assert during.failures() == []
+    part(nodes)
+    for key in keys:
+        with pytest.raises(TooFewMembers):
+            await write(small, [key], b"refused")
+    assert [values_via(node, keys) for node in small] == [held_by(small, before)] * 2
+    during = await write(large, keys, b"during")
 
     nodes.network.heal()
-    wait_until(lambda: all_agree(nodes.nodes, keys, during.acknowledged), "all agree on every key")
-    again = Writer("again", small, keys)
-    await again.write()
-    assert again.failures() == []
+    nodes.wait_converged()
+    wait_agreed(nodes.nodes, keys, during)
+    await write(small, keys, b"again")
