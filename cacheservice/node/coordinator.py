@@ -128,7 +128,7 @@ class Coordinator:
                 keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
             )
             if reads is not None:
-                return reads
+                return self._primary.commit_leases(keys, reads, timeout_ms) if reads.leases else reads
         if not (nearest or lease):
             return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
         if not lease and self._router.can_read_locally(keys):

@@ -21,7 +21,7 @@ BACKOFF_FACTOR = 1.5
 GOLDEN_RATIO = 0.618034
 """Spreads the first polls evenly: multiples of the golden ratio modulo 1 never cluster."""
 LONGEST_SLEEP_MS = 1_000
-"""Maximum time between two reads if this node granted the lease: the key may have moved since."""
+"""Maximum time between two reads if this node knows the lease: the key may have moved since."""
 MARGIN_MS = 50
 """Part of a caller's time that is reserved for sending the response."""
 
@@ -41,7 +41,7 @@ class LeaseWaits:
     """Lets callers wait while another caller loads a key. Waiters on one node share their reads.
 
     The owner is polled instead of holding a request open, so a wait survives the owner's death and does not
-    block other requests between the nodes. A lease that this node granted wakes its waiters directly.
+    block other requests between the nodes. A lease that this node knows wakes its waiters directly.
     """
 
     def __init__(
@@ -138,7 +138,7 @@ class LeaseWaits:
         return poll.latest
 
     async def _lease_ended(self, key: str, timeout_ms: int) -> bool:
-        """Waits up to `timeout_ms` until a lease granted here ends or expires; False if there is none."""
+        """Waits up to `timeout_ms` until a lease known here ends or expires; False if there is none."""
         end = self._shard.leases.end_of(key)
         if end is None:
             return False

@@ -261,7 +261,8 @@ class Node:
         is_new_handoff = ownership.configuration.handoff != before.handoff
         if is_new_handoff and self.replicator.hints.has_gap:
             self.replicator.hints.clear()
-        self.shard.leases.retain(lambda key: is_unbroken and ownership.is_primary(key))
+        self.shard.leases.term_began(lambda key: is_unbroken and ownership.is_holder(key))
+        self.hinted_handoff.term_began()
         lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
         self.reconciliation.term_began()

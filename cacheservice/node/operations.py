@@ -32,6 +32,17 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True)
+class LeaseState:
+    """A key's lease as its primary sends it to the replicas."""
+
+    version: int
+    """A version from the time of sending, which orders the states of a key."""
+    tokens: tuple[bytes, ...] = ()
+    """The holder's token, then the expired ones that may still store a value. Empty if there is no lease."""
+    left_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class LoadFailure:
     """The value must not be loaded yet, because the last load failed."""
 
@@ -431,7 +442,7 @@ CHECK: Final = 2
 class Change:
     """A write as it is sent to replicas: the packed entry, or None if the key was deleted."""
 
-    __slots__ = ("_packed", "completions", "delta", "key", "kind", "patch", "version")
+    __slots__ = ("_packed", "completions", "delta", "key", "kind", "lease", "patch", "version")
 
     def __init__(
         self,
@@ -442,7 +453,10 @@ class Change:
         delta: Change | None = None,
         kind: int = WRITE,
         completions: bytes = b"",
+        lease: LeaseState | None = None,
     ) -> None:
+        self.lease = lease
+        """If None, the change ends any lease that was granted before its version."""
         self.completions = completions
         """The completion records that go with this state; see shard/completions.py."""
         self.kind = kind

@@ -33,9 +33,12 @@ from cacheservice.node.operations import (
     GetResult,
     Operation,
     ReadCollection,
+    Release,
+    Renew,
     Result,
     Set,
     SetResult,
+    WriteCollection,
     is_read_modify_write,
     keys_of,
 )
@@ -75,6 +78,7 @@ class Primary:
 
         The caller must have checked `Ownership.may_serve`. Strict reads, and read-modify-writes that change
         nothing, commit the key's present state: the replicas confirm that this node is still its primary.
+        That state includes the key's lease, so operations on leases commit it too.
         """
         results: list[Result] = []
         changes: list[Change] = []
@@ -179,6 +183,29 @@ class Primary:
             reads.from_replica = [not self._ownership.is_first_owner(key) for key in keys]
         return reads
 
+    def commit_leases(self, keys: list[str], reads: Reads, timeout_ms: int) -> MaybeDeferred[Reads]:
+        """Commits the leases that `get_many` has just granted, and withdraws those for which that fails."""
+        if not self._ownership.needs_replication:
+            return reads
+        changes = [self._shard.confirmation(keys[row]) for row in reads.leases]
+        acks = self.commit(RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0), changes)
+        return then(acks, partial(self._complete_leases, keys, reads))
+
+    def _complete_leases(self, keys: list[str], reads: Reads, acks: Acks) -> Reads:
+        for row, ack in zip(list(reads.leases), acks, strict=True):
+            if not isinstance(ack, int):
+                self._shard.leases.release(keys[row], reads.leases.pop(row).token, "", 0)
+                if reads.outcomes[row] == GetOutcome.MISS:
+                    reads.outcomes[row], reads.errors[row] = 0, ack
+        return reads
+
+    def _withdraw_lease(self, key: str, read: GetResult, error: CacheServiceError) -> Result:
+        """Returns the result of a read whose commit failed. A default read can still serve its value."""
+        if read.lease is not None:
+            self._shard.leases.release(key, read.lease.token, "", 0)
+            read.lease = None
+        return error if read.outcome is GetOutcome.MISS or self._ownership.is_strict(key) else read
+
     def set_many(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes] | None:
         """Applies and commits unconditional writes, as columns.
 
@@ -209,7 +236,13 @@ class Primary:
             return False
         if self._ownership.is_strict(operation.key):
             return True
-        return not isinstance(result, (GetResult, CacheServiceError)) and is_read_modify_write(operation)
+        if isinstance(result, GetResult):
+            return result.lease is not None and self._ownership.needs_replication
+        if isinstance(result, CacheServiceError):
+            return False
+        if isinstance(operation, (Renew, Release, Set, WriteCollection)) and operation.lease_token:
+            return self._ownership.needs_replication
+        return is_read_modify_write(operation)
 
     def _complete(
         self,
@@ -227,6 +260,8 @@ class Primary:
             )
             if isinstance(ack, int):
                 results[position] = _acknowledged(operation, results[position], ack)
+            elif isinstance(read := results[position], GetResult):
+                results[position] = self._withdraw_lease(operation.key, read, ack)
             elif position in unchanged or self._shard.is_repeatable(operation):
                 results[position] = ack
             else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
+from itertools import combinations
 from typing import Any
 
 UNKNOWN = "unknown"
@@ -27,6 +28,8 @@ class Call:
     route: str = ""
     lease: Call | None = None
     """For the write of a loaded value, the read that got the lease. The value is as old as that read."""
+    lease_seconds: float = 0
+    """For a read that got the lease, its duration."""
 
     def __str__(self) -> str:
         argument = "" if self.argument is None else f" {self.argument}"
@@ -52,6 +55,16 @@ def check_no_resurrection(key: str, calls: Sequence[Call], excused: Sequence[tup
             is_later = (write.lease or write).began > (origin.lease or origin).ended
             if is_later and write.result is True and write.ended < read.began:
                 raise Violation(f"{key} was resurrected:\n{origin}\n{write}\n{read}")
+
+
+def check_one_loader(key: str, calls: Sequence[Call]) -> None:
+    """Raises Violation if a lease was granted while another had neither expired nor been ended by a write."""
+    for one, other in combinations([call for call in calls if call.lease_seconds], 2):
+        began, ended = min(one.began, other.began), max(one.ended, other.ended)
+        if ended - began < one.lease_seconds - 0.001 and not any(
+            call.action == "set" and call.began <= ended and call.ended >= began for call in calls
+        ):
+            raise Violation(f"{key} had two loaders at once:\n{one}\n{other}")
 
 
 def check_linearizable(key: str, calls: Sequence[Call]) -> None:

@@ -17,7 +17,14 @@ from random import Random
 import pytest
 
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from tests.simulation.history import UNKNOWN, Call, Violation, check_linearizable, check_no_resurrection
+from tests.simulation.history import (
+    UNKNOWN,
+    Call,
+    Violation,
+    check_linearizable,
+    check_no_resurrection,
+    check_one_loader,
+)
 from tests.simulation.marks import in_simulation
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.virtual_time import now, run
@@ -165,6 +172,8 @@ class Story:
     def _check(self, key: str, calls: list[Call]) -> None:
         if key in CACHED:
             check_no_resurrection(key, calls, self._nemesis.excused)
+            if self._kind.is_exact:
+                check_one_loader(key, calls)
         elif self._kind.is_strict:
             check_linearizable(key, calls)
         elif self._kind.is_exact:
@@ -229,6 +238,13 @@ def test_the_checker_finds(calls: list[tuple[str, object, object]]) -> None:
     check_linearizable("key", history[:-1])
     with pytest.raises(Violation):
         check_linearizable("key", history)
+
+
+def test_a_second_lease_needs_a_write_in_between() -> None:
+    grants = [Call("get", None, None, time, time + 0.1, lease_seconds=3) for time in (0, 2)]
+    check_one_loader("key", [*grants, Call("set", None, True, 1, 1.1)])
+    with pytest.raises(Violation):
+        check_one_loader("key", grants)
 
 
 def test_a_stale_read_is_excused_only_during_a_fault() -> None:

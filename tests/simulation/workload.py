@@ -122,6 +122,7 @@ class Workload:
         read, found = await self._request(Get(key, lease=TO_LOAD), "get")
         if not isinstance(found, GetResult) or found.lease is None:
             return
+        read.lease_seconds = found.lease.lease_ms / 1_000
         await asyncio.sleep(self._random.choice((0, 0.1, 2)))
         token, load_ms = found.lease.token, round((now() - read.ended) * 1_000)
         if self._random.random() < 0.5:

@@ -189,6 +189,10 @@ class Ownership:
     def is_primary(self, key: str) -> bool:
         return self.joined > 0 and self.holders(key).primary == self._node_id
 
+    def is_holder(self, key: str) -> bool:
+        """Whether this node receives all writes of the key in this term."""
+        return self.is_primary(key) or self._node_id in self.holders(key).replicas
+
     def is_serving(self) -> bool:
         """Whether this node is a member, and has recently heard that its term is the current one."""
         return self._clock.now_ms() < self.lease_until

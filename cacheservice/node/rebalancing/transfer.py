@@ -114,7 +114,12 @@ class Transfer:
             finally:
                 # A later write may have overtaken an entry, and expired on the node before the entry arrived.
                 for change, theirs, ours in zip(batch, held, self._shard.versions(keys), strict=True):
-                    if theirs < 0 or (theirs == change.version != ours and change.kind != ABSENCE):
+                    is_replaced = theirs == change.version != ours and change.kind != ABSENCE
+                    if (
+                        theirs < 0
+                        or is_replaced
+                        or (change.lease and self._shard.leases.has_ended(change.key, change.lease))
+                    ):
                         self._add_hint(change.key)
             self.accepted += len(held) - held.count(0)
             if 0 in held:

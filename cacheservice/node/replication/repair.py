@@ -58,6 +58,15 @@ class HintedHandoff:
                 await self._transport.pass_hints(primary, keys, term=ownership.term, timeout_ms=TIMEOUT_MS)
             self._hints.remove(keys)
 
+    def term_began(self) -> None:
+        """Adds hints for the leases of keys with a returning owner, which has forgotten its copies."""
+        ownership = self._ownership
+        if ownership.configuration.is_lagging and ownership.configuration.is_whole:
+            for key in self._shard.leases.leased_keys():
+                holders = ownership.holders(key)
+                if holders.primary == self._node_id and len(holders.in_sync) < len(holders.owners):
+                    self._hints.add(key)
+
     def take_over(self, keys: Iterable[str]) -> None:
         """Adds hints from another node. Raises NotReady if this node may have reported that it has none."""
         if not self._ownership.is_serving():
@@ -187,7 +196,9 @@ class Reconciliation:
             if ours is None and not (
                 (adds or guarantee is Guarantee.DURABLE) and shard.version(key) < offer.version
             ):
-                shard.leases.settle(key)  # A load in progress may have read the origin before that write.
+                if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
+                    shard.leases.settle(key, shard.next_version())
+                    changes.append(shard.state_of(key))
                 continue
             is_deleted = theirs.absent or shard.fences.above(key, theirs.tags) >= offer.version
             theirs.version = version = shard.next_version()

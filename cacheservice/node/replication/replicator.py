@@ -186,7 +186,9 @@ class Replicator:
         again: list[int] = []
         for row, change, version in zip(rows, changes, versions, strict=True):
             count = write.acks[row]
-            if version >= change.version:
+            if change.lease is not None and self._shard.leases.has_ended(change.key, change.lease):
+                again.append(row)
+            elif version >= change.version:
                 if isinstance(count, int):
                     write.acks[row] = count + 1
             elif change.patch is not None or change.kind == CHECK:

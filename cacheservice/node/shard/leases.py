@@ -2,6 +2,8 @@
 
 Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), with the early refresh of Vattani, Chierichetti
 and Lowenstein, "Optimal Probabilistic Cache Stampede Prevention" (VLDB 2015).
+
+The primary grants a lease, and replicates it with the state of its key, so that it survives a failover.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
-from cacheservice.node.operations import Lease, LoadFailure
+from cacheservice.node.operations import Lease, LeaseState, LoadFailure
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.ring import Ring
 
@@ -24,7 +26,7 @@ MAX_LEASE_BYTES = 32 << 20
 """Maximum size of all leases. Beyond it, the oldest of the largest account are dropped, and their tokens no
 longer store anything."""
 MAX_FAILURE_BYTES = 4 << 20
-"""Memory limit in bytes for the table of failed loads, and separately for that of rate-limited loads."""
+"""Memory limit in bytes for each of the tables of failed loads, rate-limited loads and ended leases."""
 LEASE_BYTES = 450
 """Approximate size of a lease, a failed load or a delayed load, without key and error."""
 TOKEN_BYTES = 80
@@ -79,6 +81,13 @@ class _ActiveLease:
     """
     ended: asyncio.Event | None = None
     """Set when the lease ends. Created for the first waiter, because it is larger than the other fields."""
+    copied_at: int = 0
+    """On a replica, the `LeaseState.version` of this copy."""
+
+    @property
+    def since(self) -> int:
+        """The version of the oldest token. The key has not been written or removed since."""
+        return version_in(self.earlier[-1] if self.earlier else self.token)
 
 
 @dataclass(slots=True)
@@ -107,6 +116,8 @@ class Leases:
         )
         self._delayed: BudgetedTable[str, None] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
         """Keys whose load is delayed by the rate limit, so that each is counted once."""
+        self._ended: BudgetedTable[str, int] = BudgetedTable(budgets, "ended leases", MAX_FAILURE_BYTES)
+        """On a replica, the version of each key's last ended lease, which a late renewal must not revive."""
 
     @property
     def held(self) -> int:
@@ -140,9 +151,6 @@ class Leases:
         token = next_version().to_bytes(_TOKEN_VERSION_BYTES) + random.to_bytes(_TOKEN_RANDOM_BITS // 8)
         self._put(key, _ActiveLease(token, now + lease_ms, earlier))
         self._delayed.remove(key)
-        self.may_exist = True
-        while self._table.is_overdrawn():
-            self._end(self._table.victim())
         self.stats.granted += 1
         return Lease(token, lease_ms)
 
@@ -179,18 +187,51 @@ class Leases:
             self._end(key)
         return True
 
-    def settle(self, key: str) -> None:
+    def settle(self, key: str, version: int) -> None:
         """Ends the lease and forgets failures, because the key was written or removed.
 
-        Waiting callers read it again.
+        Waiting callers read it again. A `version` from before the lease is only a copy of the stale entry.
         """
-        if key in self._held:
+        held = self._held.get(key)
+        if held is not None:
+            if version < held.since:
+                return
             self._end(key)
         self._failed.remove(key)
         self.may_exist = bool(self._held or self._failed.rows)
 
-    def retain(self, is_kept: Callable[[str], bool]) -> None:
-        """Ends the leases of all other keys, whose writes this node may have missed."""
+    def leased_keys(self) -> list[str]:
+        return list(self._held)
+
+    def state_of(self, key: str, version: int) -> LeaseState:
+        """Returns the key's lease, or its absence, for the replicas. `version` must be a new one."""
+        held = self._held.get(key)
+        if held is None:
+            return LeaseState(version)
+        return LeaseState(version, (held.token, *held.earlier), max(0, held.until - self._clock.now_ms()))
+
+    def has_ended(self, key: str, sent: LeaseState | None) -> bool:
+        """Whether a lease that was sent to a replica has ended since. Its end may have arrived first."""
+        return sent is not None and len(sent.tokens) > 0 and not self.is_held_with(key, sent.tokens[0])
+
+    def follow(self, key: str, state: LeaseState | None, version: int) -> None:
+        """Applies the lease of a replicated change. `version` is the key's version with that change."""
+        held = self._held.get(key)
+        if state is not None and state.tokens:
+            token, until = state.tokens[0], self._clock.now_ms() + state.left_ms
+            copy = _ActiveLease(token, until, state.tokens[1:], held.ended if held else None, state.version)
+            is_newer = held is None or held.copied_at < state.version
+            if is_newer and copy.since > max(version, self._ended.rows.get(key, 0)):
+                self._put(key, copy)
+        elif held is not None and (version if state is None else state.version) >= held.since:
+            self._end(key)
+            self._ended.put(key, version_in(held.token), key, LEASE_BYTES + text_bytes(key))
+            self._ended.trim()
+
+    def term_began(self, is_kept: Callable[[str], bool]) -> None:
+        """Keeps only the leases of the keys whose writes this node has received, and still receives."""
+        for key in list(self._ended.rows):
+            self._ended.remove(key)  # The new primary may not have heard of the end, and its state counts.
         for key in [key for key in self._held if not is_kept(key)]:
             self._end(key)
 
@@ -232,6 +273,9 @@ class Leases:
 
     def _put(self, key: str, held: _ActiveLease) -> None:
         self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + TOKEN_BYTES * len(held.earlier))
+        self.may_exist = True
+        while self._table.is_overdrawn():
+            self._end(self._table.victim())
 
     def _delay(self, key: str, wait_ms: int) -> LoadFailure:
         if key not in self._delayed.rows:

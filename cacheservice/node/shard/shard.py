@@ -671,11 +671,20 @@ class Shard:
         for change in changes:
             if change.version > observed and self._versions.observe(change.version):
                 observed = change.version
+            if change.lease is not None or self.leases.may_exist:
+                self._merge_lease(change)
             held = self._merge(change, now, has_fences, cold) if change.version <= observed else 0
             if change.completions or change.key in self.completions.histories:
                 self._merge_completions(change, held, now)
             versions.append(held)
         return versions
+
+    def _merge_lease(self, change: Change) -> None:
+        """Keeps a key's lease in step with the primary's, even if the change cannot be stored."""
+        if change.lease is None:
+            self.leases.follow(change.key, None, change.version)
+        elif self._versions.observe(change.lease.version):
+            self.leases.follow(change.key, change.lease, self.version(change.key))
 
     def _merge_completions(self, change: Change, held: int, now: int) -> None:
         """Keeps a key's records in step with its state. `held` is the result of merging the change."""
@@ -757,8 +766,14 @@ class Shard:
         return Change(key, removed_at, None) if removed_at else None
 
     def state_of(self, key: str) -> Change:
-        """Returns the change that makes a replica equal to this node: the key's entry, or its absence."""
-        change = self.change(key) or Change(key, self._versions.next(), None, kind=ABSENCE)
+        """Returns the change that makes a replica equal to this node: entry or absence, and lease."""
+        lease = self.leases.state_of(key, self._versions.next()) if self.leases.may_exist else None
+        change = self.change(key)
+        if change is None:
+            # A loaded value gets the version of its token, and must win even if it overtakes this change.
+            version = version_in(lease.tokens[-1]) - 1 if lease and lease.tokens else self._versions.next()
+            change = Change(key, version, None, kind=ABSENCE)
+        change.lease = lease
         return self._with_completions([change])[0]
 
     def full_state_of(self, key: str) -> Change:
@@ -771,7 +786,9 @@ class Shard:
         """Returns `state_of(key)` in a form that sends the value only to replicas that lack it."""
         change = self.state_of(key)
         if change.size:
-            change.delta = Change(key, change.version, None, kind=CHECK, completions=change.completions)
+            change.delta = Change(
+                key, change.version, None, kind=CHECK, completions=change.completions, lease=change.lease
+            )
         return change
 
     def discard(self, key: str, *, is_replaced: bool = False) -> None:
@@ -882,7 +899,7 @@ class Shard:
         if self.tombstones.is_retaining:
             self.tombstones.written(key, version)
         if self.leases.may_exist:
-            self.leases.settle(key)
+            self.leases.settle(key, version)
         if self.journal is not None:
             self.journal.wrote(key, packed)
         self.changes.key_changed(key, version)
@@ -895,7 +912,7 @@ class Shard:
         if self.journal is not None:
             self.journal.removed(key, version)
         if self.leases.may_exist:
-            self.leases.settle(key)
+            self.leases.settle(key, version)
         self.changes.key_changed(key, version)
 
     def _stored_version(self, key: str) -> int:

@@ -14,7 +14,8 @@ from zstandard import ZstdError
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change
+from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, LeaseState
+from cacheservice.node.shard.leases import MAX_EARLIER_TOKENS, version_in
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import are_plain, dictionaries_in, listed
 from cacheservice.store import (
@@ -51,6 +52,10 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
     fresh = dead_before(now + 1)
     entries = Change.whole_entries(changes)
     for position, change in enumerate(changes):
+        if (lease := change.lease) is not None:
+            message.leases.add(
+                position=position, version=lease.version, tokens=lease.tokens, left_ms=lease.left_ms
+            )
         packed = entries[position]
         if packed is not None and packed >= fresh and not packed[FLAGS]:
             keys.append(change.key)
@@ -85,7 +90,26 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
         change = changes[row]
         if change is not None:
             change.completions = sent
+    for lease in listed(batch.leases):
+        state = _lease_from_proto(lease, len(changes))
+        change = changes[lease.position]
+        if change is not None:
+            change.lease = state
     return changes
+
+
+def _lease_from_proto(lease: peer_pb2.LeaseCopy, size: int) -> LeaseState:
+    for field, value, limit in (
+        ("position", lease.position, size - 1),
+        ("version", lease.version, decode.MAX_VERSION),
+        ("tokens", len(lease.tokens), 1 + MAX_EARLIER_TOKENS),
+        ("left_ms", lease.left_ms, decode.MAX_AGE_MS),
+    ):
+        if value > limit:
+            raise InvalidArgument.of(f"copies.leases.{field}", f"at most {limit}", str(value))
+    if not all(0 < version_in(token) < lease.version for token in lease.tokens):
+        raise InvalidArgument.of("copies.leases.tokens", "granted before the copy's version", "others")
+    return LeaseState(lease.version, tuple(lease.tokens), lease.left_ms)
 
 
 def _entries_from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
@@ -244,7 +268,11 @@ class ReplicaCompressor:
                 has_room = has_room and not is_new
             if used[number] == dictionary.id:
                 sent[position] = Change(
-                    change.key, change.version, stored.as_sent(), completions=change.completions
+                    change.key,
+                    change.version,
+                    stored.as_sent(),
+                    completions=change.completions,
+                    lease=change.lease,
                 )
                 positions.append(position)
         message.positions.extend(positions)
@@ -327,4 +355,4 @@ class ReplicaDecompressor:
             _log.warning("rejected a replicated entry that is compressed: %r", error)
             return None
         stored = CompressedEntry.of(Packed(packed[:start] + value), compressed, dictionary)
-        return Change(change.key, change.version, stored, completions=change.completions)
+        return Change(change.key, change.version, stored, completions=change.completions, lease=change.lease)
