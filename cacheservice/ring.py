@@ -142,12 +142,6 @@ class Ring:
         table = self._tables.get(count) or self._table(count)
         return table.groups[table.slots[slot_of(key)]] or self._resolve(table, key, count)
 
-    def owners_in(self, slot: int, count: int) -> tuple[str, ...]:
-        """Returns the cached owners that all keys in the hash slot share; () if they differ or are not
-        cached."""
-        table = self._tables.get(count) or self._table(count)
-        return table.groups[table.slots[slot]]
-
     def owns(self, node_id: str, keys: Collection[str]) -> bool:
         """Whether the node is the primary of all the keys."""
         return self.holds(node_id, keys, 1)
@@ -164,12 +158,6 @@ class Ring:
             if node_id not in owners:
                 return False
         return True
-
-    def owners_without(self, gone: Collection[str], key: str, count: int) -> tuple[str, ...]:
-        """Returns the owners of `key` in a ring without the `gone` nodes. Slower than `owners`."""
-        if not self._tokens:
-            return ()
-        return self._walk(self._start(position_of(key)), count, gone)
 
     def owner_lists(self, count: int) -> set[tuple[str, ...]]:
         """Returns every result that `owners` can have for this count."""
@@ -203,7 +191,7 @@ class Ring:
             table.slots[slot] = _MIXED if is_within else table.number(found)
         return found
 
-    def _walk(self, start: int, count: int, gone: Collection[str] = ()) -> tuple[str, ...]:
+    def _walk(self, start: int, count: int) -> tuple[str, ...]:
         seen: set[int] = set()
         chosen: list[int] = []
         passed_over: list[int] = []
@@ -218,7 +206,7 @@ class Ring:
             member, domain = self.members[index], self._domains[index]
             if member.zone and member.zone in zones:
                 passed_over.append(index)
-            elif domain not in domains and member.node_id not in gone:
+            elif domain not in domains:
                 chosen.append(index)
                 zones.add(member.zone)
                 domains.add(domain)
@@ -226,7 +214,7 @@ class Ring:
                 break
         for index in passed_over:
             domain = self._domains[index]
-            if domain not in domains and self.members[index].node_id not in gone:
+            if domain not in domains:
                 chosen.append(index)
                 domains.add(domain)
         return tuple(self.members[index].node_id for index in chosen[:count])

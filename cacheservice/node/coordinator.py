@@ -134,7 +134,7 @@ class Coordinator:
         if not lease and self._router.can_read_locally(keys):
             reads = self._shard.get_many(keys, values_only=values_only, keep_compressed=keep_compressed)
             if not values_only:
-                reads.from_replica = [not self._ownership.is_first_owner(key) for key in keys]
+                reads.from_replica = self._ownership.from_replica(self._router.node_id, keys)
             return reads
         operations = [Get(key, nearest=nearest, lease=lease) for key in keys]
         return self.spawn(

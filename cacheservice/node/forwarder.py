@@ -253,6 +253,8 @@ class Forwarder:
             else:
                 read = partial(self._transport.read, primary, subset, values_only=values_only)
                 part = await self._try_columns(primary, len(subset), timeout_ms, read)
+                if part is not None and not (values_only or self._ownership.matches_gossip()):
+                    part.from_replica = self._ownership.from_replica(primary, subset)
             if part is None:
                 return rows
             failed = [rows[position] for position in part.errors]

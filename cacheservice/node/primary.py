@@ -180,7 +180,7 @@ class Primary:
             keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
         )
         if not (values_only or self._ownership.matches_gossip()):
-            reads.from_replica = [not self._ownership.is_first_owner(key) for key in keys]
+            reads.from_replica = self._ownership.from_replica(self._peers.node_id, keys)
         return reads
 
     def commit_leases(self, keys: list[str], reads: Reads, timeout_ms: int) -> MaybeDeferred[Reads]:

@@ -89,7 +89,7 @@ def fill_tightly(world: World, entry: Entry, most: int) -> list[str]:
     due: Counter[str] = Counter()
     while most not in due.values():
         keys.append(f"k{len(keys):05}")
-        due.update(ring.owners_without({"n3"}, keys[-1], 1))
+        due[next(owner for owner in ring.owners(keys[-1], 2) if owner != "n3")] += 1
     for place in (0, 1):
         for key in keys:
             shard = world.nodes[ring.owners(key, 2)[place]].node.shard

@@ -150,20 +150,6 @@ def test_owners_are_on_distinct_hosts_and_still_prefer_unseen_zones(
     assert ring.owners(key, count + 2)[: len(owners)] == owners
 
 
-@given(
-    members_on_hosts(),
-    st.integers(1, 5),
-    st.text(min_size=1, max_size=5),
-    st.sets(st.sampled_from(["a", "b", "c", "d"])),
-)
-def test_owners_without_some_are_those_of_the_ring_without_them(
-    ring_members: list[RingMember], count: int, key: str, gone: set[str]
-) -> None:
-    rest = Ring((member for member in ring_members if member.node_id not in gone), virtual_nodes=8)
-    ring = Ring(ring_members, virtual_nodes=8)
-    assert ring.owners_without(gone, key, count) == rest.owners(key, count)
-
-
 @pytest.mark.slow
 def test_a_ring_on_one_host_keeps_one_copy() -> None:
     ring = Ring(RingMember(f"n1-w{worker}", failure_domain="n1") for worker in range(64))

@@ -178,6 +178,10 @@ class Ownership:
         """Whether each key's primary is its first owner in the ring that clients route by."""
         return self.is_stable and self._ring is self._peers.view.ring
 
+    def from_replica(self, node_id: str, keys: Iterable[str]) -> list[bool]:
+        """Returns `Reads.from_replica` for keys that the node has read."""
+        return [not self._peers.view.ring.owns(node_id, (key,)) for key in keys]
+
     def is_first_owner(self, key: str) -> bool:
         """Whether clients take this node for the key's primary, and so watch it for their near caches."""
         return self._peers.view.ring.owns(self._node_id, (key,))
