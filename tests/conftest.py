@@ -71,11 +71,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture
 def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keeps in-process nodes from treating a stall of a busy machine as a suspension.
+    """Keeps the leases of in-process nodes from lapsing while a busy machine stalls.
 
-    They would otherwise verify reads with their replicas, and refuse writes for a moment.
+    Requests would still succeed, but take other paths than those that a test counts or traces.
     """
-    monkeypatch.setattr("cacheservice.node.cluster.ownership.SUSPENSION_MS", 60_000)
+    monkeypatch.setattr("cacheservice.node.cluster.agreement.LEASE_MS", 60_000)
 
 
 @pytest.fixture

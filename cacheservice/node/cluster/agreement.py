@@ -33,6 +33,8 @@ HEARTBEAT_MS = 250
 """Interval at which a node pings one member, in turn, and all nodes that it could not reach."""
 LEASE_MS = 1_000
 """How long a member serves after another has confirmed its term. It bounds the age of a default read."""
+STALL_MS = 100
+"""Delay of a timer from which a node takes it that its own process has stood still."""
 OVERDUE_MS = 15_000
 """Time after which an excluded node's keys get new owners, although gossip has not declared it dead."""
 STAGGER_MS = 3
@@ -111,6 +113,7 @@ class Agreement:
         self._ended_term = -1
         self._excluded_since: dict[str, int] = {}
         self._ticked_at = clock.now_ms()
+        self._stalled_until = -_FOR_EVER
         self._was_suspended = False
         self._has_clients = False
         self._has_retired = False
@@ -285,6 +288,8 @@ class Agreement:
     def _tick(self, tick: int) -> None:
         now = self._clock.now_ms()
         self._was_suspended |= now - self._ticked_at > LEASE_MS
+        if now - self._ticked_at > HEARTBEAT_MS + STALL_MS:
+            self._stalled_until = now
         self._ticked_at = now
         known, members = self._known_nodes(), self._ownership.configuration.members
         self.unreachable = {each: is_closed for each, is_closed in self.unreachable.items() if each in known}
@@ -326,7 +331,9 @@ class Agreement:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _call(self, node_id: str, message: Message, timeout_ms: int) -> Status | None:
+    async def _call(
+        self, node_id: str, message: Message, timeout_ms: int, *, is_retry: bool = False
+    ) -> Status | None:
         """Sends a message with the current term, and learns from the response. Returns None without one."""
         known, sent_at = self._ownership.configuration, self._clock.now_ms()
         message = message._replace(term=known.term)
@@ -338,6 +345,13 @@ class Agreement:
         except PeerUnreachable as failure:
             if self._responded_at.get(node_id, 0) > sent_at and not failure.is_refused:
                 return None  # The message was lost in a fault that has ended.
+            has_stalled = (
+                self._stalled_until > sent_at or self._clock.now_ms() > sent_at + timeout_ms + STALL_MS
+            )
+            if has_stalled and not (is_retry or failure.is_refused):
+                # The response may be waiting to be read. Only a ping is safe to repeat.
+                is_ping = message.step is Step.PING
+                return await self._call(node_id, message, timeout_ms, is_retry=True) if is_ping else None
             if node_id not in self.unreachable:
                 self._peers.failed(failure, timeout_ms)
             self.unreachable[node_id] = failure.is_refused

@@ -40,10 +40,11 @@ class CallFailed(Exception):
 
 
 class ConnectFailed(CallFailed):
-    """The connection could not be established; nothing was sent."""
+    """The connection could not be established; nothing was sent. `is_refused` means ECONNREFUSED."""
 
-    def __init__(self, reason: str, code: int = UNAVAILABLE) -> None:
+    def __init__(self, reason: str, code: int = UNAVAILABLE, *, is_refused: bool = False) -> None:
         super().__init__(CallStatus(code, reason), maybe_executed=False)
+        self.is_refused = is_refused
 
     @classmethod
     def late(cls, target: str, timeout: float) -> ConnectFailed:

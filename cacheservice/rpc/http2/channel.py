@@ -177,11 +177,11 @@ class Connector:
             raise ConnectFailed.late(target, timeout) from None
         except (OSError, UnicodeError) as error:
             # UnicodeError means that the host is not a valid name.
-            reason = _describe(error)
+            reason, is_refused = _describe(error), isinstance(error, ConnectionRefusedError)
         finally:
             for one in opened:
                 one.abort()
-        raise ConnectFailed(f"failed to connect to {target}: {reason}")
+        raise ConnectFailed(f"failed to connect to {target}: {reason}", is_refused=is_refused)
 
 
 def _discard_connection(attempt: asyncio.Task[Http2Protocol]) -> None:

@@ -10,6 +10,7 @@ from functools import partial
 from weakref import WeakSet
 
 from cacheservice.certificates import Certificates
+from cacheservice.errors import DeadlineExceeded
 from cacheservice.rpc.channel import (
     CONNECT_SECONDS,
     CallFailed,
@@ -71,19 +72,21 @@ class PeerStream:
     async def _serve(self) -> None:
         """Opens a stream, and sends and receives until it ends."""
         stream: ClientCall | None = None
-        reason, maybe_executed = "the connection was closed", True
+        reason, maybe_executed, is_refused = "the connection was closed", True, False
         try:
             stream = await self._open_stream(self._requests.receive, self._requests.wake)
             self._requests.opened(stream)
             await stream.finished()
             reason, maybe_executed = "it is about to stop", False
         except ConnectFailed as failure:
-            reason = str(failure)
-            self._requests.refuse(reason, REFUSAL_SECONDS)
+            reason, is_refused = str(failure), failure.is_refused
+            # A timeout has paced the attempts already, and may be due to a stall of this process.
+            if not isinstance(from_call(*failure.status), DeadlineExceeded):
+                self._requests.refuse(reason, REFUSAL_SECONDS)
         except CallFailed as failure:
             reason = from_call(*failure.status).message
         finally:
-            self._requests.ended(reason, maybe_executed=maybe_executed)
+            self._requests.ended(reason, maybe_executed=maybe_executed, is_refused=is_refused)
             if stream is not None:
                 await stream.close()
 

@@ -50,11 +50,12 @@ SILENT_SECONDS = 0.4
 
 class StreamEnded(Exception):
     """The stream ended before the response arrived. With `was_sent`, the peer may have received the
-    request."""
+    request. With `is_refused`, the peer's port is closed."""
 
-    def __init__(self, reason: str, *, was_sent: bool) -> None:
+    def __init__(self, reason: str, *, was_sent: bool, is_refused: bool = False) -> None:
         super().__init__(reason)
         self.was_sent = was_sent
+        self.is_refused = is_refused
 
 
 class PeerRequest:
@@ -124,7 +125,7 @@ def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
     match error:
         case StreamEnded():
             return PeerUnreachable(
-                node_id, str(error), maybe_executed=error.was_sent, is_refused="refused" in str(error).lower()
+                node_id, str(error), maybe_executed=error.was_sent, is_refused=error.is_refused
             )
         case TimeoutError():
             return PeerUnreachable(node_id, "no answer in time", maybe_executed=was_sent)
@@ -175,6 +176,8 @@ class RequestBatcher:
         self._refuses_until = 0.0
         """Until this time, requests fail immediately because the last attempt to connect failed."""
         self._refusal = ""
+        self._is_refused = False
+        """Whether the last stream could not be opened because the peer's port is closed."""
         self._loop = asyncio.get_running_loop()
         self._call: OpenCall | None = None
         self._pending: list[PeerRequest] = []
@@ -208,7 +211,7 @@ class RequestBatcher:
         """
         if not self.is_running:
             if self._loop.time() < self._refuses_until:
-                request.fail(StreamEnded(self._refusal, was_sent=False))
+                request.fail(StreamEnded(self._refusal, was_sent=False, is_refused=self._is_refused))
                 return request.future
             self.is_running = True
             self._connect()
@@ -377,20 +380,23 @@ class RequestBatcher:
                 break
             self._unblock(request_id)
 
-    def ended(self, reason: str, *, maybe_executed: bool) -> None:
+    def ended(self, reason: str, *, maybe_executed: bool, is_refused: bool = False) -> None:
         """Fails all outstanding requests, because the stream has ended.
 
         `maybe_executed` is whether the peer may have processed the requests that were sent. It is false after
         a graceful shutdown, in which a node responds to every request that it has read.
         """
         self._call = self._compressor = None
+        self._is_refused = is_refused
         self._silent_since = inf
         requests = self.outstanding
         self._in_flight.clear()
         self._blocking.clear()
         self._pending.clear()
         for request in requests:
-            request.fail(StreamEnded(reason, was_sent=request.was_sent and maybe_executed))
+            request.fail(
+                StreamEnded(reason, was_sent=request.was_sent and maybe_executed, is_refused=is_refused)
+            )
 
 
 def _may_share_deadline(first: PeerRequest, other: PeerRequest) -> bool:

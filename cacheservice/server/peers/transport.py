@@ -186,6 +186,7 @@ class GrpcTransport:
             )
 
         request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.agree])
+        request.traces = ()
         [status] = await self._call_or_unreachable(node_id, request, AGREEMENT)
         try:
             return configuration.status_from_proto(status, message.term)

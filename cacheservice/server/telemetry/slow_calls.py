@@ -88,7 +88,11 @@ class SlowCalls:
 
     def of_nodes(self) -> OnSlow:
         """Returns the callback that logs slow requests on streams from other nodes."""
-        return partial(self.add, describe_peer_request)
+        return self._add_of_node
+
+    def _add_of_node(self, request: Any, waits: CallWaits, queued: float, seconds: float) -> None:
+        if not request.HasField("agree"):  # Heartbeats and votes are no calls of an application.
+            self.add(describe_peer_request, request, waits, queued, seconds)
 
     def slowest(self) -> list[pb.SlowCall]:
         """Returns the slowest calls of the last MINUTES for each reason; the slowest of all comes first."""
