@@ -30,7 +30,13 @@ from cacheservice.cli.output import (
 from cacheservice.cli.tables import print_table
 from cacheservice.client.cluster.placement import is_in_ring, ring_of
 from cacheservice.rpc.channel import CallFailed
-from cacheservice.v1.admin_pb2 import DrainRequest, DrainResponse, SnapshotRequest
+from cacheservice.v1.admin_pb2 import (
+    DrainRequest,
+    DrainResponse,
+    ForgetRequest,
+    ForgetResponse,
+    SnapshotRequest,
+)
 from cacheservice.v1.cluster_pb2 import Member, MemberState, Topology, WatchTopologyRequest
 from cacheservice.wire import from_call
 
@@ -38,6 +44,7 @@ _MEMBER_COLUMNS = ("node_id", "address", "state", "zone", "failure_domain", "wei
 _STATE_PREFIX = "MEMBER_STATE_"
 _RETRY_SECONDS = 1.0
 
+_FORGET_TIMEOUT_SECONDS = 60.0
 _SNAPSHOT_TIMEOUT_SECONDS = 3_600.0
 """Time that each node has to write all its entries."""
 
@@ -216,6 +223,40 @@ def drain(
         entries = pluralize(done.handed_off, "entry", "entries")
         print(f"handed off {entries}, left {done.left_behind} behind")
     if done.left_behind:
+        raise typer.Exit(1)
+
+
+@with_tls_flags
+def forget(
+    nodes: Annotated[list[str], typer.Argument(help="Ids of all nodes whose data is lost for good.")],
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Give up the data of lost nodes, so that journaled and strict keys stop waiting for them.
+
+    Acknowledged writes that only these nodes had are lost. Make sure that they are not running anywhere. The
+    exit code is 1 if keys still wait for nodes.
+    """
+    addresses, request = split_targets(target), ForgetRequest(node_ids=nodes)
+
+    async def work() -> ForgetResponse:
+        failures: list[CallFailed] = []
+        async with open_client(addresses) as client:
+            for address in addresses:
+                try:
+                    return await client.nodes.at(address).admin.Forget(
+                        request, timeout=_FORGET_TIMEOUT_SECONDS
+                    )
+                except CallFailed as error:
+                    failures.append(error)
+        raise from_call(*failures[0].status)
+
+    awaited = list(run(work()).awaited)
+    if json:
+        print_json({"awaited": awaited})
+    else:
+        print(f"keys still wait for {', '.join(awaited)}" if awaited else "no key waits for a node")
+    if awaited:
         raise typer.Exit(1)
 
 

@@ -34,6 +34,7 @@ _COMMANDS = {
     "bigkeys": "stats.bigkeys",
     "top": "stats.top",
     "drain": "admin.drain",
+    "forget": "admin.forget",
     "snapshot": "admin.snapshot",
     "backup": "backups.backup",
     "restore": "backups.restore",

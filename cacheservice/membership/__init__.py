@@ -2,10 +2,9 @@
 
 from cacheservice.membership.config import MembershipConfig
 from cacheservice.membership.core import Membership
-from cacheservice.membership.member import MAX_OUTLIVED, OLDEST_PROTOCOL, PROTOCOL, Member, Phase, State
+from cacheservice.membership.member import OLDEST_PROTOCOL, PROTOCOL, Member, Phase, State
 
 __all__ = [
-    "MAX_OUTLIVED",
     "OLDEST_PROTOCOL",
     "PROTOCOL",
     "Member",

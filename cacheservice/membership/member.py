@@ -34,8 +34,6 @@ During a rolling update, nodes may use only features that all members support.
 """
 OLDEST_PROTOCOL = 2
 """Lowest protocol of nodes that this version works with."""
-MAX_OUTLIVED = 16
-"""Maximum length of `Member.outlived`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +64,7 @@ class Member:
     protocol: int = 0
     """Version of the node-to-node protocol that the member speaks; see PROTOCOL."""
     snapshot: int = 0
-    """Time of the snapshot that the member found at startup, in milliseconds since 1970. 0 if it found none,
-    and 1 if its journal has a gap."""
-    outlived: tuple[int, ...] = ()
-    """Ids of other nodes' past processes whose snapshots this member knows to be stale."""
+    """Time of the files that the member found at startup, in milliseconds since 1970; 0 for none."""
     candidate_since: int = 0
     """Start time of the member's process (for a worker, its parent), in microseconds since 1970. 0 once the
     process has taken over the id from another, or if not announced. See `rank`."""
@@ -124,11 +119,10 @@ class Member:
             return self.incarnation > other.incarnation
         return self._tie_break() > other._tie_break()
 
-    def _tie_break(self) -> tuple[int, int, int, str, int, str, str, int, int, int, int, tuple[int, ...]]:
+    def _tie_break(self) -> tuple[int, int, int, str, int, str, str, int, int, int, int]:
         rest = (self.state, self.phase, self.absences, self.zone, self.weight, self.version)
-        found = (self.snapshot, self.outlived)
         placement = (self.failure_domain, self.virtual_nodes, self.replication_factor)
-        return (*rest, *placement, self.protocol, *found)
+        return (*rest, *placement, self.protocol, self.snapshot)
 
     def with_state(self, state: State) -> Member:
         return replace(self, state=state)

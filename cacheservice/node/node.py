@@ -166,7 +166,7 @@ class Node:
             await self.invalidations.propagate(self.forward_timeout_ms)
             if not was_caught_up:
                 with suppress(PeerUnreachable):
-                    if self.reconciliation.is_pending:
+                    if self.reconciliation.is_pending and self.ownership.joined and not self.is_restoring:
                         await self.reconciliation.deliver()
                         self.handoff.wake()
                     await self.hinted_handoff.deliver()

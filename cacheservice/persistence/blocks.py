@@ -43,7 +43,7 @@ DROPPED: Final = "let go"
 KINDS: Final = (FENCES, DROPPED, TOMBSTONES, ENTRIES)
 """Block kinds in restore order. Deletions come first, so that a deleted entry is never restored.
 
-DROPPED blocks list keys that the node no longer owns, and occur only in journals.
+DROPPED blocks list keys whose state the node has discarded, whatever its version, and occur only in journals.
 """
 JOURNALED: Final = 0
 """The `warmth` of entries in namespaces with a journal, which are always restored before serving."""
@@ -53,7 +53,7 @@ OLDER: Final = JOURNALED + 1 + LEVELS
 """Lowest `warmth` of blocks that may be restored in the background.
 
 Recently written entries have lower levels and are restored before serving: another replica's snapshot may
-predate them, so read repair must find them here.
+predate them, and this node must then serve them.
 """
 JOURNAL_BLOCK_ROWS: Final = 500
 """Maximum number of rows in a journal block. Packing a block holds the GIL, and stalls the event loop."""

@@ -19,9 +19,8 @@ from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from threading import Lock
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
-from pydantic import Field, TypeAdapter, ValidationError
 from xxhash import xxh3_64_hexdigest
 
 from cacheservice.files import create_private, stamp_of, sync_folder
@@ -37,9 +36,8 @@ from cacheservice.persistence.format import (
     JournalWriter,
     SnapshotReader,
     SnapshotWriter,
-    write_all,
 )
-from cacheservice.persistence.recovery import LastKnownPeers
+from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile
 from cacheservice.store import Dictionary
 
 _log = logging.getLogger(__name__)
@@ -50,24 +48,20 @@ JOURNAL: Final = ".journal"
 UNFINISHED: Final = ".unfinished"
 GAP: Final = ".gap"
 LOCK: Final = "lock"
-PEERS_FILE: Final = "companions.json"
-OUTLIVED_FILE: Final = "outlived.json"
 PROBE: Final = f"probe{UNFINISHED}"
 DIGITS: Final = 15
 
 _NUMBERED: Final = re.compile(rf"([0-9]{{{DIGITS},}})\.(?:snapshot|journal|unfinished|gap)")
 _RECEIPT: Final = re.compile(r"receipt-[0-9]+-[0-9a-f]{16}-[0-9a-f]{16}|oldest-[0-9]+")
 """Names of receipts, and of the marker that earlier versions had instead, which matches no file."""
-_TEMPORARY: Final = (f"{PEERS_FILE}{UNFINISHED}", f"{OUTLIVED_FILE}{UNFINISHED}", PROBE)
+_OBSOLETE: Final = ("companions.json", "outlived.json")
+"""Files that earlier builds had instead of the manifest."""
 _LOST_AND_FOUND: Final = "lost+found"
 """A root-owned folder at the top of every ext4 volume."""
 _MAX_LISTED: Final = 20
 _NO_RECEIPT: Final = "this node has no receipt for it (docs/snapshots.md#files-that-a-node-cannot-use)"
-_Content = TypeVar("_Content")
 
 _SET_ASIDE: Final = ".unused"
-_EPOCHS: Final = TypeAdapter(dict[str, int])
-_PROCESSES: Final = TypeAdapter(tuple[Annotated[int, Field(ge=0, lt=2**64)], ...])
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 JOURNAL_RESERVE_BYTES: Final = 16 << 20
 """Free bytes required to start a journal file. Old snapshots are deleted to provide them."""
@@ -106,6 +100,8 @@ class Inventory:
         """
         self.passed_over: dict[Path, str] = {}
         """Files that are never removed, with the reason."""
+        self.has_rejected = False
+        """Whether the node starts without all or part of a needed file."""
         self._path = path
         self._cluster_id = cluster_id
         self._node_id = node_id
@@ -203,6 +199,7 @@ class Inventory:
         file."""
         if not self._skips_unusable:
             raise startup_error({path: reason_of(error)}) from None
+        self.has_rejected = True
         if not is_partly_valid:
             self._restorable.discard(path)
         lacking = "the damaged part" if is_partly_valid else "it"
@@ -225,7 +222,7 @@ class Inventory:
         origins: dict[Path, _Origin] = {}
         unusable: dict[Path, str] = {}
         for path in paths:
-            if path in receipts or path.name in (LOCK, PEERS_FILE, OUTLIVED_FILE, _LOST_AND_FOUND):
+            if path in receipts or path.name in (LOCK, *MANIFEST_FILES, *_OBSOLETE, _LOST_AND_FOUND):
                 continue
             if _is_leftover(path):
                 self._leftovers.append(path)
@@ -430,7 +427,7 @@ def _is_leftover(path: Path) -> bool:
             with path.open("rb") as file:
                 # After a power cut, zeros may stand for data that had not reached the disk.
                 return FIRST_LINE.startswith(file.read(len(FIRST_LINE)).rstrip(b"\0"))
-        return path.name in _TEMPORARY or (is_numbered and path.suffix == JOURNAL and _is_empty(path))
+        return path.name == PROBE or (is_numbered and path.suffix == JOURNAL and _is_empty(path))
     return False
 
 
@@ -510,10 +507,14 @@ class DataFolder:
         """Size in bytes up to which the snapshot that is being written is known to stay within the share."""
         self._unfinished: Path | None = None
         self.inventory = Inventory(path, cluster_id, node_id, memory_layout, skips_unusable=skips_unusable)
-        self.peers = LastKnownPeers(
-            self._load_json(PEERS_FILE, _EPOCHS, {}), self._load_json(OUTLIVED_FILE, _PROCESSES, ())
-        )
-        """The last known peers, as saved by the node's previous process."""
+        self.manifest = ManifestFile(path, cluster_id, node_id)
+        self._listing = Lock()
+        for copy, error in self.manifest.unusable.items():
+            self.inventory.reject(copy, error)
+            self._set_aside(copy, "the node needs its name")
+        for name in MANIFEST_FILES:
+            with suppress(FileNotFoundError):
+                _make_private(path / name)
         self.inventory.clean_up()
         self._check_writable()
 
@@ -526,16 +527,22 @@ class DataFolder:
                 self.inventory.reject(path, error)
         return None
 
-    def save_peers(self, peers: LastKnownPeers) -> None:
-        """Durably saves the last known peers for the node's next process. Raises OSError."""
-        for name, content in ((PEERS_FILE, peers.epochs), (OUTLIVED_FILE, peers.outlived)):
-            path = self._path / f"{name}{UNFINISHED}"
-            path.unlink(missing_ok=True)
-            with create_private(path) as file:
-                write_all(file, json.dumps(content).encode())
-                os.fsync(file.fileno())
-            path.rename(self._path / name)
-        sync_folder(self._path)
+    def add_to_manifest(self, path: Path) -> None:
+        """Records that recovery needs a file. A snapshot replaces all earlier files. Raises OSError."""
+        since = number_of(path) if path.suffix == SNAPSHOT else 0
+        with self._listing:
+            names = {name for name in self.manifest.content.files if number_of(Path(name)) >= since}
+            self.manifest.update(files=tuple(sorted({*names, path.name})), is_final=False)
+
+    def set_durable(self, durable: dict[str, bool], taken: SnapshotTime) -> None:
+        """Records `Manifest.durable` at startup. A namespace that was not durable before leaves a gap."""
+        before = self.manifest.content.durable or durable
+        is_new = any(
+            durable.get(name, durable[""]) > before.get(name, before[""]) for name in durable | before
+        )
+        if not is_new or self.mark_gap(taken):
+            with suppress(OSError):  # The next update includes it.
+                self.manifest.update(durable=durable)
 
     def begin(self, taken: SnapshotTime) -> SnapshotWriter:
         """Creates the file of a new snapshot. Raises OSError."""
@@ -544,9 +551,7 @@ class DataFolder:
         self._unfinished = self._path / f"{self._next_name(taken)}{UNFINISHED}"
         return SnapshotWriter(self._unfinished)
 
-    def begin_journal(
-        self, taken: SnapshotTime, snapshot: SnapshotWriter | None, *, starts_over: bool
-    ) -> JournalWriter:
+    def begin_journal(self, taken: SnapshotTime, snapshot: SnapshotWriter | None) -> JournalWriter:
         """Creates a journal, which continues the snapshot if one is given. Raises OSError."""
         self._free_space(JOURNAL_RESERVE_BYTES)
         if shutil.disk_usage(self._path).free < JOURNAL_RESERVE_BYTES:
@@ -557,7 +562,7 @@ class DataFolder:
             node_id=self._node_id,
             wall_ms=taken.wall_ms,
             now_ms=taken.now_ms,
-            starts_over=starts_over,
+            starts_over=False,
         )
         path = self._path / f"{name}{JOURNAL}"
         with self.inventory.creating(path, taken):
@@ -570,17 +575,25 @@ class DataFolder:
                 raise
         return writer
 
-    def mark_gap(self, taken: SnapshotTime) -> None:
-        """Creates an empty marker file: the journal lacks changes up to `taken`. Ignores disk errors."""
+    def mark_gap(self, taken: SnapshotTime) -> bool:
+        """Creates an empty marker file: the journal lacks changes up to `taken`. Returns False on errors."""
         with suppress(OSError):
             path = self._path / f"{self._next_name(taken)}{GAP}"
             create_private(path).close()
             self._remove_gaps(path)
             sync_folder(self._path)
+            return True
+        return False
 
     def has_gap(self) -> bool:
-        """Whether the journal has lost changes since the latest snapshot started."""
-        return bool(self.inventory.gaps())
+        """Whether the journal has lost changes, or a needed file is missing, skipped or from elsewhere."""
+        inventory = self.inventory
+        since = max(map(number_of, inventory.restorable(SNAPSHOT)), default=0)
+        listed = {self._path / name for name in self.manifest.content.files}
+        found = {*inventory.restorable(SNAPSHOT), *inventory.restorable(JOURNAL)}
+        foreign = found.difference(listed, inventory.removable(SNAPSHOT), inventory.removable(JOURNAL))
+        is_changed = any(number_of(path) >= since for path in (listed - found) | foreign)
+        return is_changed or inventory.has_rejected or bool(inventory.gaps())
 
     def reserve_space(self, size: int) -> None:
         """Ensures that the volume has room for a snapshot of `size` bytes, deleting old snapshots if needed.
@@ -599,7 +612,7 @@ class DataFolder:
     def journals(self, snapshot: SnapshotReader | None) -> list[JournalReader]:
         """Opens the journals to replay after `snapshot` (all journals if it is None), oldest first.
 
-        A journal with `starts_over` voids all earlier journals. Raises UnusableFiles.
+        A journal with `starts_over`, from an earlier build, voids those before it. Raises UnusableFiles.
         """
         found: list[JournalReader] = []
         for path in self.inventory.restorable(JOURNAL):
@@ -644,6 +657,7 @@ class DataFolder:
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):
             _rename(writer.path, path)
         sync_folder(self._path)
+        self.add_to_manifest(path)
         self.inventory.remove_before(number_of(self._snapshots()[-self._kept :][0]))
         self._remove_gaps(path)
         return path, footer
@@ -662,26 +676,6 @@ class DataFolder:
         for path in self.inventory.restorable(SNAPSHOT):
             self._set_aside(path, "it would be out of date after a crash, as snapshot_seconds is 0")
         sync_folder(self._path)
-
-    def _load_json(self, name: str, schema: TypeAdapter[_Content], default: _Content) -> _Content:
-        """Reads a file that `save_peers` wrote; returns `default` if it is missing or skipped.
-
-        Raises UnusableFiles and OSError.
-        """
-        path = self._path / name
-        try:
-            if not stat.S_ISREG(path.lstat().st_mode):
-                raise InvalidFile("it is not a regular file")
-            try:
-                return schema.validate_json(path.read_bytes())
-            except ValidationError:
-                raise InvalidFile("it is damaged, or of another version") from None
-        except FileNotFoundError:
-            return default
-        except (InvalidFile, OSError) as error:
-            self.inventory.reject(path, error)
-            self._set_aside(path, "the node needs its name")
-            return default
 
     def _set_aside(self, path: Path, reason: str) -> None:
         names = (path.with_name(f"{path.name}{_SET_ASIDE}{number or ''}") for number in count())

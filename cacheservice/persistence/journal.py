@@ -13,7 +13,7 @@ from functools import partial
 from cacheservice.clock import Clock
 from cacheservice.node.shard.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
-from cacheservice.persistence.files import DataFolder, VolumeFull, number_of
+from cacheservice.persistence.files import DataFolder, VolumeFull
 from cacheservice.persistence.format import JournalWriter, SnapshotWriter
 from cacheservice.persistence.threads import run_in
 
@@ -70,15 +70,13 @@ class JournalFlusher:
         self._writer: JournalWriter | None = None
         self._lock = asyncio.Lock()
         self._retry_at = 0.0
-        self._starts_over = False
-        self._first_number = 0
-        """Number of the journal file that was created with `starts_over`, or 0."""
+        self._listed: JournalWriter | None = None
+        """The last journal file that was added to the manifest."""
         # A dedicated thread, because DNS lookups and other work may occupy the default executor.
         self._thread = ThreadPoolExecutor(1, "journal")
 
-    async def begin(self, *, starts_over: bool) -> None:
-        """Creates the process's first journal file. `starts_over` voids the journals of earlier processes."""
-        self._starts_over = starts_over
+    async def begin(self) -> None:
+        """Creates the process's first journal file."""
         try:
             async with self._lock:
                 await self._open(None)
@@ -88,13 +86,9 @@ class JournalFlusher:
     async def begin_next(self, snapshot: SnapshotWriter) -> None:
         """Rotates to the journal file that continues `snapshot`. Call it before capturing the entries.
 
-        Raises OSError, also if a journal with `starts_over` would follow the snapshot and void it.
+        Raises OSError.
         """
         async with self._lock:
-            if self._starts_over:
-                raise OSError(f"the journal has not been started: {self._journal.failure}")
-            if number_of(snapshot.path) < self._first_number:
-                raise OSError("the journal was started after the snapshot, and would invalidate it")
             await self._open(snapshot)
             self._stats.size = 0
 
@@ -138,19 +132,20 @@ class JournalFlusher:
                 await self._append(records)
         except OSError as error:
             self._failed(error)
+            self._journal.is_gap_recorded = await self._mark_gap()
             self._drop(records)
-            await self._mark_gap()
             return
         records.settle()
         if self._journal.failure:
             self._journal.failure = ""
+            self._journal.is_gap_recorded = False
             self._stats.is_failing = False
             await self._mark_gap()
             self._needs_snapshot.set()
             _log.warning("the journal is written again, after %d changes were lost", self._stats.lost)
 
-    async def _mark_gap(self) -> None:
-        await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
+    async def _mark_gap(self) -> bool:
+        return await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
 
     async def _append(self, records: PendingRecords) -> None:
         if self._writer is not None:
@@ -177,6 +172,9 @@ class JournalFlusher:
         def append() -> None:
             self._folder.reserve_space(needed)
             writer.append(blocks_of(records))
+            if records.size and writer is not self._listed:
+                self._folder.add_to_manifest(writer.path)
+                self._listed = writer
 
         await run_in(self._thread, append)
         self._stats.size += writer.size - before
@@ -189,10 +187,8 @@ class JournalFlusher:
 
         def replace() -> None:
             # Runs entirely in the thread, so that cancelling the snapshot cannot interrupt the switch.
-            begun = self._folder.begin_journal(taken, snapshot, starts_over=self._starts_over)
+            begun = self._folder.begin_journal(taken, snapshot)
             before, self._writer = self._writer, begun
-            if self._starts_over:
-                self._starts_over, self._first_number = False, number_of(begun.path)
             if before is not None:
                 before.end()
 

@@ -1,35 +1,31 @@
-"""Recovery rules, without I/O: decides whether a snapshot and journal may be restored, and applies them.
+"""Recovery, without I/O: decides what a starting node restores and when it enters the ring, and restores it.
 
-Snapshots are for restarts of the whole cluster. While any part of the cluster keeps running, a returning node
-gets its entries by handoff, and its snapshot could only add stale values. After a full restart, each node
-restores its own snapshot, partly before it enters the ring and partly in the background. Reads then use read
-repair until anti-entropy has reconciled the replicas.
+Journaled entries are always restored, and other entries unless the cluster has kept running. Whether they
+count is not decided here: the node reports what it has found, and the next configuration ranks it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
     AsyncIterator,
-    Awaitable,
     Callable,
     Collection,
-    Iterable,
 )
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from itertools import islice
 from math import inf
 from typing import NamedTuple
 
-from xxhash import xxh3_64_intdigest
-
 from cacheservice.clock import LOGICAL_BITS, Clock
-from cacheservice.membership import MAX_OUTLIVED, Member, Phase, State
+from cacheservice.membership import Member, Phase
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
@@ -54,228 +50,121 @@ from cacheservice.persistence.blocks import (
     without_expired,
 )
 from cacheservice.ring import Ring
-from cacheservice.store import tags_of, version_of
+from cacheservice.store import tags_of
 
-LONG_ABSENCE_MS = 30_000
-"""Time after which a peer's absence is no longer assumed to be part of a shutdown of the whole cluster."""
-FULL_FRACTION = 0.9
-"""Memory usage above which a store may have rejected or evicted entries that were handed off to it."""
+_log = logging.getLogger(__name__)
 
-_UNRESPONSIVE = (State.SUSPECT, State.DEAD)
-
-NEWER_SNAPSHOT_WAIT_SECONDS = 120.0
-"""Maximum time that a starting node waits for peers with newer snapshots to enter the ring."""
+LOADING_WAIT_MS = 120_000
+"""Maximum time that a starting node waits for other nodes to read their files."""
 MAX_RINGS = 8
-POLL_SECONDS = 0.02
-JOURNAL_GAP_MS = 1
-"""Snapshot time that a node announces if its journal has a gap, so that it enters the ring last."""
+POLL_SECONDS = 0.1
+INCOMPLETE = 1
+"""`Status.restored` of a node that lacks some of its files' entries. Others report their snapshot's time."""
+FINAL = 1 << 60
+"""`Status.restored` for a snapshot that was taken after the cluster's last write."""
 BACKGROUND_STEP_ROWS = 128
 """Number of entries that a background restore stores per event loop iteration, in about a millisecond."""
 MAX_BACKGROUND_MS = TOMBSTONE_MS // 2
-"""Time limit of a background restore, so that anti-entropy can run before tombstones expire."""
+"""Time limit of a background restore, so that the handoff can run before tombstones expire."""
 TRAINING_SECONDS = 0.1
 """Pause of a restore while the first compression dictionary is trained; usually enough to finish it."""
 
 
-def process_id(node_id: str, epoch: int) -> int:
-    """Returns a 64-bit id for one run of a node, from its node id and start time (`epoch`)."""
-    return xxh3_64_intdigest(f"{node_id} {epoch}".encode())
+class Stage(Enum):
+    """The state of the cluster, as a starting node finds it. A restart of all nodes passes them in order."""
+
+    GATHERING = auto()
+    """No node serves, and too many nodes of the last configuration are missing."""
+    LOADING = auto()
+    """No node serves, and some are still reading their files."""
+    RESUMING = auto()
+    """The nodes are ready to serve, or have begun to and expect this one with its entries."""
+    RUNNING = auto()
+    """The cluster has gone on without this node, whose snapshot is therefore out of date."""
 
 
-@dataclass(frozen=True, slots=True)
-class LastKnownPeers:
-    """A node's last known peers, saved on disk to detect stale snapshots after a full restart."""
+class Recovery:
+    """Follows the `Stage` for a starting node. Call `poll`, restore the files, then call `finish`."""
 
-    epochs: dict[str, int] = field(default_factory=dict)
-    """Start time, by node id, of each member that served when this node last held all its entries. Includes
-    this node, unless it may have been partitioned from the others."""
-    outlived: tuple[int, ...] = ()
-    """The `process_id` of up to MAX_OUTLIVED departed peers whose files this node's snapshot supersedes."""
-
-
-@dataclass(slots=True)
-class _DepartedPeer:
-    """A peer process that has left the ring, and whose keys the remaining nodes have taken over."""
-
-    node_id: str
-    version: int
-    """Any write above this version makes the peer's files stale."""
-    since_ms: int
-    is_superseded: bool = False
-    is_urgent: bool = False
-
-
-class PeerTracker:
-    """Keeps a node's LastKnownPeers up to date as members join and leave.
-
-    Tombstones cannot show that a departed node's snapshot is stale: a newer value may have expired or been
-    evicted since. So when nodes stop one by one, the remaining nodes record which peers they outlived.
-    """
-
-    def __init__(self, node: Node, clock: Clock, before: LastKnownPeers) -> None:
-        self.peers = before
+    def __init__(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> None:
+        self.stage = Stage.GATHERING
+        self.node_ids: list[str] = []
+        """The nodes that are missing, loading or serving, depending on the stage."""
         self._node = node
         self._clock = clock
-        self._seen: dict[tuple[str, int], int] = {}
-        """The current version when each process, as (node id, start time), was last seen in the ring."""
-        self._departed: dict[int, _DepartedPeer] = {}
-        """Departed peers by `process_id`, until a snapshot covers their keys or they return."""
+        self._members = members
+        self._saved = node.agreement.vote.accepted
 
-    def update(self, members: Collection[Member]) -> bool:
-        """Updates the last known peers from the member list. Returns True if a snapshot is urgently needed.
+    async def poll(self) -> None:
+        """Asks the other nodes for their statuses, and updates the stage."""
+        members = {member.node_id: member for member in self._members() if member.is_reachable}
+        survey = Survey(await self._node.agreement.statuses(members))
+        statuses, latest = survey.statuses, survey.latest()
+        entered = [node_id for node_id, status in statuses.items() if status.place is not None]
+        serving = [each for each in entered if latest.joined(each, statuses[each].process)]
+        if serving and not self._is_expected(latest):
+            self.stage, self.node_ids = Stage.RUNNING, serving
+            return
+        starting = [each for each in members.values() if each.phase is Phase.JOINING]
+        loaded = {node_id for node_id, status in statuses.items() if status.restored}
+        loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
+        missing = missing_nodes(latest, {self._node.node_id, *(each.node_id for each in starting)})
+        if entered or not (loading or missing):
+            self.stage, self.node_ids = Stage.RESUMING, serving
+        else:
+            self.stage, self.node_ids = (Stage.LOADING, loading) if loading else (Stage.GATHERING, missing)
 
-        Call it when a handoff to this node completes, every second, and before each snapshot.
+    async def finish(self, restored: int, *, has_gap: bool, wait_ms: float) -> None:
+        """Reports the restored files to the cluster, and waits until the node may enter the ring.
+
+        See `Status` for `restored` and `has_gap`. Missing nodes are awaited for `wait_ms`.
         """
-        node, own = self._node, self._node.node_id
-        in_ring = {(member.node_id, member.epoch) for member in members if member.is_in_ring}
-        version = max(node.shard.latest_version, self._clock.wall_ms() << LOGICAL_BITS)
-        self._seen.update(dict.fromkeys(in_ring, version))
-        serves = any(node_id == own for node_id, _ in in_ring)
-        epochs = self.peers.epochs
-        if node.is_settled:
-            epochs = {
-                member.node_id: member.epoch
-                for member in members
-                if member.node_id == own or (member.is_in_ring and member.is_established)
-            }
-            if serves:
-                self._record_departures(self._seen.keys() - in_ring, members)
-        if self._may_be_partitioned(epochs, members):
-            epochs = {node_id: epoch for node_id, epoch in epochs.items() if node_id != own}
-        returned = {process_id(*process) for process in in_ring}
-        self._departed = {
-            process: departed
-            for process, departed in list(self._departed.items())[-MAX_OUTLIVED:]
-            if process not in returned and departed.node_id not in epochs
-        }
-        self.peers = LastKnownPeers(
-            epochs, tuple(each for each in self.peers.outlived if each not in returned)
-        )
-        return any([self._update_departed(departed, serves) for departed in self._departed.values()])  # noqa: C419
+        node, began = self._node, self._clock.now_ms()
+        is_outdated = self.stage is Stage.RUNNING
+        node.agreement.restored = min(restored, INCOMPLETE) if has_gap or is_outdated else restored
+        node.agreement.has_journal_gap = has_gap
+        if node.node_id in self._saved.members:
+            node.reconciliation.served_under = self._saved
+        elif restored and not (self._saved.term or is_outdated):
+            node.reconciliation.offer_all()
+        limits = {Stage.GATHERING: wait_ms, Stage.LOADING: LOADING_WAIT_MS}
+        logged = ""
+        await self.poll()
+        while self.stage in limits:
+            names, limit = ", ".join(self.node_ids), limits[self.stage]
+            if self._clock.now_ms() - began >= limit:
+                _log.warning("serving without %s, which may have newer data", names)
+                return
+            if names != logged:
+                _log.info("waiting for %s to start again, for %g s at most", names, limit / 1_000)
+                logged = names
+            await asyncio.sleep(POLL_SECONDS)
+            await self.poll()
 
-    def outlived(self) -> list[int]:
-        """Returns the process ids of departed peers whose files a snapshot started now would supersede."""
-        return [process for process, departed in self._departed.items() if departed.is_superseded]
-
-    def snapshot_written(self, outlived: Collection[int]) -> None:
-        """Records a completed snapshot. `outlived` is the result of `outlived()` when the snapshot
-        started."""
-        confirmed = [process for process in outlived if self._departed.pop(process, None)]
-        self.peers = replace(self.peers, outlived=(*self.peers.outlived, *confirmed)[-MAX_OUTLIVED:])
-
-    def _update_departed(self, departed: _DepartedPeer, serves: bool) -> bool:
-        """Updates whether a departed peer's files are stale. Returns True the first time that they are stale
-        and the peer has been absent for LONG_ABSENCE_MS."""
-        is_long = serves and self._clock.now_ms() - departed.since_ms >= LONG_ABSENCE_MS
-        has_room = all(
-            part.bytes < part.limit * FULL_FRACTION for part in self._node.shard.store.parts.values()
-        )
-        departed.is_superseded |= departed.version < self._node.shard.latest_version and (has_room or is_long)
-        was_urgent = departed.is_urgent
-        departed.is_urgent |= departed.is_superseded and is_long
-        return departed.is_urgent and not was_urgent
-
-    def _may_be_partitioned(self, epochs: dict[str, int], members: Collection[Member]) -> bool:
-        """Whether most last known peers are suspect or dead, so that they may be serving without this
-        node."""
-        silent = sum(member.state in _UNRESPONSIVE and member.node_id in epochs for member in members)
-        return silent > len(epochs.keys() - {self._node.node_id}) / 2
-
-    def _record_departures(self, departed: Collection[tuple[str, int]], members: Collection[Member]) -> None:
-        """Records peers that left the ring, unless so many crashed that their files may hold the only
-        copies."""
-        graceful = {
-            (member.node_id, member.epoch)
-            for member in members
-            if member.state is State.LEFT or (member.is_reachable and member.phase is Phase.LEAVING)
-        }
-        domains = {member.node_id: member.failure_domain for member in members}
-        crashed = {domains.get(process[0]) or process[0] for process in departed if process not in graceful}
-        has_all_entries = len(crashed) < self._node.ring.replication_factor
-        for process in sorted(departed):
-            seen = self._seen.pop(process)
-            if has_all_entries:
-                # The age of a crashed process's snapshot is unknown.
-                version = seen if process in graceful else 0
-                self._departed[process_id(*process)] = _DepartedPeer(
-                    process[0], version, self._clock.now_ms()
-                )
+    def _is_expected(self, latest: Configuration) -> bool:
+        """Whether a serving cluster has use for this node's snapshot."""
+        founded = latest.volatile.forks[0]
+        seat = latest.seats.get(self._node.node_id)
+        if self._saved.term and self._saved.volatile.forks[0] == founded:
+            return seat is not None and not seat.process
+        # Files from before the cluster was founded are merged for as long as it remembers all deletions.
+        written = max(each.snapshot for each in self._members() if each.node_id == self._node.node_id)
+        return max(written, self._clock.wall_ms() - TOMBSTONE_MS) <= founded >> LOGICAL_BITS
 
 
-def superseded_by(
-    node_id: str, taken: SnapshotTime, before: LastKnownPeers, members: Iterable[Member], wall_ms: int
-) -> str:
-    """Returns the id of a member whose data supersedes the node's snapshot, or "" if there is none.
-
-    `before` has the peers of the node's previous process. A member supersedes the snapshot if:
-
-    - it is one of those peers and is still in the ring, without a restart;
-    - it is one of those peers, has restarted, and reports that it outlived the previous process; or
-    - its data is more than TOMBSTONE_MS newer, so that deletions in between may be forgotten.
-    """
-    last = process_id(node_id, before.epochs.get(node_id, 0))
-    for member in members:
-        if not member.is_reachable or member.node_id == node_id:
-            continue
-        # Only last known peers count: across a partition, each side claims to have outlived the other.
-        epoch = before.epochs.get(member.node_id)
-        if epoch is not None and (member.is_in_ring if epoch == member.epoch else last in member.outlived):
-            return member.node_id
-        is_long_running = member.phase is not Phase.JOINING and wall_ms - member.epoch > TOMBSTONE_MS
-        current_until = wall_ms if is_long_running else member.snapshot
-        if current_until - taken.wall_ms > TOMBSTONE_MS:
-            return member.node_id
-    return ""
-
-
-def joining_with_newer_snapshot(own_ms: int, members: Iterable[Member]) -> list[str]:
-    """Returns the ids of joining members whose snapshot time is later than `own_ms`."""
-    return [
-        member.node_id
-        for member in members
-        if member.is_reachable and member.phase is Phase.JOINING and member.snapshot > own_ms
-    ]
-
-
-def missing_peers(node_id: str, before: LastKnownPeers, members: Iterable[Member]) -> list[str]:
-    """Returns the ids of last known peers that a restarting node must still wait for.
-
-    They may have newer data. It suffices that one peer and one owner of each key are back, unless the node's
-    journal has a gap: any peer may then hold the only copy of a change.
-    """
-    present = {member.node_id: member for member in members if member.is_reachable}
-    # Nodes in one failure domain fail together, and hold no replicas for each other.
-    same_domain = {
-        node_id,
-        *(other for other, member in present.items() if member.shares_failure_domain(present[node_id])),
-    }
-    peers = before.epochs.keys() - same_domain
-    missing = sorted(peers - present.keys())
-    spare = (max(member.replication_factor for member in present.values()) - 1) * len(same_domain)
-    has_gap = present[node_id].snapshot == JOURNAL_GAP_MS
-    return missing if has_gap or len(missing) > spare or len(missing) == len(peers) else []
-
-
-async def wait_for(
-    awaited: Callable[[], list[str]], superseder: Callable[[], str], seconds: float
-) -> list[str]:
-    """Polls for up to `seconds` until `awaited` returns no node ids, or `superseder` returns one.
-
-    Returns the ids that are still awaited after a timeout. A restarting node waits for peers with newer data
-    because read repair can reach them only once they are in the ring.
-    """
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            while awaited() and not superseder():  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
-    return [] if superseder() else awaited()
+def missing_nodes(last: Configuration, present: Collection[str]) -> list[str]:
+    """Returns the absent nodes of a configuration, unless a majority and a copy of each key are present."""
+    seats = {node_id: seat._replace(joined=node_id in present) for node_id, seat in last.seats.items()}
+    absent = [node_id for node_id in seats if node_id not in present]
+    is_enough = not absent or (2 * len(absent) < len(seats) and not last.volatile.awaited(seats))
+    return [] if is_enough else absent
 
 
 def should_skip(block: SnapshotBlock, *, is_superseded: bool, starts_over: bool) -> bool:
     """Whether a snapshot block is stale, and must be skipped when a later journal is restored.
 
     Entries without a journal are stale if the snapshot `is_superseded`. Journaled entries are stale if the
-    journal `starts_over`: the node has since started empty and received them by handoff.
+    journal `starts_over`: an earlier build has since started empty and received them by handoff.
     """
     return block.kind == ENTRIES and (starts_over if block.warmth == JOURNALED else is_superseded)
 
@@ -285,10 +174,8 @@ async def restore(
     clock: Clock,
     taken: SnapshotTime,
     blocks: AsyncIterable[SnapshotBlock],
-    superseder: Callable[[], str],
     timeout_ms: float,
     journal: AsyncIterable[JournalBlock] | None = None,
-    wait_for_peers: Callable[[], Awaitable[object]] | None = None,
     left_out: SkippedEntries | None = None,
 ) -> BackgroundRestore | None:
     """Loads snapshot blocks into a node that is not in the ring yet, then replays the journal.
@@ -297,8 +184,7 @@ async def restore(
     never stored. Journaled and recent entries are always loaded; older entries get `timeout_ms`. If some
     remain, returns a BackgroundRestore for them, which the caller must run or stop.
 
-    `superseder` returns the id of a member with newer data, or "". If it names one during the load or during
-    `wait_for_peers`, all entries are dropped again. Rejected entries are counted in `left_out`.
+    Rejected entries are counted in `left_out`.
     """
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
@@ -310,14 +196,10 @@ async def restore(
         part.limit = sys.maxsize
     node.begin_restoring()
     try:
-        first = await _store(node, clock, shift, following, superseder, timeout_ms, left_out)
-        has_replayed = journal is not None and await _replay(node, clock, journal, superseder, left_out)
+        first = await _store(node, clock, shift, following, timeout_ms, left_out)
+        has_replayed = journal is not None and await _replay(node, clock, journal, left_out)
         left_out.add(NO_ROOM, _evictions(node) - evictions)
-        if wait_for_peers is not None and not superseder():
-            await wait_for_peers()
-        if superseder():
-            await _drop_all(node)
-        elif first is not None:
+        if first is not None:
             unread = RemainingBlocks(first, following, shift, has_replayed)
     finally:
         for part in strict:
@@ -325,7 +207,7 @@ async def restore(
         node.serve_restored(until)
         if unread is None:
             node.end_restoring()
-    return None if unread is None else BackgroundRestore(node, clock, unread, superseder, left_out)
+    return None if unread is None else BackgroundRestore(node, clock, unread, left_out)
 
 
 async def _store(
@@ -333,15 +215,12 @@ async def _store(
     clock: Clock,
     shift: int,
     blocks: AsyncIterator[SnapshotBlock],
-    superseder: Callable[[], str],
     timeout_ms: float,
     left_out: SkippedEntries,
 ) -> SnapshotBlock | None:
     """Loads snapshot blocks into the node. Returns the first unloaded block if `timeout_ms` runs out."""
     ends_at = inf
     async for block in blocks:
-        if superseder():
-            break
         if block.warmth >= OLDER:
             ends_at = min(ends_at, clock.now_ms() + timeout_ms)
             if clock.now_ms() >= ends_at:
@@ -361,7 +240,6 @@ async def _replay(
     node: Node,
     clock: Clock,
     journal: AsyncIterable[JournalBlock],
-    superseder: Callable[[], str],
     left_out: SkippedEntries,
 ) -> bool:
     """Replays the journal's writes and deletions. Returns False if there are none.
@@ -370,8 +248,6 @@ async def _replay(
     """
     has_any = False
     async for taken, block in journal:
-        if superseder():
-            break
         if block.kind == FENCES:
             continue
         has_any = True
@@ -379,7 +255,7 @@ async def _replay(
             changes = changes_from(block.kind, rows, taken.shift_to(clock))
             if block.kind == DROPPED:
                 for change in changes:
-                    node.shard.drop(change.key, min(change.version, node.shard.version(change.key)))
+                    node.shard.discard(change.key, is_replaced=True)
             else:
                 left_out.add_refused(node.shard, changes, node.shard.merge_many(changes))
     return has_any
@@ -387,13 +263,6 @@ async def _replay(
 
 def _evictions(node: Node) -> int:
     return sum(part.stats.evictions for part in node.shard.store.parts.values())
-
-
-async def _drop_all(node: Node) -> None:
-    for _, found in node.shard.store.walk():
-        for key, packed in found:
-            node.shard.drop(key, version_of(packed))
-        await asyncio.sleep(0)
 
 
 class RemainingBlocks(NamedTuple):
@@ -420,7 +289,6 @@ class BackgroundRestore:
         node: Node,
         clock: Clock,
         unread: RemainingBlocks,
-        superseder: Callable[[], str],
         left_out: SkippedEntries,
     ) -> None:
         self.count = 0
@@ -431,7 +299,6 @@ class BackgroundRestore:
         self._node = node
         self._clock = clock
         self._unread = unread
-        self._superseder = superseder
         self._left_out = left_out
         self._ends_at = clock.now_ms() + MAX_BACKGROUND_MS
         self._start_version = node.shard.next_version()
@@ -494,8 +361,7 @@ class BackgroundRestore:
             return "too many keys were written meanwhile"
         if self._clock.now_ms() >= self._ends_at:
             return f"the time limit of {MAX_BACKGROUND_MS // 1_000} s was reached"
-        member_id = self._superseder()
-        return member_id and f"{member_id} has newer data"
+        return ""
 
     def _view_changed(self, view: ClusterView) -> None:
         generation = view.membership_generations.get(self._node.node_id)

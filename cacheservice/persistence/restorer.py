@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass, field
 from itertools import islice
+from math import inf
 from pathlib import Path
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.persistence.blocks import (
     FUTURE_VERSION,
+    JOURNALED,
     NO_ROOM,
     SUPERSEDED,
     TOO_LARGE,
@@ -29,17 +31,14 @@ from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, UnusableFiles, format_list, reason_of, startup_error
 from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
 from cacheservice.persistence.recovery import (
-    JOURNAL_GAP_MS,
-    NEWER_SNAPSHOT_WAIT_SECONDS,
+    FINAL,
+    INCOMPLETE,
     BackgroundRestore,
-    LastKnownPeers,
-    joining_with_newer_snapshot,
-    missing_peers,
+    Recovery,
+    Stage,
     regrouped,
     restore,
     should_skip,
-    superseded_by,
-    wait_for,
 )
 from cacheservice.persistence.threads import in_thread, prefaulting_heap
 
@@ -140,20 +139,19 @@ class RecoveryFiles:
         if self.snapshot is not None:
             self.snapshot.close()
 
-    def blocks(
-        self, superseder: Callable[[SnapshotTime], str], left_out: SkippedEntries
-    ) -> Iterator[SnapshotBlock]:
+    def blocks(self, left_out: SkippedEntries, *, is_superseded: bool) -> Iterator[SnapshotBlock]:
         """Yields the journals' fences, then the snapshot's blocks except stale ones (see `should_skip`)."""
         for journal in self.journals:
             yield from journal.fences()
         if self.snapshot is None:
             return
         starts_over = bool(self.journals) and self.journals[0].header.starts_over
-        is_superseded = bool(superseder(self.snapshot.footer.taken))
         for block in self.snapshot.blocks():
+            if is_superseded and block.warmth > JOURNALED:
+                break
             if not should_skip(block, is_superseded=is_superseded, starts_over=starts_over):
                 yield block
-            else:
+            elif not is_superseded:
                 left_out.add(SUPERSEDED, len(block.rows))
 
     def changes(self) -> Iterator[JournalBlock]:
@@ -190,17 +188,12 @@ class Restorer:
         self._timeout_ms = config.restore_timeout_seconds * 1_000
         self._wait_seconds = config.restore_wait_seconds
         self._folder = folder
-        has_gap = folder is not None and folder.has_gap()
         self._found = RecoveryFiles(folder) if folder else None
         self.snapshot = None if self._found is None else self._found.snapshot
         """The latest snapshot of earlier processes, whether it is restored or not."""
         since = None if self._found is None else self._found.base_time
         self.snapshot_ms = 0 if since is None else since.wall_ms
         """Snapshot time to announce in gossip, in milliseconds since 1970; 0 if no files were found."""
-        if since is not None and has_gap:
-            self.snapshot_ms = JOURNAL_GAP_MS
-        self.last_peers = folder.peers if folder else LastKnownPeers()
-        """The last known peers of the node's previous process."""
         self._background: BackgroundRestore | None = None
         self._reading: asyncio.Task[None] | None = None
         """Task that runs the background restore and then closes the files."""
@@ -225,23 +218,33 @@ class Restorer:
         Call it before the node enters the ring. Entries that remain after restore_timeout_seconds are
         restored in the background. Raises UnusableFiles if a file is unreadable or damaged.
         """
-        is_restored = False
-        while self._found is not None and self._folder is not None:
+        folder, is_restored = self._folder, False
+        if folder is None:
+            return False
+        namespaces = node.shard.namespaces
+        durable = {name: namespaces.awaits_disk(f"{name}:") for name in ("", *namespaces.by_name)}
+        await in_thread(folder.set_durable, durable, SnapshotTime.of(self._clock))
+        recovery = Recovery(node, self._clock, members)
+        await recovery.poll()
+        while self._found is not None:
             found, self._found = self._found, None
             try:
                 async with AsyncExitStack() as files:
                     files.callback(found.close)
-                    is_restored = await self._restore(node, found, members, files)
+                    is_restored = await self._restore(node, found, recovery, files)
             except _FileSkipped:
-                self._found = await in_thread(RecoveryFiles, self._folder)
+                self._found = await in_thread(RecoveryFiles, folder)
                 self.snapshot = self._found.snapshot
             except UnusableFiles:
                 raise
             except (InvalidFile, OSError) as error:
                 raise startup_error({str(found): reason_of(error)}) from None
-        if not is_restored:
-            # Alone in the ring, this node would report misses for keys that its peers are still restoring.
-            await self._wait_for_newer_snapshots(members, lambda: "")
+        restored = FINAL if folder.manifest.content.is_final else self.snapshot_ms
+        await recovery.finish(
+            restored if is_restored else min(self.snapshot_ms, INCOMPLETE),
+            has_gap=await in_thread(folder.has_gap),
+            wait_ms=self._wait_seconds * 1_000,
+        )
         return is_restored
 
     async def end(self, seconds: float) -> None:
@@ -267,7 +270,7 @@ class Restorer:
         self,
         node: Node,
         found: RecoveryFiles,
-        members: Callable[[], Collection[Member]],
+        recovery: Recovery,
         files: AsyncExitStack,
     ) -> bool:
         """Restores the files in `found`. Returns False if there are none, or they are superseded.
@@ -282,47 +285,41 @@ class Restorer:
         latest = found.latest_time
         if latest is None:
             return False
-
-        def superseder(since: SnapshotTime = latest) -> str:
-            return superseded_by(node.node_id, since, self.last_peers, members(), self._clock.wall_ms())
-
-        def missing() -> list[str]:
-            return missing_peers(node.node_id, self.last_peers, members())
-
-        async def wait() -> None:
-            await _wait(missing, superseder, self._wait_seconds, "start again")
-            await self._wait_for_newer_snapshots(members, superseder)
-
-        began = self._clock.now_ms()
-        background, left_out = None, self.stats.left_out
-        if not superseder():
-            if not await in_thread(found.verify):
-                raise _FileSkipped
-            taken, entries, size = latest, 0, 0
-            if found.snapshot is not None:
-                taken, entries = found.snapshot.footer.taken, found.snapshot.footer.entries
-                size = TYPICAL_COMPRESSION_RATIO * sum(block.size for block in found.snapshot.footer.blocks)
-                node.shard.store.reserve(entries)
-                for dictionary in found.snapshot.dictionaries():
-                    node.shard.compression.adopt(dictionary)
-            store_bytes = node.shard.store.max_bytes
-            files.enter_context(prefaulting_heap(min(size, store_bytes)))
-            written = await files.enter_async_context(aclosing(_read(found.blocks(superseder, left_out))))
-            blocks = await files.enter_async_context(aclosing(regrouped(written, entries, store_bytes)))
-            changes = await files.enter_async_context(aclosing(_read(found.changes())))
-            background = await restore(
-                node, self._clock, taken, blocks, superseder, self._timeout_ms, changes, wait, left_out
-            )
-        if background is None and (member_id := superseder()):
-            left_out.clear()
-            _log.warning("starting without %s, because %s has newer data", found, member_id)
-            return False
+        is_superseded, has_journal = (
+            recovery.stage is Stage.RUNNING,
+            node.shard.namespaces.strictest_journal(),
+        )
+        if is_superseded:
+            action = "restoring only the journaled entries of" if has_journal else "starting without"
+            _log.warning("%s %s, because %s has newer data", action, found, recovery.node_ids[0])
+            if not has_journal:
+                return False
+        began, left_out, timeout_ms = self._clock.now_ms(), self.stats.left_out, self._timeout_ms
+        if has_journal and self._folder is not None and await in_thread(self._folder.has_gap):
+            timeout_ms = inf  # A namespace may have become durable since the snapshot.
+        if not await in_thread(found.verify):
+            raise _FileSkipped
+        taken, entries, size = latest, 0, 0
+        if found.snapshot is not None:
+            taken, entries = found.snapshot.footer.taken, found.snapshot.footer.entries
+            size = TYPICAL_COMPRESSION_RATIO * sum(block.size for block in found.snapshot.footer.blocks)
+            node.shard.store.reserve(entries)
+            for dictionary in found.snapshot.dictionaries():
+                node.shard.compression.adopt(dictionary)
+        store_bytes = node.shard.store.max_bytes
+        files.enter_context(prefaulting_heap(min(size, store_bytes)))
+        written = await files.enter_async_context(
+            aclosing(_read(found.blocks(left_out, is_superseded=is_superseded)))
+        )
+        blocks = await files.enter_async_context(aclosing(regrouped(written, entries, store_bytes)))
+        changes = await files.enter_async_context(aclosing(_read(found.changes())))
+        background = await restore(node, self._clock, taken, blocks, timeout_ms, changes, left_out)
         self.stats.entries = len(node.shard.store)
         self._background = background
         await in_thread(found.keep_if_partly_restored, left_out.by_reason, has_unread=background is not None)
         if background is None:
             self._log_restored(found, began)
-            return True
+            return not is_superseded
         _log.info(
             "serving with %d entries of %s; restoring the rest in the background", self.stats.entries, found
         )
@@ -330,16 +327,6 @@ class Restorer:
             self._restore_in_background(background, found, began, files.pop_all())
         )
         return True
-
-    async def _wait_for_newer_snapshots(
-        self, members: Callable[[], Collection[Member]], superseder: Callable[[], str]
-    ) -> None:
-        await _wait(
-            lambda: joining_with_newer_snapshot(self.snapshot_ms, members()),
-            superseder,
-            NEWER_SNAPSHOT_WAIT_SECONDS,
-            "restore later snapshots",
-        )
 
     async def _restore_in_background(
         self, background: BackgroundRestore, found: RecoveryFiles, began: int, files: AsyncExitStack
@@ -367,16 +354,6 @@ class Restorer:
                 "and they cannot be read if they exceed max_message_bytes",
                 oversized,
             )
-
-
-async def _wait(
-    awaited: Callable[[], list[str]], superseder: Callable[[], str], seconds: float, action: str
-) -> None:
-    """Waits for peers as `recovery.wait_for` does, and logs the wait and any timeout."""
-    if awaited() and not superseder():
-        _log.info("waiting for %s to %s, for %g s at most", ", ".join(awaited()), action, seconds)
-        if others := await wait_for(awaited, superseder, seconds):
-            _log.warning("serving without %s, which may have newer data", ", ".join(others))
 
 
 async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from itertools import chain, compress
@@ -15,6 +16,8 @@ from pathlib import Path
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
+from cacheservice.node.cluster.agreement import VoteStorage
+from cacheservice.node.cluster.configuration import Vote
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard
@@ -38,7 +41,6 @@ from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, UnusableFiles, lock_folder, warn_of_other_folders
 from cacheservice.persistence.format import SnapshotWriter
 from cacheservice.persistence.journal import JournalFlusher, JournalStats
-from cacheservice.persistence.recovery import PeerTracker
 from cacheservice.persistence.restorer import Restorer, RestoreStats
 from cacheservice.persistence.threads import in_thread, yield_cpu
 from cacheservice.store import Dictionary, Store
@@ -51,8 +53,8 @@ FINAL_SNAPSHOT_SECONDS = 20.0
 CANCEL_SECONDS = 1.0
 """Time to wait for a cancelled snapshot or restore to end."""
 UNSETTLED_PAUSE_SECONDS = 1.0
-PEER_CHECK_SECONDS = 1.0
-"""Interval at which the last known peers are updated."""
+AFTER_HANDOFF_SECONDS = 30.0
+"""Time from a handoff to an extra snapshot, because the last one lacks the entries that were taken over."""
 
 RECENT_MS = TOMBSTONE_MS
 """Entries younger than this are restored before serving, because a replica's snapshot may lack them."""
@@ -106,16 +108,13 @@ class Snapshots:
         self.restorer = self._open(config)
         self.stats = SnapshotStats(self.restorer.stats)
         self._update_latest()
-        self._tracker: PeerTracker | None = None
-        """Tracks the last known peers; None until the node has restored its files."""
         self._is_member = False
         """True from the end of the initial restore until the final snapshot."""
-        self._members: Callable[[], Collection[Member]] = tuple
-        self._peers = self.restorer.last_peers
-        self._peers_changed = asyncio.Event()
-        self._peers_saved = asyncio.Event()
-        """Cleared while the last known peers have changes that no save has been attempted for."""
-        self._peers_saved.set()
+        self._voting = ThreadPoolExecutor(1, "votes")
+        self._is_vote_saved = True
+        self._handoff = 0
+        """The last `Configuration.handoff` that this node has seen completed."""
+        self._after_handoff: asyncio.TimerHandle | None = None
         self._is_complete = False
         """Whether the node has held all entries that it owns, so that a snapshot may replace earlier ones."""
         self._writing: asyncio.Task[SnapshotInfo] | None = None
@@ -170,6 +169,7 @@ class Snapshots:
         With snapshot_seconds = 0 it also deletes the snapshot, which would be stale after a crash. A
         background restore continues from the open file.
         """
+        namespaces = node.shard.namespaces
         self._is_complete = await self.restorer.restore(node, members)
         self._update_latest()
         if self._folder is not None and self._data_dir is not None:
@@ -186,9 +186,7 @@ class Snapshots:
                 await in_thread(self._folder.clear)
             except OSError as error:
                 _log.error("the snapshot cannot be removed, and will be out of date after a crash: %s", error)
-        self._tracker, self._members = PeerTracker(node, self._clock, self._peers), members
         self._is_member = True
-        namespaces = node.shard.namespaces
         if self._folder is not None and namespaces.strictest_journal():
             node.shard.journal = Journal(self._node_id, namespaces)
             self._journal = JournalFlusher(
@@ -200,7 +198,7 @@ class Snapshots:
                 self._snapshot_requested,
                 lambda: sum(part.bytes for part in node.shard.store.parts.values()),
             )
-            await self._journal.begin(starts_over=not self._is_complete)
+            await self._journal.begin()
             self._has_journal.set()
 
     async def run_journal(self) -> None:
@@ -223,34 +221,49 @@ class Snapshots:
         await self.restorer.close(CANCEL_SECONDS)
         if self._journal is not None:
             await self._journal.close()
+        if self._after_handoff is not None:
+            self._after_handoff.cancel()
+        await asyncio.wait((asyncio.wrap_future(self._voting.submit(bool)),), timeout=CANCEL_SECONDS)
         self._unlock()
 
-    def settled(self) -> None:
-        """Records that the node has received all entries that it owns. Call it after each rebalancing."""
-        if self._is_member:
-            self._is_complete = True
-            self._update_peers()
+    def settled(self, handoff: int = 0) -> None:
+        """Records that the node has received all entries that it owns, in that `Configuration.handoff`."""
+        self._is_complete |= self._is_member
+        if handoff != self._handoff:
+            if self._after_handoff is not None:
+                self._after_handoff.cancel()
+            self._handoff, loop = handoff, asyncio.get_running_loop()
+            self._after_handoff = loop.call_later(AFTER_HANDOFF_SECONDS, self._snapshot_requested.set)
 
-    async def save_peers(self) -> None:
-        """Saves the last known peers to disk whenever they change. Never returns."""
-        has_failed = False
-        while self._folder is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(PEER_CHECK_SECONDS):
-                    await self._peers_changed.wait()
-            self._update_peers()
-            if self._peers_changed.is_set() or has_failed:
-                self._peers_changed.clear()
-                try:
-                    await in_thread(self._folder.save_peers, self._peers)
-                    has_failed = False
-                except OSError as error:
-                    if not has_failed:
-                        _log.error("cannot save the last known peers: %s", error)
-                    has_failed = True
-                if not self._peers_changed.is_set():
-                    self._peers_saved.set()
-        await asyncio.Event().wait()
+    def vote_storage(
+        self, encode: Callable[[Vote], bytes], decode: Callable[[bytes], Vote]
+    ) -> VoteStorage | None:
+        """Returns the storage for the node's votes; None without data_dir."""
+        if self._folder is None:
+            return None
+        manifest = self._folder.manifest
+        latest = manifest.content.vote
+
+        def write() -> bool:
+            if self._lock is None:
+                return False
+            try:
+                # Calls that have queued up behind a slow disk share one write.
+                if latest != manifest.content.vote or not self._is_vote_saved:
+                    manifest.update(vote=latest, is_final=False)
+                self._is_vote_saved = True
+            except OSError as error:
+                if self._is_vote_saved:
+                    _log.error("cannot save this node's vote, which journaled namespaces need: %s", error)
+                self._is_vote_saved = False
+            return self._is_vote_saved
+
+        def save(vote: Vote) -> asyncio.Future[bool]:
+            nonlocal latest
+            latest = encode(vote)
+            return asyncio.shield(asyncio.wrap_future(self._voting.submit(write)))
+
+        return VoteStorage(manifest.content.disk, save, decode(latest))
 
     async def run(self, node: Node) -> None:
         """Writes snapshots on schedule; never returns."""
@@ -260,7 +273,10 @@ class Snapshots:
                 async with asyncio.timeout(pause):
                     await self._snapshot_requested.wait()
             self._snapshot_requested.clear()
-            is_due = self._is_complete and node.is_settled and not self.restorer.is_reading
+            # A handoff waits for a failing journal, which may in turn need a snapshot to free space.
+            is_urgent = self._is_member and self.stats.journal.is_failing
+            self._is_complete |= is_urgent
+            is_due = self._is_complete and (node.is_settled or is_urgent) and not self.restorer.is_reading
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
             if is_due:
                 await self._write_or_log(node)
@@ -291,7 +307,6 @@ class Snapshots:
 
         The deadline is the event loop time `until`, but at least FINAL_SNAPSHOT_SECONDS from now.
         """
-        self._update_peers()
         self._is_member = False
         if self._folder is None or not self._is_complete:
             return
@@ -300,8 +315,15 @@ class Snapshots:
             async with asyncio.timeout_at(until):
                 # A snapshot in progress lacks the latest writes.
                 await self._cancel_write()
+                written, term, are_all_stopping = (
+                    self.stats.written,
+                    node.ownership.term,
+                    not node.ring.members,
+                )
                 await self._write_or_log(node)
-                await self._peers_saved.wait()
+                if are_all_stopping and self.stats.written > written and term == node.ownership.term:
+                    with suppress(OSError):
+                        await in_thread(self._folder.manifest.update, is_final=True)
         except TimeoutError:
             _log.error("there was no time for a final snapshot; the previous one is kept")
             # If the volume hangs, the cancellation never completes.
@@ -309,16 +331,6 @@ class Snapshots:
                 async with asyncio.timeout(CANCEL_SECONDS):
                     await self._cancel_write()
         self._is_complete = False
-
-    def _update_peers(self) -> None:
-        if self._tracker is None or self._folder is None:
-            return
-        if self._is_member and self._tracker.update(self._members()):
-            self._snapshot_requested.set()
-        if self._tracker.peers != self._peers:
-            self._peers = self._tracker.peers
-            self._peers_saved.clear()
-            self._peers_changed.set()
 
     async def _cancel_write(self) -> None:
         """Cancels the snapshot in progress, if any, and waits for it to end."""
@@ -337,8 +349,6 @@ class Snapshots:
     async def _write(self, node: Node, folder: DataFolder) -> SnapshotInfo:
         began = self._clock.now_ms()
         taken = SnapshotTime.of(self._clock)
-        self._update_peers()
-        outlived = self._tracker.outlived() if self._tracker else []
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
         try:
@@ -348,6 +358,8 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
+                    if node.agreement.has_journal_gap or self.stats.journal.is_failing:
+                        await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
                 async with aclosing(capture(node.shard, self._clock, dictionaries, yield_cpu)) as blocks:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
@@ -361,9 +373,6 @@ class Snapshots:
             self.stats.failed += 1
             self.stats.is_failing = True
             raise
-        if self._tracker is not None:
-            self._tracker.snapshot_written(outlived)
-            self._update_peers()
         self.stats.written += 1
         self.stats.is_failing = False
         self.stats.latest = SnapshotInfo(path, footer.entries, writer.size, footer.wall_ms)

@@ -34,6 +34,7 @@ from cacheservice.rpc.server import (
 from cacheservice.server import services
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import require_cluster
+from cacheservice.server.codecs.configuration import vote_from_bytes, vote_to_bytes
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.control.admin import AdminServicer, Drained
@@ -148,7 +149,6 @@ class NodeServer:
             replication_factor=settings.replication_factor,
             protocol=PROTOCOL,
             snapshot=self._snapshots.restorer.snapshot_ms,
-            outlived=self._snapshots.restorer.last_peers.outlived,
             candidate_since=self._started_us,
         )
         core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
@@ -198,6 +198,7 @@ class NodeServer:
             self._gossip.peer_failed,
             self._settled,
             process=random.SystemRandom().randrange(1, 1 << 61),
+            storage=self._snapshots.vote_storage(vote_to_bytes, vote_from_bytes),
         )
         self._transport.route_by(self._node.ring_epoch())
         self._server.hold(START_SECONDS)
@@ -224,7 +225,6 @@ class NodeServer:
             "hot copies": self._node.hot_replicas.run,
             "topics": self._pubsub.topics.run,
             "snapshots": partial(self._snapshots.run, self._node),
-            "last known peers": self._snapshots.save_peers,
             "journal": self._snapshots.run_journal,
         }
         if self._access.is_limited:
@@ -438,7 +438,7 @@ class NodeServer:
     def _settled(self) -> None:
         """Announces that this node has received all its entries, once the current change is processed."""
         self._readiness.changed()
-        self._snapshots.settled()
+        self._snapshots.settled(self._node.ownership.configuration.handoff)
         asyncio.get_running_loop().call_soon(self._gossip.settled)
 
     def _members_changed(self) -> None:

@@ -70,6 +70,11 @@ class AdminServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_admin__pb2.RelayRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_admin__pb2.RelayResponse.FromString,
                 _registered_method=True)
+        self.Forget = channel.unary_unary(
+                '/cacheservice.v1.AdminService/Forget',
+                request_serializer=cacheservice_dot_v1_dot_admin__pb2.ForgetRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_admin__pb2.ForgetResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -128,6 +133,15 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Forget(self, request, context):
+        """Gives up the data of nodes that will not return, so that the journaled and strict keys that wait for them are
+        served again, from other copies if there are any. Acknowledged writes may be lost. Idempotent.
+        FAILED_PRECONDITION if one of the nodes is a member and has its data.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -165,6 +179,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.Relay,
                     request_deserializer=cacheservice_dot_v1_dot_admin__pb2.RelayRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_admin__pb2.RelayResponse.SerializeToString,
+            ),
+            'Forget': grpc.unary_unary_rpc_method_handler(
+                    servicer.Forget,
+                    request_deserializer=cacheservice_dot_v1_dot_admin__pb2.ForgetRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_admin__pb2.ForgetResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -357,6 +376,33 @@ class AdminService(object):
             '/cacheservice.v1.AdminService/Relay',
             cacheservice_dot_v1_dot_admin__pb2.RelayRequest.SerializeToString,
             cacheservice_dot_v1_dot_admin__pb2.RelayResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.AdminService/Forget',
+            cacheservice_dot_v1_dot_admin__pb2.ForgetRequest.SerializeToString,
+            cacheservice_dot_v1_dot_admin__pb2.ForgetResponse.FromString,
             options,
             channel_credentials,
             insecure,

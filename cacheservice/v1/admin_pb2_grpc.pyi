@@ -55,6 +55,11 @@ class AdminServiceStub:
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
     node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
     """
+    Forget: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ForgetRequest, _admin_pb2.ForgetResponse]
+    """Gives up the data of nodes that will not return, so that the journaled and strict keys that wait for them are
+    served again, from other copies if there are any. Acknowledged writes may be lost. Idempotent.
+    FAILED_PRECONDITION if one of the nodes is a member and has its data.
+    """
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -80,6 +85,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Relay: _aio.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]  # type: ignore[assignment]
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
     node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
+    """
+    Forget: _aio.UnaryUnaryMultiCallable[_admin_pb2.ForgetRequest, _admin_pb2.ForgetResponse]  # type: ignore[assignment]
+    """Gives up the data of nodes that will not return, so that the journaled and strict keys that wait for them are
+    served again, from other copies if there are any. Acknowledged writes may be lost. Idempotent.
+    FAILED_PRECONDITION if one of the nodes is a member and has its data.
     """
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -145,6 +155,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_pb2.RelayResponse, _abc.Awaitable[_admin_pb2.RelayResponse]]:
         """Passes a request on to another member and returns its response or its error, for callers that reach only one
         node. Idempotent; UNAVAILABLE if that member is unknown, gone or cannot be reached.
+        """
+
+    @_abc_1.abstractmethod
+    def Forget(
+        self,
+        request: _admin_pb2.ForgetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ForgetResponse, _abc.Awaitable[_admin_pb2.ForgetResponse]]:
+        """Gives up the data of nodes that will not return, so that the journaled and strict keys that wait for them are
+        served again, from other copies if there are any. Acknowledged writes may be lost. Idempotent.
+        FAILED_PRECONDITION if one of the nodes is a member and has its data.
         """
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

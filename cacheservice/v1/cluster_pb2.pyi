@@ -187,9 +187,7 @@ class Member(_message.Message):
     """
     @_builtins.property
     def outlived(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Up to 16 processes of other nodes whose snapshots are superseded, according to this member's files. Each is a
-        hash of node_id and epoch. Those nodes start without their snapshots.
-        """
+        """No longer used, and always empty."""
 
     def __init__(
         self,

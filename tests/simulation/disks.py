@@ -1,18 +1,21 @@
-"""What simulated nodes leave for their next start: snapshots, journals, and who served beside them."""
+"""What simulated nodes leave for their next start: snapshots, journals, and votes."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from random import Random
 
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
+from cacheservice.node.cluster.agreement import VoteStorage
+from cacheservice.node.cluster.configuration import Vote
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.persistence.blocks import (
     FENCES,
@@ -24,19 +27,13 @@ from cacheservice.persistence.blocks import (
     blocks_of,
 )
 from cacheservice.persistence.recovery import (
-    JOURNAL_GAP_MS,
-    NEWER_SNAPSHOT_WAIT_SECONDS,
+    FINAL,
     BackgroundRestore,
-    LastKnownPeers,
-    PeerTracker,
-    joining_with_newer_snapshot,
-    missing_peers,
+    Recovery,
+    Stage,
     restore,
-    should_skip,
-    superseded_by,
-    wait_for,
 )
-from cacheservice.persistence.snapshot import PEER_CHECK_SECONDS, capture
+from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, capture
 from cacheservice.server.config import Settings
 from cacheservice.store import Dictionary
 
@@ -60,12 +57,11 @@ class SavedJournal:
     """A journal as it is in a file: kinds and blocks of bytes, in the order in which they were written."""
 
     taken: SnapshotTime
-    starts_over: bool
     blocks: list[tuple[str, bytes]] = field(default_factory=list)
 
 
 class Disks:
-    """By node id. Does what server/snapshots/ does in production."""
+    """By node id. Does what persistence/ does in production."""
 
     def __init__(self, rng: Random) -> None:
         self.are_there = False
@@ -83,62 +79,56 @@ class Disks:
         self.snapshots: dict[str, SavedSnapshot] = {}
         self.journals: dict[str, list[SavedJournal]] = {}
         """Those that continue the snapshot."""
-        self._peers: dict[str, LastKnownPeers] = {}
-        self._watches: dict[Node, tuple[PeerTracker, Callable[[], Collection[Member]]]] = {}
-        self._needed: set[Node] = set()
-        """Nodes whose next snapshot must not wait."""
+        self.votes: dict[str, VoteStorage] = {}
+        self._final: set[str] = set()
         self._gaps: dict[str, object] = {}
         """By node: stands for the last time that its journal lacked changes, until a later snapshot."""
         self._rng = rng
 
     def lose(self, node_id: str) -> None:
         """As a volume that is gone."""
-        for files in (self.snapshots, self.journals, self._peers, self._gaps):
+        for files in (self.snapshots, self.journals, self.votes, self._gaps):
             files.pop(node_id, None)
 
+    def vote_storage(self, node_id: str, namespaces: Namespaces) -> VoteStorage | None:
+        async def save(vote: Vote) -> bool:
+            if node_id in self.votes:
+                self.votes[node_id] = replace(self.votes[node_id], vote=vote)
+            self._final.discard(node_id)
+            await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
+            return True
+
+        if not (self.are_there or namespaces.strictest_journal()):
+            return None
+        return self.votes.setdefault(node_id, VoteStorage(self._rng.randrange(1, 1 << 61), save))
+
     def snapshot_ms(self, node_id: str) -> int:
-        if node_id in self._gaps:
-            return JOURNAL_GAP_MS
-        snapshot, journals = self.snapshots.get(node_id), self._current(node_id)
-        if journals and (snapshot is None or journals[0].starts_over):
-            return journals[0].taken.wall_ms
-        return 0 if snapshot is None else snapshot.taken.wall_ms
+        taken = self._base_time(node_id)
+        return 0 if taken is None else taken.wall_ms
 
-    def _found(self, node_id: str) -> list[SnapshotTime]:
-        snapshot = self.snapshots.get(node_id)
-        times = [] if snapshot is None else [snapshot.taken]
-        return [*times, *(journal.taken for journal in self.journals.get(node_id, ()))]
-
-    def last_peers(self, node_id: str) -> LastKnownPeers:
-        return self._peers.get(node_id, LastKnownPeers())
-
-    def look(self, node: Node) -> None:
-        """Notes who serves beside the node."""
-        watch, members = self._watches[node]
-        if watch.update(members()):
-            self._needed.add(node)
-        if node.node_id not in self.full:
-            self._peers[node.node_id] = watch.peers
+    def _base_time(self, node_id: str) -> SnapshotTime | None:
+        if node_id in self.snapshots:
+            return self.snapshots[node_id].taken
+        return next((journal.taken for journal in self.journals.get(node_id, ())), None)
 
     async def keep(self, node: Node, clock: Clock) -> None:
         """Keeps the node's files up to date, if it has any."""
+        covered = 0
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_journal(node))
-            while self.are_there or node.shard.journal is not None:
-                await asyncio.sleep(PEER_CHECK_SECONDS)
-                self.look(node)
-                if node in self._needed:
+            while node.node_id in self.votes:
+                handoff = node.ownership.configuration.handoff
+                await asyncio.sleep(AFTER_HANDOFF_SECONDS / 2)
+                if node.is_settled and covered != handoff == node.ownership.configuration.handoff:
+                    covered = handoff
                     await self.write(node, clock)
 
     async def write(self, node: Node, clock: Clock) -> None:
-        self.look(node)
-        self._needed.discard(node)
-        watch, _ = self._watches[node]
-        outlived = watch.outlived()
+        term, are_all_stopping = node.ownership.term, not node.ring.members
         taken = SnapshotTime.of(clock)
         journals = self.journals.get(node.node_id, [])
         if node.shard.journal is not None:
-            journals.append(SavedJournal(taken, starts_over=False))
+            journals.append(SavedJournal(taken))
         begun, gap = len(journals), self._gaps.get(node.node_id)
         blocks = []
         dictionaries: dict[str, Dictionary] = {}
@@ -149,10 +139,10 @@ class Disks:
             return
         self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()])
         del journals[: max(0, begun - 1)]
-        if self._gaps.get(node.node_id) is gap:
+        if self._gaps.get(node.node_id) is gap and not node.agreement.has_journal_gap:
             self._gaps.pop(node.node_id, None)
-        watch.snapshot_written(outlived)
-        self._peers[node.node_id] = watch.peers
+        if are_all_stopping and term == node.ownership.term:
+            self._final.add(node.node_id)
 
     async def _keep_journal(self, node: Node) -> None:
         """Puts on the disk what the node notes; what it has noted since is lost when it crashes."""
@@ -165,6 +155,7 @@ class Disks:
             blocks = [(block.kind, pack_rows(block.rows)) for block in blocks_of(notes)]
             await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
             journal.failure = "no space left on device" if node.node_id in self.full else ""
+            journal.is_gap_recorded = bool(journal.failure)
             if journal.failure:
                 self._gaps[node.node_id] = object()
             else:
@@ -173,77 +164,39 @@ class Disks:
 
     async def restore(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> str:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
-        times = self._found(node.node_id)
-        before = self.last_peers(node.node_id)
-        done = "starts without a snapshot"
-        restored = False
-        self.late.pop(node.node_id, None)
-        if times:
-            latest = max(times, key=lambda time: time.wall_ms)
-
-            def outlived(since: SnapshotTime = latest) -> str:
-                return superseded_by(node.node_id, since, before, members(), clock.wall_ms())
-
-            async def wait() -> None:
-                await wait_for(lambda: missing_peers(node.node_id, before, members()), outlived, WAIT_SECONDS)
-                await wait_for(
-                    lambda: joining_with_newer_snapshot(self.snapshot_ms(node.node_id), members()),
-                    outlived,
-                    NEWER_SNAPSHOT_WAIT_SECONDS,
-                )
-
-            if who := outlived():
-                done = f"starts empty, because {who} knows better"
-            else:
-                blocks, changes = self._blocks(node.node_id, outlived), self._changes(node.node_id)
-                snapshot = self.snapshots.get(node.node_id)
-                taken = latest if snapshot is None else snapshot.taken
-                for dictionary in () if snapshot is None else snapshot.dictionaries:
-                    node.shard.compression.adopt(dictionary)
-                late = await restore(node, clock, taken, blocks, outlived, self.restore_ms, changes, wait)
-                if late:
-                    self.late[node.node_id] = late
-                done = f"restores {len(node.shard.store)} entries"
-                restored = not outlived()
-        if not restored:
-            await wait_for(
-                lambda: joining_with_newer_snapshot(self.snapshot_ms(node.node_id), members()),
-                lambda: "",
-                NEWER_SNAPSHOT_WAIT_SECONDS,
-            )
-        self._watches[node] = PeerTracker(node, clock, before), members
+        node_id, taken = node.node_id, self._base_time(node.node_id)
+        self.late.pop(node_id, None)
+        if node_id not in self.votes:
+            return "starts without a disk"
+        recovery = Recovery(node, clock, members)
+        await recovery.poll()
+        if taken is not None:
+            for dictionary in self.snapshots[node_id].dictionaries if node_id in self.snapshots else ():
+                node.shard.compression.adopt(dictionary)
+            blocks = self._blocks(node_id, is_superseded=recovery.stage is Stage.RUNNING)
+            if late := await restore(node, clock, taken, blocks, self.restore_ms, self._changes(node_id)):
+                self.late[node_id] = late
+        restored = FINAL if taken and node_id in self._final else self.snapshot_ms(node_id)
+        await recovery.finish(restored, has_gap=node_id in self._gaps, wait_ms=WAIT_SECONDS * 1_000)
         if node.shard.namespaces.strictest_journal():
-            node.shard.journal = Journal(node.node_id, node.shard.namespaces)
-            begun = SavedJournal(SnapshotTime.of(clock), starts_over=not restored)
-            self.journals.setdefault(node.node_id, []).append(begun)
-        return done
+            node.shard.journal = Journal(node_id, node.shard.namespaces)
+            self.journals.setdefault(node_id, []).append(SavedJournal(SnapshotTime.of(clock)))
+        return f"restores {len(node.shard.store)} entries ({recovery.stage.name})"
 
-    def _current(self, node_id: str) -> list[SavedJournal]:
-        """The journals that still count."""
-        journals = self.journals.get(node_id, [])
-        first = max((place for place, journal in enumerate(journals) if journal.starts_over), default=0)
-        return journals[first:]
-
-    async def _blocks(
-        self, node_id: str, outlived: Callable[[SnapshotTime], str]
-    ) -> AsyncIterator[SnapshotBlock]:
-        journals = self._current(node_id)
-        for journal in journals:
+    async def _blocks(self, node_id: str, *, is_superseded: bool) -> AsyncIterator[SnapshotBlock]:
+        for journal in self.journals.get(node_id, ()):
             for kind, rows in journal.blocks:
                 if kind == FENCES:
                     yield SnapshotBlock(kind, JOURNALED, unpack_rows(rows))
         snapshot = self.snapshots.get(node_id)
         if snapshot is None:
             return
-        starts_over = bool(journals) and journals[0].starts_over
-        is_superseded = bool(outlived(snapshot.taken))
         for _, kind, warmth, rows in snapshot.blocks:
-            await asyncio.sleep(self.read_seconds if warmth >= OLDER else self.recent_seconds)
-            block = SnapshotBlock(kind, warmth, unpack_rows(rows))
-            if not should_skip(block, is_superseded=is_superseded, starts_over=starts_over):
-                yield block
+            if not (is_superseded and warmth > JOURNALED):
+                await asyncio.sleep(self.read_seconds if warmth >= OLDER else self.recent_seconds)
+                yield SnapshotBlock(kind, warmth, unpack_rows(rows))
 
     async def _changes(self, node_id: str) -> AsyncIterator[JournalBlock]:
-        for journal in self._current(node_id):
+        for journal in self.journals.get(node_id, ()):
             for kind, rows in journal.blocks:
                 yield journal.taken, SnapshotBlock(kind, JOURNALED, unpack_rows(rows))

@@ -34,8 +34,7 @@ def simulate(seed: int, count: int, story: Callable[[World], Awaitable[None]], w
 
     async def once() -> None:
         namespaces = Namespaces(NamespacePolicy(is_compressed=bool(seed % 2)))
-        world = World(seed, count, max_skew_ms=500, namespaces=namespaces, workers=workers)
-        world.disks.are_there = True
+        world = World(seed, count, max_skew_ms=500, namespaces=namespaces, workers=workers, has_disks=True)
         await world.until_whole(20)
         try:
             await story(world)

@@ -120,7 +120,6 @@ class SimNode:
             virtual_nodes=world.virtual_nodes,
             replication_factor=world.replication_factor,
             snapshot=world.disks.snapshot_ms(node_id),
-            outlived=world.disks.last_peers(node_id).outlived,
         )
         self.core = Membership(local, config, Random(world.rng.random()), clock.now_ms())
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
@@ -141,6 +140,7 @@ class SimNode:
             lambda failed: self.handle(PeerFailed(failed)),
             lambda: asyncio.get_running_loop().call_soon(self._settled),
             process=world.rng.randrange(1, 1 << 61),
+            storage=world.disks.vote_storage(node_id, world.namespaces),
         )
         self.addresses: dict[str, str] = {}
         self.is_open = False
@@ -347,8 +347,6 @@ class SimNode:
         self.handle(Enter())
 
     def _settled(self) -> None:
-        if self.is_open:
-            self.world.disks.look(self.node)
         if self.core.local.phase is Phase.WARMING:
             self.handle(Serve())
 
@@ -423,6 +421,7 @@ class World:
         max_bytes: int = 1 << 30,
         workers: int = 1,
         namespaces: Namespaces = NO_NAMESPACES,
+        has_disks: bool = False,
     ) -> None:
         """With several `workers` so many nodes are on one host, n1 and n2 on the first one."""
         self.max_bytes = max_bytes
@@ -446,6 +445,7 @@ class World:
         self._workers = workers
         self._addresses = 0
         self.disks = Disks(Random(seed))
+        self.disks.are_there = has_disks
         self.may_miss = False
         """Whether both owners of an entry may be away, to return with it."""
         self.may_be_old = False

@@ -156,6 +156,16 @@ class Agreement:
             async with asyncio.timeout(timeout_ms / 1_000):
                 await self._changed.wait()
 
+    @property
+    def vote(self) -> Vote:
+        return self._vote
+
+    async def statuses(self, node_ids: Iterable[str]) -> dict[str, Status]:
+        """Returns the statuses of this node, and of the given nodes that respond."""
+        asked = sorted(set(node_ids) - {self._node_id})
+        found = await asyncio.gather(*(self._call(each, Message(0), self._timeout_ms) for each in asked))
+        return {**_responses(asked, found), self._node_id: self._status(-1)}
+
     async def forget(self, node_ids: Iterable[str]) -> bool:
         """Gives up the entries and votes on the nodes' missing disks. Returns False if it must be retried."""
         return await self._review(frozenset(node_ids))
@@ -251,6 +261,8 @@ class Agreement:
         self.has_quorum = True
         self._shard.observe(configuration.first_version)
         ownership.adopt(configuration, joined)
+        if joined and all(each.term == configuration.term for each in configuration.placements.values()):
+            self.has_journal_gap = False  # The configuration has recorded it.
         ownership.lease_until = 0
         self._renew_lease(_FOR_EVER if len(configuration.members) == 1 else self._promised_at)
         _log_change(before, configuration)
@@ -511,6 +523,13 @@ def _responses(node_ids: list[str], statuses: list[Status | None]) -> dict[str, 
 
 
 def _log_change(before: Configuration, after: Configuration) -> None:
+    if (awaited := after.awaited()) and awaited != before.awaited():
+        _log.warning(
+            "refusing some journaled or strict keys until these nodes are back with their data: %s. "
+            "If the data is lost for good, run `cacheservice forget %s`",
+            ", ".join(awaited),
+            " ".join(awaited),
+        )
     if before.members != after.members:
         excluded = ", ".join(sorted(after.seats.keys() - after.members))
         _log.info(

@@ -150,6 +150,17 @@ class Configuration:
         seat = self.seats.get(node_id)
         return seat.joined if seat is not None and seat.process == process else 0
 
+    def awaited(self) -> list[str]:
+        """Returns the nodes for whose entries or votes durable or strict keys are refused."""
+        present = {(node_id, seat.disk) for node_id, seat in self.seats.items() if seat.joined}
+        awaited: set[str] = set()
+        for guarantee, placed in self.placements.items():
+            if placed.term != self.term:
+                awaited.update(node_id for voters in placed.voters for node_id, _ in voters - present)
+            elif guarantee is not Guarantee.VOLATILE:
+                awaited.update(placed.awaited(self.seats))
+        return sorted(awaited)
+
     def supersedes(self, other: Configuration) -> bool:
         """Whether this is a later configuration of the same cluster, or `other` is the empty one."""
         return not other.term or (

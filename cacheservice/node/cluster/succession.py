@@ -137,6 +137,8 @@ class _Succession:
         last, term = self._last, self._term
         if not last.term:
             return self._founding()
+        if self._is_cold and any(map(self._is_about_to_enter, last.seats)):
+            return None
         before = self._latest_placements()
         quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
@@ -178,6 +180,13 @@ class _Succession:
         }
         return replace(next_, placements=before | elected, is_lagging=next_.is_lagging or not next_.is_whole)
 
+    def _is_about_to_enter(self, node_id: str) -> bool:
+        """Whether a node has restored its files. It follows the first node that enters the ring at once."""
+        status = self._survey.statuses.get(node_id)
+        if status is None or status.place or status.is_leaving:
+            return False
+        return status.restored > 0 and status.process != self._last.seats[node_id].process
+
     def _founding(self) -> Configuration | None:
         """Returns the first configuration of a cluster, unless a silent node may know an earlier one."""
         if self._survey.alive - self._survey.statuses.keys():
@@ -188,7 +197,18 @@ class _Succession:
             term, term, (self._first_version,), (_voters(seats),), frozenset(seats), (), 0, {}, {}, {}
         )
         placements = {each: _placed_by(target, each, empty, seats) for each in self._guarantees(target)}
-        return Configuration(term, self._first_version, seats, target, placements, term)
+        is_moving = len(target) > 1 and any(each.restored for each in self._present.values())
+        if is_moving:
+            # Copied files may differ, so only one owner of each key is in sync. The others offer theirs.
+            order = sorted(
+                (place.node_id for place in target), key=lambda each: -self._present[each].restored
+            )
+            ranks = {node_id: rank for rank, node_id in enumerate(order)}
+            placements = {
+                each: replace(placed, ranks=ranks, ranks_after_hints=ranks)
+                for each, placed in placements.items()
+            }
+        return Configuration(term, self._first_version, seats, target, placements, term, is_moving)
 
     def _guarantees(self, ring: tuple[RingMember, ...]) -> list[Guarantee]:
         """Returns the guarantees that are in use. STRICT begins once the ring has enough failure domains."""
@@ -281,12 +301,22 @@ class _Succession:
         """Whether a node still has the entries that it had in the last term."""
         restarted = None if node_id in self._running else self._present.get(node_id)
         if guarantee is not Guarantee.VOLATILE:
-            has_gap = restarted is not None and restarted.has_journal_gap
-            return not (has_gap or self._is_disk_gone(guarantee, node_id, disk))
+            return not self._is_disk_gone(guarantee, node_id, disk)
         if restarted is None:
             return node_id in seats
         is_expected = self._is_cold or not self._last.seats[node_id].process
         return is_expected and restarted.disk == disk and restarted.restored > 0
+
+    def _has_gap(self, node_id: str, placed: Placement) -> bool:
+        """Whether a node has restarted with a journal that may lack writes of the placement's last term."""
+        status = self._present.get(node_id)
+        if status is None or (node_id in self._running and placed.term == self._last.term):
+            return False
+        # A member has accepted the term in which it joined, unless an older copy of its disk was put back.
+        seat = self._last.seats.get(node_id)
+        return status.has_journal_gap or (
+            seat is not None and status.vote.accepted.term < seat.joined < self._last.term
+        )
 
     def _ranked(self, guarantee: Guarantee, placed: Placement, seats: Mapping[str, Seat]) -> Placement:
         """Splits each rank, so that the nodes that may miss writes come after those that do not."""
@@ -294,6 +324,7 @@ class _Succession:
             each: disk
             for each, disk in placed.disks.items()
             if self._has_entries(guarantee, each, disk, seats)
+            and (guarantee is Guarantee.VOLATILE or not self._has_gap(each, placed))
         }
 
         def standing(node_id: str) -> tuple[int, ...]:

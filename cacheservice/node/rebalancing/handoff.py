@@ -18,9 +18,10 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import ByNode, add_receivers, sort_unverified
-from cacheservice.node.rebalancing.transfer import Transfer, prefetched
+from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tasks import resolve
 
 KEYS_PER_STEP = 512
 KEYS_PER_ROUND = 8_192
@@ -164,8 +165,17 @@ class Handoff:
             await self._send_all(current.term, _PASSES[self._passes_done])
             self._passes_done, self._position = self._passes_done + 1, 0
         await self._send_completions_and_leases(current.term)
+        await self._sync_journal()
+        self._check(current.term)
         self.completed = current.handoff
         self._on_progress()
+
+    async def _sync_journal(self) -> None:
+        """Makes the drops of outdated entries durable, because this node is about to count as in sync."""
+        if (journal := self._shard.journal) is not None:
+            failure = await resolve(journal.wait_durable("", TIMEOUT_MS, lambda _, failure: failure))
+            if failure and not journal.is_gap_recorded and len(self._ownership.configuration.placements) > 1:
+                raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
 
     def _check(self, term: int) -> None:
         if term != self._ownership.term:
@@ -243,7 +253,7 @@ class Handoff:
             await asyncio.sleep(0)
 
     async def _send(self, term: int, by_node: ByNode, pass_: _Pass) -> None:
-        """Sends each node its changes. Raises PeerUnreachable if one is silent or refuses a strict key."""
+        """Sends each node its changes. Raises PeerUnreachable if one is silent or refuses a durable key."""
         has_entries = self._ownership.configuration.volatile.disks
         sends = []
         for node_id, changes in by_node.items():
@@ -256,8 +266,13 @@ class Handoff:
         ):
             if isinstance(outcome, BaseException):
                 raise outcome
-            if any(map(self._ownership.is_strict, outcome)):
-                raise PeerUnreachable(node_id, "has no room for strict entries", maybe_executed=False)
+            is_final = pass_ is _LAST_PASS  # Until then, the other entries go first.
+            if is_final and any(
+                self._shard.namespaces.of(key).guarantee is not Guarantee.VOLATILE for key in outcome
+            ):
+                raise PeerUnreachable(
+                    node_id, "has no room for durable or strict entries", maybe_executed=False
+                )
             refusals.update(outcome)
         if pass_ is _LAST_PASS:
             self.refused += sum(

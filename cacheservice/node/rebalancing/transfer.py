@@ -13,6 +13,7 @@ from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 
 KEYS_PER_COMPARISON = 1_000
@@ -82,6 +83,7 @@ class Transfer:
         """Returns the entries of which the node has another version, or none."""
         keys = [change.key for change in changes]
         held = await self._transport.held(node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS)
+        _check_durable(node_id, held)
         await self._pace(COMPARISON_BYTES * len(keys))
         return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
 
@@ -121,6 +123,7 @@ class Transfer:
                         or (change.lease and self._shard.leases.has_ended(change.key, change.lease))
                     ):
                         self._add_hint(change.key)
+            _check_durable(node_id, held)
             self.accepted += len(held) - held.count(0)
             if 0 in held:
                 refused += [key for key, version in zip(keys, held, strict=True) if not version]
@@ -132,6 +135,11 @@ class Transfer:
         self._free_at = begins + size / self._bytes_per_ms
         if begins - now >= MIN_PAUSE_MS:
             await asyncio.sleep((begins - now) / 1_000)
+
+
+def _check_durable(node_id: str, versions: list[int]) -> None:
+    if NOT_DURABLE in versions:
+        raise PeerUnreachable(node_id, "cannot write its journal", maybe_executed=False)
 
 
 HOT_PART = 4

@@ -12,7 +12,7 @@ from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
-from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.journal import NOT_DURABLE, Journal
 from cacheservice.node.shard.shard import Shard
 
 LARGEST_OVERHEAD = 2_048
@@ -70,7 +70,7 @@ class Replica:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.
         if journal is None or not journal.needs_sync(keys):
             return versions
-        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
+        return journal.wait_durable(versions, timeout_ms, partial(_skip_not_durable, journal, keys))
 
     def _merge_or_postpone(self, change: Change) -> int:
         """Keeps a state from an earlier term from replacing a write that this node has yet to offer.
@@ -143,7 +143,8 @@ class Replica:
             raise NotReady("this node has writes from a partition to offer first")
         self._shard.store.reserve(sender_entries)
         self._discard_unacknowledged(changes)
-        versions = self.restore(changes, if_room=if_room)
+        is_drain = all(place.node_id != sender for place in self._ownership.configuration.target)
+        versions = self.restore(changes, if_room=if_room, is_drain=is_drain)
         return self._when_durable([change.key for change in changes], versions, timeout_ms)
 
     def _when_durable(
@@ -155,13 +156,15 @@ class Replica:
             return versions
         return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
 
-    def restore(self, changes: Sequence[Change], *, if_room: bool = True) -> list[int]:
+    def restore(
+        self, changes: Sequence[Change], *, if_room: bool = True, is_drain: bool = False
+    ) -> list[int]:
         """Stores entries from a snapshot or handoff; returns each key's version afterwards, 0 if refused.
 
-        See `accept_handoff` for `if_room`.
+        See `accept_handoff` for `if_room`. `is_drain` means that the sender is leaving.
         """
         if not self._has_room(changes) or self._spare_replicas.are_refused(""):
-            return [self._accept_one(change, if_room=if_room) for change in changes]
+            return [self._accept_one(change, if_room=if_room, is_drain=is_drain) for change in changes]
         return self._shard.merge_many(changes, cold=if_room)
 
     def restore_if_room(self, changes: Sequence[Change]) -> list[int]:
@@ -179,8 +182,12 @@ class Replica:
         size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes)
         return len(store.parts) == 1 and store.has_room("", size)
 
-    def _accept_one(self, change: Change, *, if_room: bool) -> int:
-        key, packed = change.key, change.packed
+    def _accept_one(self, change: Change, *, if_room: bool, is_drain: bool) -> int:
+        key, packed, shard = change.key, change.packed, self._shard
+        if shard.namespaces.awaits_disk(key):
+            # It evicts like a write. But a drain must not evict durable entries: all nodes may be stopping.
+            is_shared = not shard.namespaces.awaits_disk(f"{shard.store.part_of(key)}:")
+            return shard.accept_handoff(change, if_room=is_drain and not (is_shared or shard.holds(key)))
         if packed is None or self._shard.holds(key) or self._ownership.is_strict(key):
             return self._shard.accept_handoff(change, if_room=if_room)
         # Even if the change is refused, a restore must not bring back an older entry of the key.
@@ -196,6 +203,12 @@ class Replica:
 def _reject_not_durable(
     journal: Journal, keys: Sequence[str], versions: list[int], failure: str
 ) -> list[int]:
-    """Replaces by 0 the versions of the entries that had to be durable, after a failed journal sync."""
+    """Replaces by NOT_DURABLE the versions of the entries that had to be durable, after a failed sync."""
     not_durable = journal.errors(keys, failure)
-    return [0 if row in not_durable else version for row, version in enumerate(versions)]
+    return [NOT_DURABLE if row in not_durable else version for row, version in enumerate(versions)]
+
+
+def _skip_not_durable(journal: Journal, keys: Sequence[str], versions: list[int], failure: str) -> list[int]:
+    """Lets writes succeed without this replica, but only if it will not count as in sync after a crash."""
+    versions = _reject_not_durable(journal, keys, versions, failure)
+    return [0 if each == NOT_DURABLE and journal.is_gap_recorded else each for each in versions]

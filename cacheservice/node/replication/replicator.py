@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CacheServiceError, NotReady, TooFewReplicas, format_key
+from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewReplicas, format_key
 from cacheservice.latency import CALL_WAITS, REPLICAS
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
@@ -20,6 +20,7 @@ from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, tim
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import CHECK, Change, bytes_in
 from cacheservice.node.replication.hints import Hints
+from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 
 Acks: TypeAlias = list[int | CacheServiceError]
@@ -191,6 +192,8 @@ class Replicator:
             elif version >= change.version:
                 if isinstance(count, int):
                     write.acks[row] = count + 1
+            elif version == NOT_DURABLE:
+                self._fail(write, row, NotOnDisk(f"written, but not to the disk of {node_id}"))
             elif change.patch is not None or change.kind == CHECK:
                 again.append(row)
             elif self._ownership.is_strict(change.key):

@@ -20,16 +20,18 @@ MAX_PENDING_BYTES: Final = 32 << 20
 """Size of the pending records above which every journaled write waits for the disk."""
 RECORD_BYTES: Final = 100
 """Approximate size of a record without its value, in bytes."""
+NOT_DURABLE: Final = 1
+"""Takes the place of a version in a node's response if the change had to be on its disk, and is not."""
 
 
 class PendingRecords:
     """The records of one group commit: the latest change of each key.
 
-    On replay, the higher version wins between an entry and a tombstone. An entry also wins over the record
-    that an earlier version was dropped.
+    On replay, the higher version wins between an entry and a tombstone. A drop comes first, and
+    voids all earlier records of its key, so that a lower version can follow it.
     """
 
-    __slots__ = ("dropped", "entries", "fences", "on_disk", "removals", "size")
+    __slots__ = ("dropped", "entries", "fences", "is_durable", "on_disk", "removals", "size")
 
     def __init__(self) -> None:
         self.entries: dict[str, bytes] = {}
@@ -37,15 +39,20 @@ class PendingRecords:
         self.removals: dict[str, int] = {}
         """Versions of the removals by key."""
         self.dropped: dict[str, int] = {}
-        """Versions of entries that this node no longer owns, and has dropped, by key."""
+        """Versions of entries that this node has dropped as unowned or outdated, by key."""
         self.fences: list[Fence] = []
+        self.is_durable = False
         self.size = 0
         """Approximate size in bytes."""
         self.on_disk: asyncio.Future[str] | None = None
         """Future for the writes that wait for durability, if any. Its result is the disk error, or ""."""
 
+    def has(self, key: str) -> bool:
+        return key in self.entries or key in self.removals or key in self.dropped
+
     def settle(self, failure: str = "") -> None:
         """Wakes the waiting writes. `failure` is empty if the records are durable, or else the reason."""
+        self.is_durable = not failure
         if self.on_disk is not None and not self.on_disk.done():
             self.on_disk.set_result(failure)
 
@@ -56,11 +63,14 @@ class Journal:
     def __init__(self, node_id: str, namespaces: Namespaces) -> None:
         self.failure = ""
         """The current disk error; empty while the journal can be written."""
+        self.is_gap_recorded = False
+        """Whether the node's next process will know of that error, and not count as up to date."""
         self.sync_requested = asyncio.Event()
         """Set while a caller waits for the pending records to become durable."""
         self._node_id = node_id
         self._namespaces = namespaces
         self._pending = PendingRecords()
+        self._writing = PendingRecords()
 
     def wrote(self, key: str, packed: bytes) -> None:
         """Records an entry, if its namespace has a journal."""
@@ -102,6 +112,7 @@ class Journal:
     def take(self) -> PendingRecords:
         """Removes and returns the pending records. The caller must write them and call their `settle`."""
         records, self._pending = self._pending, PendingRecords()
+        self._writing = records
         self.sync_requested.clear()
         return records
 
@@ -121,13 +132,14 @@ class Journal:
 
     def needs_sync(self, keys: Sequence[str]) -> bool:
         """Whether a write of the keys must wait for the next sync before it is acknowledged."""
-        pending = self._pending
-        is_full = pending.size > MAX_PENDING_BYTES
-        return self.sync_requested.is_set() and any(
-            (key in pending.entries or key in pending.removals)
-            and (is_full or self._namespaces.awaits_disk(key))
-            for key in keys
-        )
+        pending, writing = self._pending, self._writing
+        for key in keys:
+            if pending.size > MAX_PENDING_BYTES and pending.has(key):
+                return True
+            is_unwritten = pending.has(key) or (not writing.is_durable and writing.has(key))
+            if (is_unwritten or self.failure) and self._namespaces.awaits_disk(key):
+                return True
+        return False
 
     def request_sync(self, keys: Sequence[str]) -> bool:
         """Requests an immediate sync if any of the keys is journaled, and returns whether it did."""
@@ -144,6 +156,7 @@ class Journal:
         If the sync fails, or takes three quarters of `timeout_ms`, the result is replaced by
         `on_failure(result, reason)`. The last quarter is left for the response.
         """
+        self.sync_requested.set()
         records = self._pending
         if records.on_disk is None:
             records.on_disk = asyncio.get_running_loop().create_future()

@@ -98,6 +98,14 @@ def vote_from_proto(vote: pb.Vote, known_term: int = 0) -> Vote:
     return Vote(vote.promised, accepted, vote.is_committed and term > 0)
 
 
+def vote_to_bytes(vote: Vote) -> bytes:
+    return vote_to_proto(vote).SerializeToString()
+
+
+def vote_from_bytes(data: bytes) -> Vote:
+    return vote_from_proto(pb.Vote.FromString(data))
+
+
 def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
     return pb.Configuration(
         term=configuration.term,

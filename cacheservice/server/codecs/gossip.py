@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from cacheservice.address import split_address
 from cacheservice.errors import InvalidArgument
-from cacheservice.membership import MAX_OUTLIVED, Member, Phase, State
+from cacheservice.membership import Member, Phase, State
 from cacheservice.membership import messages as gossip
 from cacheservice.v1 import cluster_pb2, peer_pb2
 
@@ -54,7 +54,6 @@ def member_to_proto(member: Member, reason: str = "") -> cluster_pb2.Member:
         replication_factor=member.replication_factor,
         protocol=member.protocol,
         snapshot=member.snapshot,
-        outlived=member.outlived,
         candidate_since=member.candidate_since,
     )
 
@@ -81,7 +80,6 @@ def member_from_proto(member: cluster_pb2.Member) -> Member:
         min(member.replication_factor, _MAX_REPLICATION_FACTOR),
         member.protocol,
         min(member.snapshot, _MAX_COUNTER),
-        tuple(member.outlived[-MAX_OUTLIVED:]),
         member.candidate_since,
     )
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from cacheservice.clock import Clock
-from cacheservice.errors import ClusterIdMismatch
+from cacheservice.errors import ClusterIdMismatch, FailedPrecondition, InvalidArgument, NotReady
+from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import NamespaceSize
@@ -20,6 +22,8 @@ from cacheservice.server.gateway import Gateway, resolve
 from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb
 
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True, slots=True)
 class Drained:
@@ -31,6 +35,8 @@ class Drained:
     """Number of entries that no other node has, for lack of time or of room."""
 
 
+MAX_FORGOTTEN_NODES = 1_000
+FORGET_ATTEMPTS = 10
 MAX_REPORTED_NAMESPACES = 100
 
 
@@ -157,6 +163,24 @@ class AdminServicer:
             path=str(written.path),
             ring_epoch=self._node.ring_epoch(),
         )
+
+    async def Forget(self, request: pb.ForgetRequest, context: Context) -> pb.ForgetResponse:
+        node, node_ids = self._node, set(request.node_ids)
+        if not 0 < len(node_ids) <= MAX_FORGOTTEN_NODES:
+            raise InvalidArgument.of("node_ids", f"1 to {MAX_FORGOTTEN_NODES:,} ids", str(len(node_ids)))
+        before = node.ownership.configuration
+        if running := sorted((node_ids & before.members).difference(before.awaited())):
+            raise FailedPrecondition(
+                f"members that have their data cannot be forgotten: {', '.join(running)}"
+            )
+        for _ in range(FORGET_ATTEMPTS):
+            if await node.agreement.forget(node_ids):
+                awaited = node.ownership.configuration.awaited()
+                if forgotten := sorted(node_ids.intersection(before.awaited()).difference(awaited)):
+                    _log.warning("an operator has given up the data of %s", ", ".join(forgotten))
+                return pb.ForgetResponse(awaited=awaited, ring_epoch=node.ring_epoch())
+            await node.agreement.changed(HEARTBEAT_MS)
+        raise NotReady("the nodes could not agree on a new configuration; try again")
 
     async def Relay(self, request: pb.RelayRequest, context: Context) -> pb.RelayResponse:
         timeout_ms = time_left_ms(context)

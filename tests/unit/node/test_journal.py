@@ -185,7 +185,7 @@ def test_another_process_has_what_was_flushed_last(
         ends = clock.now_ms()
         later = ManualClock(began, clock.wall_ms() + away_ms)
         again = node_at(later)
-        await restore(again, later, disk.taken, disk.blocks(), lambda: "", inf, disk.changes())
+        await restore(again, later, disk.taken, disk.blocks(), inf, disk.changes())
         moved = {name: later_on(entry, began - ends - away_ms) for name, entry in disk.expected.items()}
         assert photograph(again) == {
             name: entry

@@ -15,7 +15,6 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.shard import Shard
-from cacheservice.persistence.recovery import LastKnownPeers
 from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.config import Settings
@@ -43,10 +42,6 @@ class Life:
     async def snapshot(self) -> Path:
         return (await self.snapshots.write(self.node)).path
 
-    def save_peers(self) -> None:
-        assert self.snapshots._folder is not None
-        self.snapshots._folder.save_peers(LastKnownPeers({"n1": 1}))
-
     def held(self, keys: Iterable[str] = KEYS) -> list[str]:
         return [key for key in keys if self.node.shard.holds(key)]
 
@@ -71,7 +66,6 @@ async def life(data_dir: Path, *, workers: int = 0, **changed: Any) -> AsyncIter
 async def fill(data_dir: Path, **changed: Any) -> None:
     """Leaves two snapshots with their journals. The last three KEYS are only in the last journal."""
     async with life(data_dir, **changed) as node:
-        node.save_peers()
         for number, key in enumerate(KEYS):
             await node.set(key)
             if number < 2:

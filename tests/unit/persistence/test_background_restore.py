@@ -53,7 +53,6 @@ class Starting:
         self.version = (clock.wall_ms() - 1_000) << LOGICAL_BITS
         self.blocks = [self.block(KEYS, self.version)]
         self.journal: list[SnapshotBlock] = []
-        self.superseded_by = ""
 
     def block(self, keys: list[str], version: int) -> SnapshotBlock:
         packed = pack(Entry(b"old", version, self.clock.now_ms()))
@@ -71,7 +70,7 @@ class Starting:
                 yield taken, block
 
         self.clock.advance(10)
-        late = await restore(self.node, self.clock, taken, blocks(), lambda: self.superseded_by, 0, journal())
+        late = await restore(self.node, self.clock, taken, blocks(), 0, journal())
         assert late is not None
         self.node.set_view(view_of("n1", "n2"))
         return late
@@ -110,11 +109,10 @@ async def test_a_later_value_counts_that_is_not_stored(happen: Callable[[Startin
     "happen",
     [
         lambda at: at.clock.advance(MAX_BACKGROUND_MS),
-        lambda at: setattr(at, "superseded_by", "n2"),
         lambda at: at.node.set_view(replace(view_of("n1"), dead=frozenset({"n2"}))),
         lambda at: at.node.set_view(replace(view_of("n1", "n2"), membership_generations={"n1": 2, "n2": 1})),
     ],
-    ids=["time", "outlived", "partition", "declared dead"],
+    ids=["time", "partition", "declared dead"],
 )
 async def test_it_stops_when_in_doubt(happen: Callable[[Starting], object]) -> None:
     at = Starting()
@@ -123,7 +121,7 @@ async def test_it_stops_when_in_doubt(happen: Callable[[Starting], object]) -> N
     await late.run()
     assert late.stop_reason
     assert not len(at.shard.store)
-    assert not at.node.handoff.is_paused
+    assert not at.node.is_restoring
 
 
 async def test_keys_stay_out_that_others_owned_for_a_while() -> None:

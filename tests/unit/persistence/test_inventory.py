@@ -74,8 +74,7 @@ DAMAGE: dict[str, tuple[str, Callable[[bytes], bytes], str]] = {
     "size of first record": ("*.journal", lambda data: flipped(data, 23), "first record is damaged"),
     "middle": ("*.journal", lambda data: flipped(data, first_change(data) + 40), "in its middle"),
     "size of a record": ("*.journal", lambda data: flipped(data, first_change(data) + 2), "in its middle"),
-    "companions": ("companions.json", lambda data: data[:-1], "damaged"),
-    "outlived": ("outlived.json", lambda _: b'{"format": 2}', "another version"),
+    "manifest": ("manifest.1", lambda data: data.replace(b" 1\n", b" 2\n", 1), "another version"),
 }
 
 
@@ -137,7 +136,7 @@ async def test_a_crash_while_a_journal_is_begun_does_not_stop_the_next_start(
 
 
 @pytest.mark.parametrize("make", [os.mkfifo, os.mkdir, lambda path: os.symlink("nowhere", path)])
-@pytest.mark.parametrize("name", ["900000000000000.snapshot", "900000000000000.journal", "outlived.json"])
+@pytest.mark.parametrize("name", ["900000000000000.snapshot", "900000000000000.journal", "manifest.1"])
 async def test_something_else_in_the_place_of_a_file_stops_the_start(
     folder: Path, name: str, make: Callable[[Path], None]
 ) -> None:

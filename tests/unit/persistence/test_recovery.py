@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from math import inf
 from random import Random
 
@@ -13,13 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
-from cacheservice.membership import Member, Phase, State
+from cacheservice.node.cluster.configuration import Status
 from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.cluster.succession import Survey, successor
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import TOMBSTONE_MS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence.blocks import ENTRIES as ENTRIES_KIND
 from cacheservice.persistence.blocks import (
     ENTRIES_PER_GROUP,
@@ -32,15 +32,12 @@ from cacheservice.persistence.blocks import (
     SnapshotTime,
 )
 from cacheservice.persistence.recovery import (
-    LastKnownPeers,
-    missing_peers,
-    process_id,
+    missing_nodes,
     regrouped,
     restore,
-    superseded_by,
 )
 from cacheservice.persistence.snapshot import capture
-from cacheservice.ring import Ring
+from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store
 from tests.unit.node.cluster import NO_NAMESPACES
 from tests.unit.node.no_transport import NoTransport
@@ -86,7 +83,7 @@ async def restored(blocks: list[SnapshotBlock], taken: SnapshotTime, clock: Manu
             yield block
 
     node = node_with(clock)
-    await restore(node, clock, taken, read(), lambda: "", inf)
+    await restore(node, clock, taken, read(), inf)
     return node
 
 
@@ -210,47 +207,20 @@ async def test_what_is_written_and_removed_meanwhile_does_no_harm() -> None:
     assert all(again.shard.holds(f"{number}") for number in range(5_000) if number != 7)
 
 
-TAKEN = SnapshotTime(10 * TOMBSTONE_MS, NOW)
-START = TAKEN.wall_ms + 60_000
-OTHER = Member("n2", "h:1", epoch=START)
-
-
-@pytest.mark.parametrize(
-    ("other", "later_ms", "has_newer_data"),
-    [
-        (OTHER, 0, False),
-        (replace(OTHER, epoch=5), 0, True),
-        (replace(OTHER, epoch=5, phase=Phase.LEAVING), 0, False),
-        (replace(OTHER, epoch=5, state=State.DEAD), 0, False),
-        (replace(OTHER, epoch=5, phase=Phase.LEAVING), TOMBSTONE_MS, True),
-        (replace(OTHER, outlived=(process_id("n1", 4),), phase=Phase.JOINING), 0, True),
-        (replace(OTHER, outlived=(process_id("n1", 3), process_id("n3", 4))), 0, False),
-        (replace(OTHER, outlived=(process_id("n1", 4),), epoch=5, phase=Phase.LEAVING), 0, False),
-        (OTHER, 2 * TOMBSTONE_MS, True),
-        (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS), 0, False),
-        (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS + 1), 0, True),
-        (replace(OTHER, snapshot=TAKEN.wall_ms + TOMBSTONE_MS + 1, phase=Phase.JOINING), 0, True),
-    ],
-)
-def test_who_has_newer_data_than_a_snapshot(other: Member, later_ms: int, has_newer_data: bool) -> None:
-    """The process of n2 that had started at 5 served beside that of n1 that had started at 4."""
-    own = Member("n1", "h:2", phase=Phase.JOINING, epoch=START)
-    found = superseded_by("n1", TAKEN, LastKnownPeers({"n1": 4, "n2": 5}), [own, other], START + later_ms)
-    assert found == ("n2" if has_newer_data else "")
-
-
 @pytest.mark.parametrize(
     ("before", "back", "awaited"),
-    [("", "", ""), ("b", "", "b"), ("b", "x", "b"), ("b", "b", ""), ("bcd", "b", "cd"), ("bcd", "bd", "")],
+    [
+        *[("a", "a", ""), ("ab", "a", "b"), ("ab", "ax", "b"), ("ab", "ab", "")],
+        *[("abcd", "ab", "cd"), ("abcd", "abd", ""), ("abcde", "abc", "de")],
+        *[("aAbBcC", "aA", "BCbc"), ("aAbBcC", "aAb", "BCc"), ("aAbBcC", "aAbB", "")],
+    ],
 )
-def test_a_node_waits_for_a_peer_and_for_one_owner_of_each_key(before: str, back: str, awaited: str) -> None:
-    members = [Member(node_id, "h:1", replication_factor=2) for node_id in f"a{back}"]
-    assert missing_peers("a", LastKnownPeers(dict.fromkeys(f"a{before}", 1)), members) == list(awaited)
-
-
-@pytest.mark.parametrize(("back", "awaited"), [("aA", "BCbc"), ("aAb", "BCc"), ("aAbB", "")])
-def test_the_nodes_of_a_host_count_as_one_owner(back: str, awaited: str) -> None:
-    members = [
-        Member(node_id, "h:1", failure_domain=node_id.lower(), replication_factor=2) for node_id in back
+def test_a_node_waits_for_a_majority_and_one_owner_of_each_key(before: str, back: str, awaited: str) -> None:
+    """Nodes with the same letter share a host."""
+    places = [
+        RingMember(each, failure_domain=each.lower(), virtual_nodes=16, replication_factor=2)
+        for each in before
     ]
-    assert missing_peers("a", LastKnownPeers(dict.fromkeys("aAbBcC", 1)), members) == list(awaited)
+    last = successor(Survey({each.node_id: Status(1, 2, each) for each in places}), frozenset(before), 1)
+    assert last is not None
+    assert missing_nodes(last, set(back)) == list(awaited)

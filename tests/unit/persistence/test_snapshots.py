@@ -285,21 +285,6 @@ async def test_a_node_that_went_before_the_others_does_not_bring_back_what_they_
     assert found == {key: VALUES[key] for key in KEYS[1:]}
 
 
-async def test_peers_are_saved_once_the_disk_works_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    def fail(*_: object) -> None:
-        raise OSError("no space left")
-
-    async def repair(_: NodeServer, __: Client) -> None:
-        await until(lambda: "cannot save" in caplog.text)
-        monkeypatch.undo()
-        await until((tmp_path / "n1" / "companions.json").exists)
-
-    monkeypatch.setattr(DataFolder, "save_peers", fail)
-    await use(tmp_path, repair)
-
-
 async def test_a_folder_that_cannot_be_used_is_an_error_at_the_start(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()

@@ -81,6 +81,7 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("AdminService/Stats", {}, OPERATORS),
     ("AdminService/HotKeys", {}, OPERATORS),
     ("AdminService/BigKeys", {}, OPERATORS),
+    ("AdminService/Forget", {"node_ids": ["gone"]}, OPERATORS),
     ("AdminService/Snapshot", {}, OPERATORS),
     ("AdminService/Relay", {"node_id": "n1", "hot_keys": {}}, OPERATORS),
     ("AdminService/Flush", {"cluster_id": "cacheservice"}, OPERATORS),

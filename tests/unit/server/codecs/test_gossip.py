@@ -31,7 +31,6 @@ MEMBERS = st.builds(
     replication_factor=st.integers(0, 5),
     snapshot=COUNTERS,
     candidate_since=COUNTERS,
-    outlived=st.lists(st.integers(0, 2**64 - 1), max_size=3).map(tuple),
 )
 
 

@@ -1,0 +1,104 @@
+"""The manifest of a data folder: its identity, the node's vote, and the files that the vote vouches for."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import stat
+from pathlib import Path
+from threading import Lock
+from typing import Final
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from xxhash import xxh3_64_hexdigest
+
+from cacheservice.files import sync_folder
+from cacheservice.persistence.format import InvalidFile, write_all
+
+MANIFEST_FILES: Final = ("manifest.1", "manifest.2")
+RESERVED_BYTES: Final = 64 << 10
+"""Space that each copy takes from the start, so that a node can still vote when its volume is full."""
+_FIRST_LINE: Final = b"cacheservice manifest 1"
+
+
+class Manifest(BaseModel):
+    """The state that a node leaves for its next process, beside snapshots and journals."""
+
+    model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64")
+
+    cluster_id: str
+    node_id: str
+    disk: int = Field(default_factory=lambda: 1 + secrets.randbits(60))
+    """See `Seat.disk`."""
+    vote: bytes = b""
+    """A serialized `cacheservice.v1.Vote`."""
+    files: tuple[str, ...] = ()
+    """Names of the latest snapshot, and of the later journals that have records."""
+    is_final: bool = False
+    """Whether that snapshot was taken after all nodes had stopped accepting writes."""
+    durable: dict[str, bool] = {}
+    """Whether writes wait for the journal, by namespace; "" stands for all other keys."""
+
+
+class ManifestFile:
+    """Keeps two copies of the manifest, and overwrites one after the other, so that one is always valid."""
+
+    def __init__(self, folder: Path, cluster_id: str, node_id: str) -> None:
+        """Reads the manifest. If it is missing, unusable or another node's, the folder counts as new."""
+        self.content = Manifest(cluster_id=cluster_id, node_id=node_id)
+        self.unusable: dict[Path, Exception] = {}
+        """The copies that must not be overwritten, with the reason."""
+        self._paths = [folder / name for name in MANIFEST_FILES]
+        self._lock = Lock()
+        found: list[Manifest] = []
+        damaged: dict[Path, Exception] = {}
+        for path in self._paths:
+            try:
+                if manifest := _read(path):
+                    found.append(manifest)
+                else:
+                    damaged[path] = InvalidFile("it is damaged")
+            except FileNotFoundError:
+                pass
+            except (InvalidFile, OSError) as error:
+                self.unusable[path] = error
+        if len(damaged) == len(self._paths):  # A crash tears only one.
+            self.unusable = damaged
+        if found and (found[0].cluster_id, found[0].node_id) == (cluster_id, node_id):
+            self.content = found[0]
+        self._torn = next(iter(damaged), None)
+
+    def update(self, **fields: object) -> None:
+        """Changes fields of the manifest, and blocks until it is durable. Raises OSError."""
+        with self._lock:
+            self.content = self.content.model_copy(update=fields)
+            text = self.content.model_dump_json().encode()
+            data = b"\n".join((_FIRST_LINE, xxh3_64_hexdigest(text).encode(), text, b""))
+            for path in sorted(self._paths, key=lambda path: path != self._torn):
+                self._torn = path
+                _overwrite(path, data)
+            self._torn = None
+
+
+def _read(path: Path) -> Manifest | None:
+    """Returns None for a torn copy. Raises InvalidFile and OSError."""
+    if not stat.S_ISREG(path.lstat().st_mode):
+        raise InvalidFile("it is not a regular file")
+    first_line, checksum, text, _ = (path.read_bytes() + b"\n\n\n").split(b"\n", 3)
+    if checksum != xxh3_64_hexdigest(text).encode():
+        return None
+    if first_line != _FIRST_LINE:
+        raise InvalidFile("it is of another version")
+    try:
+        return Manifest.model_validate_json(text)
+    except ValidationError:
+        raise InvalidFile("it is of another version") from None
+
+
+def _overwrite(path: Path, data: bytes) -> None:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600), "wb", buffering=0) as file:
+        is_new = os.fstat(file.fileno()).st_size < RESERVED_BYTES
+        if is_new:
+            sync_folder(path.parent)
+        write_all(file, data.ljust(RESERVED_BYTES) if is_new else data)
+        os.fsync(file.fileno())
