@@ -9,6 +9,10 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.operations import Increment, IncrementResult
+from cacheservice.errors import CacheServiceError
+from contextlib import suppress
+from tests.simulation.test_snapshots import read
 from cacheservice.node.operations import Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
@@ -186,3 +190,96 @@ def test_an_invalidation_reaches_a_node_that_returns_first_and_without_it() -> N
             world.stop()
 
     assert run(scenario()) == []
+
+
+COUNTERS = [f"{namespace}:{number}" for namespace in ("durable", "strict") for number in range(8)]
+
+
+class Counters:
+    """Increments COUNTERS, and checks each result against the acknowledged and the attempted increments."""
+
+    def __init__(self, seed: int, count: int) -> None:
+        strict = NamespacePolicy(journal=JournalMode.WRITE, is_strict=True)
+        self.world = World(seed, count, max_skew_ms=SKEW_MS, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE), {"strict": strict}))
+        self._acknowledged = dict.fromkeys(COUNTERS, 0)
+        self._attempted = dict.fromkeys(COUNTERS, 0)
+
+    async def increment(self) -> int:
+        """Increments all counters through some node, and returns the number of acknowledgements."""
+        nodes = [node for node in self.world.nodes.values() if node.is_open]
+        if not nodes:
+            return 0
+        node = self.world.rng.choice(nodes)
+        calls = [node.spawn(node.serve(Increment(key), 1_000)) for key in COUNTERS]
+        count = 0
+        for key, results in zip(COUNTERS, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+            self._attempted[key] += 1
+            if isinstance(results, list) and isinstance(result := results[0], IncrementResult):
+                assert self._acknowledged[key] < result.value <= self._attempted[key], key
+                self._acknowledged[key] = result.value
+                count += 1
+        return count
+
+
+async def stops_and_crashes(seed: int) -> None:
+    random = Random(seed)
+    counters = Counters(seed, random.randint(3, 5))
+    world, names = counters.world, list(counters.world.nodes)
+
+    async def restart(name: str, *, loses_disk: bool) -> None:
+        await asyncio.sleep(0 if loses_disk else random.choice((0.001, 0.02, 1, 8)))
+        if loses_disk or random.random() < 0.6:
+            world.crash(name)
+        else:
+            await world.drain(world.nodes[name], seconds=5)
+        if loses_disk:
+            world.disks.lose(name)
+        await asyncio.sleep(random.choice((0.1, 2, 10, 20)))
+        world.start(name)
+
+    try:
+        await world.until_whole(30)
+        for _ in range(2):
+            assert await counters.increment() == len(COUNTERS)
+            victims = random.sample(names, random.randint(2, len(names)))
+            lost = victims[0] if random.random() < 0.3 else ""
+            faults = asyncio.gather(*(restart(name, loses_disk=name == lost) for name in victims))
+            while not faults.done():
+                await counters.increment()
+                await asyncio.sleep(random.uniform(0, 2))
+            await faults
+            await world.until_whole(90)
+        assert await counters.increment() == len(COUNTERS)
+        assert not world.bugs
+    except BaseException:
+        print("\n".join(world.trace))
+        raise
+    finally:
+        world.stop()
+
+
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 10))])
+def test_nothing_is_lost_whichever_nodes_stop_or_crash_in_any_order(seed: int) -> None:
+    run(stops_and_crashes(seed))
+
+
+def test_keys_are_refused_until_their_nodes_are_forgotten(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        counters = Counters(0, 3)
+        world, survivor = counters.world, counters.world.nodes["n1"]
+        try:
+            await world.until_whole(30)
+            assert await counters.increment() == len(COUNTERS)
+            held = [b"1" if survivor.node.shard.holds(key) else None for key in COUNTERS]
+            world.crash("n2")
+            world.crash("n3")
+            await world.until_whole(60)
+            assert await counters.increment() == 0
+            assert "cacheservice forget n2 n3" in caplog.text
+            assert await survivor.node.agreement.forget(["n2", "n3"])
+            await world.until_whole(30)
+            assert await read(survivor, COUNTERS) == held
+        finally:
+            world.stop()
+
+    run(scenario())

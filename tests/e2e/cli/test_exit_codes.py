@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from cacheservice.testing import LocalCluster
 from cacheservice.cli.main import app
 from cacheservice.testing import ProcessCluster
 from tests.documents import ROOT
@@ -86,3 +87,13 @@ def test_nodes_that_refuse_give_their_reason_once(tmp_path: Path) -> None:
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr.startswith("error: no node gave a result: ")
     assert done.stderr.count("it has no data_dir") == 1
+
+
+def test_only_absent_nodes_can_be_forgotten() -> None:
+    with LocalCluster() as cluster:
+        absent, member = (
+            CliRunner().invoke(app, ["forget", node_id, "--target", cluster.addresses[0]]) for node_id in ("n2", "n1")
+        )
+    assert (absent.exit_code, absent.stdout) == (0, "no key waits for a node\n")
+    assert member.exit_code == 1
+    assert "cannot be forgotten: n1" in member.stderr

@@ -20,7 +20,7 @@ from cacheservice.clock import SystemClock
 from cacheservice.errors import NotOnDisk, ResourceExhausted
 from cacheservice.node.shard import tombstones
 from cacheservice.persistence.files import DataFolder, UnusableFiles
-from cacheservice.persistence.recovery import JOURNAL_GAP_MS
+from cacheservice.persistence.recovery import INCOMPLETE
 from cacheservice.persistence.restorer import Restorer
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
@@ -283,9 +283,9 @@ async def test_a_node_whose_journal_has_a_gap_lets_others_ahead_until_it_has_a_s
             with pytest.raises(NotOnDisk):
                 await client.set("cart:1", b"1")
             await until(lambda: any(folder.rglob("*.gap")))
-            assert snapshot_ms() == JOURNAL_GAP_MS
+            assert snapshot_ms() == INCOMPLETE
         await until(lambda: not any(folder.rglob("*.gap")))
-    assert snapshot_ms() > JOURNAL_GAP_MS
+    assert snapshot_ms() > INCOMPLETE
 
 
 async def test_a_snapshot_counts_although_the_disk_was_full_when_the_node_started(folder: Path) -> None:

@@ -1,0 +1,73 @@
+"""A vote survives a restart, and vouches only for the files that were beside it."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from cacheservice.node.cluster.configuration import Vote
+from cacheservice.node.operations import Change
+from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile
+from cacheservice.server.codecs.configuration import vote_from_bytes, vote_to_bytes
+from cacheservice.store import Entry
+from tests.unit.persistence.lives import KEYS, fill, life
+
+
+@pytest.mark.parametrize("torn", MANIFEST_FILES)
+async def test_a_vote_survives_a_torn_copy(tmp_path: Path, torn: str) -> None:
+    async with life(tmp_path) as node:
+        first = node.snapshots.vote_storage(vote_to_bytes, vote_from_bytes)
+        assert first is not None
+        assert await first.save(Vote(7))
+    path = tmp_path / "n1" / torn
+    path.write_bytes(path.read_bytes()[:60])
+    async with life(tmp_path) as node:
+        second = node.snapshots.vote_storage(vote_to_bytes, vote_from_bytes)
+    assert second is not None
+    assert (second.disk, second.vote) == (first.disk, Vote(7))
+
+
+def test_a_clone_for_another_node_has_no_vote(tmp_path: Path) -> None:
+    original = ManifestFile(tmp_path, "shop", "n1")
+    original.update(vote=b"\xff")
+    clone = ManifestFile(tmp_path, "shop", "n2").content
+    assert not clone.vote
+    assert clone.disk != original.content.disk
+
+
+@pytest.mark.parametrize("change", ["", "*.journal", "*.snapshot", "backup", "setting"])
+async def test_changed_files_are_reported_as_a_gap(tmp_path: Path, change: str) -> None:
+    await fill(tmp_path, journal="second" if change == "setting" else "write")
+    folder = tmp_path / "n1"
+    if change == "backup":
+        shutil.copy(min(folder.glob("*.snapshot")), folder / "900000000000000.snapshot")
+    elif "*" in change:
+        max(folder.glob(change)).unlink()
+    for _ in range(2):  # Also after a snapshot, as long as the cluster has not heard of the gap.
+        async with life(tmp_path) as node:
+            assert node.node.agreement.has_journal_gap == bool(change)
+            await node.snapshot()
+
+
+async def test_a_lower_version_is_replayed_after_a_discarded_tombstone(tmp_path: Path) -> None:
+    async with life(tmp_path) as node:
+        shard = node.node.shard
+        shard.remove(KEYS[0], 9)
+        await node.set(KEYS[1])
+        shard.discard(KEYS[0])
+        shard.merge(Change.of(KEYS[0], Entry(b"acknowledged", 5, 0)))
+    async with life(tmp_path) as node:
+        assert node.held() == KEYS[:2]
+
+
+async def test_a_confirmation_waits_for_records_that_are_being_written(tmp_path: Path) -> None:
+    async with life(tmp_path) as node:
+        journal = node.node.shard.journal
+        assert journal is not None
+        journal.removed("key", 9)
+        records = journal.take()
+        assert journal.needs_sync(["key"])
+        records.settle()
+        assert not journal.needs_sync(["key"])
