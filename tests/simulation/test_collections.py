@@ -127,13 +127,12 @@ def test_they_are_handed_over() -> None:
 
 def test_they_come_back_from_snapshots() -> None:
     async def story(world: World) -> None:
-        world.disks.are_there = True
         await add(world, MEMBERS)
         await stop_all(world, pause=0)
         await start_all(world, ["n1", "n2"], pause=1)
         await expect(world, MEMBERS)
 
-    simulate(story)
+    simulate(story, has_disks=True)
 
 
 @pytest.mark.parametrize("lost", ["n1", "n2"])

@@ -87,7 +87,6 @@ class Chaos:
 
     async def of_all_nodes(self) -> None:
         """All nodes are told to stop at about the same time, and return; between that, single ones do."""
-        self._world.disks.are_there = True
         while True:
             await asyncio.sleep(self._random.uniform(1, 15))
             self._begin(
@@ -207,6 +206,7 @@ async def story(seed: int, kind: str, seconds: float) -> list[str]:
         seed,
         random.randint(LEAST_NODES, 5),
         max_skew_ms=random.choice((0, 500)),
+        has_disks=kind == "all",
         zones=random.choice((1, 2)),
         max_bytes=SCARCE_BYTES if kind == "memory" else PLENTY_BYTES,
         workers=2 if kind == "hosts" else 1,
