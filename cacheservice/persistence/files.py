@@ -527,12 +527,16 @@ class DataFolder:
                 self.inventory.reject(path, error)
         return None
 
-    def add_to_manifest(self, path: Path) -> None:
+    def add_to_manifest(self, path: Path, version: int = 0) -> None:
         """Records that recovery needs a file. A snapshot replaces all earlier files. Raises OSError."""
         since = number_of(path) if path.suffix == SNAPSHOT else 0
         with self._listing:
             names = {name for name in self.manifest.content.files if number_of(Path(name)) >= since}
-            self.manifest.update(files=tuple(sorted({*names, path.name})), is_final=False)
+            self.manifest.update(
+                files=tuple(sorted({*names, path.name})),
+                version=version or self.manifest.content.version,
+                is_final=False,
+            )
 
     def set_durable(self, durable: dict[str, bool], taken: SnapshotTime) -> None:
         """Records `Manifest.durable` at startup. A namespace that was not durable before leaves a gap."""
@@ -650,6 +654,7 @@ class DataFolder:
         taken: SnapshotTime,
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
+        version: int = 0,
     ) -> tuple[Path, Footer]:
         """Finishes a snapshot, gives it its final name, and rotates out old files. Raises OSError."""
         footer = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries)
@@ -657,7 +662,7 @@ class DataFolder:
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):
             _rename(writer.path, path)
         sync_folder(self._path)
-        self.add_to_manifest(path)
+        self.add_to_manifest(path, version)
         self.inventory.remove_before(number_of(self._snapshots()[-self._kept :][0]))
         self._remove_gaps(path)
         return path, footer

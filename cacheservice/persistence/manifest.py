@@ -34,6 +34,8 @@ class Manifest(BaseModel):
     """A serialized `cacheservice.v1.Vote`."""
     files: tuple[str, ...] = ()
     """Names of the latest snapshot, and of the later journals that have records."""
+    version: int = 0
+    """The node's hybrid logical clock when that snapshot began."""
     is_final: bool = False
     """Whether that snapshot was taken after all nodes had stopped accepting writes."""
     durable: dict[str, bool] = {}

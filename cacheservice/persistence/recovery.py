@@ -59,7 +59,7 @@ LOADING_WAIT_MS = 120_000
 MAX_RINGS = 8
 POLL_SECONDS = 0.1
 INCOMPLETE = 1
-"""`Status.restored` of a node that lacks some of its files' entries. Others report their snapshot's time."""
+"""`Status.restored` of a node that lacks some of its files' entries. Others report `Manifest.version`."""
 FINAL = 1 << 60
 """`Status.restored` for a snapshot that was taken after the cluster's last write."""
 BACKGROUND_STEP_ROWS = 128

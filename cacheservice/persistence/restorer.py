@@ -239,7 +239,8 @@ class Restorer:
                 raise
             except (InvalidFile, OSError) as error:
                 raise startup_error({str(found): reason_of(error)}) from None
-        restored = FINAL if folder.manifest.content.is_final else self.snapshot_ms
+        manifest = folder.manifest.content
+        restored = FINAL if manifest.is_final else manifest.version or self.snapshot_ms
         await recovery.finish(
             restored if is_restored else min(self.snapshot_ms, INCOMPLETE),
             has_gap=await in_thread(folder.has_gap),

@@ -348,7 +348,7 @@ class Snapshots:
 
     async def _write(self, node: Node, folder: DataFolder) -> SnapshotInfo:
         began = self._clock.now_ms()
-        taken = SnapshotTime.of(self._clock)
+        taken, version = SnapshotTime.of(self._clock), node.shard.next_version()
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
         try:
@@ -364,7 +364,9 @@ class Snapshots:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
-                path, footer = await in_thread(folder.complete, writer, taken, hours, dictionaries.values())
+                path, footer = await in_thread(
+                    folder.complete, writer, taken, hours, dictionaries.values(), version
+                )
             except BaseException:
                 for writer in begun:
                     folder.discard(writer)

@@ -50,6 +50,7 @@ class SavedSnapshot:
     taken: SnapshotTime
     blocks: list[tuple[tuple[int, int], str, int, bytes]]
     dictionaries: list[Dictionary]
+    version: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +126,7 @@ class Disks:
 
     async def write(self, node: Node, clock: Clock) -> None:
         term, are_all_stopping = node.ownership.term, not node.ring.members
-        taken = SnapshotTime.of(clock)
+        taken, version = SnapshotTime.of(clock), node.shard.next_version()
         journals = self.journals.get(node.node_id, [])
         if node.shard.journal is not None:
             journals.append(SavedJournal(taken))
@@ -137,7 +138,7 @@ class Disks:
             await asyncio.sleep(BLOCK_SECONDS)
         if node.node_id in self.full:
             return
-        self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()])
+        self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()], version)
         del journals[: max(0, begun - 1)]
         if self._gaps.get(node.node_id) is gap and not node.agreement.has_journal_gap:
             self._gaps.pop(node.node_id, None)
@@ -176,7 +177,9 @@ class Disks:
             blocks = self._blocks(node_id, is_superseded=recovery.stage is Stage.RUNNING)
             if late := await restore(node, clock, taken, blocks, self.restore_ms, self._changes(node_id)):
                 self.late[node_id] = late
-        restored = FINAL if taken and node_id in self._final else self.snapshot_ms(node_id)
+        restored = self.snapshot_ms(node_id)
+        if snapshot := self.snapshots.get(node_id):
+            restored = FINAL if node_id in self._final else snapshot.version
         await recovery.finish(restored, has_gap=node_id in self._gaps, wait_ms=WAIT_SECONDS * 1_000)
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node_id, node.shard.namespaces)

@@ -9,15 +9,12 @@ from random import Random
 
 import pytest
 
-from cacheservice.node.operations import Increment, IncrementResult
-from cacheservice.errors import CacheServiceError
-from contextlib import suppress
-from tests.simulation.test_snapshots import read
-from cacheservice.node.operations import Set
+from cacheservice.node.operations import Increment, IncrementResult, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
+from tests.simulation.test_snapshots import read
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World
 
@@ -200,7 +197,12 @@ class Counters:
 
     def __init__(self, seed: int, count: int) -> None:
         strict = NamespacePolicy(journal=JournalMode.WRITE, is_strict=True)
-        self.world = World(seed, count, max_skew_ms=SKEW_MS, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE), {"strict": strict}))
+        self.world = World(
+            seed,
+            count,
+            max_skew_ms=SKEW_MS,
+            namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE), {"strict": strict}),
+        )
         self._acknowledged = dict.fromkeys(COUNTERS, 0)
         self._attempted = dict.fromkeys(COUNTERS, 0)
 

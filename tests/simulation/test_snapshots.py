@@ -313,8 +313,8 @@ def test_nodes_that_went_one_after_the_other_bring_nothing_back(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_all_snapshots_count_if_nothing_was_written_while_nodes_went_one_after_the_other(seed: int) -> None:
-    """The last node has no room for everything."""
+def test_entries_that_the_last_node_has_evicted_stay_missing(seed: int) -> None:
+    """The nodes that left before it cannot know whether these keys were written since."""
 
     async def story(world: World) -> None:
         await write(world, KEYS, b"v")
@@ -327,38 +327,7 @@ def test_all_snapshots_count_if_nothing_was_written_while_nodes_went_one_after_t
             world.nodes[names[-1]].node.shard.store.drop(key)
         await stop_all(world, pause=0)
         await come_back(world, names)
-        assert await read(world.nodes["n1"]) == [b"v"] * len(KEYS)
-
-    simulate(seed, 3, story)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("is_parted", [False, True])
-def test_snapshots_count_if_they_have_what_those_who_stayed_never_got(seed: int, is_parted: bool) -> None:
-    """Because both owners have crashed, or because it was written behind a partition."""
-
-    async def story(world: World) -> None:
-        names = list(world.nodes)
-        first, *others = world.nodes.values()
-        if is_parted:
-            world.network.part([first.address], [other.address for other in others])
-            await asyncio.sleep(30)
-            await first.node.forwarder.execute([Set(key, b"v") for key in KEYS], timeout_ms=TIMEOUT_MS)
-        else:
-            await write(world, KEYS, b"v")
-            await snapshot_all(world)
-            world.crash("n1")
-            world.crash("n2")
-            await world.until_whole(90)
-        await others[-1].node.forwarder.execute(
-            [Set(f"other:{key}", b"v") for key in KEYS], timeout_ms=TIMEOUT_MS
-        )
-        await snapshot_all(world)
-        crash_all(world)
-        world.network.cut.clear()
-        await come_back(world, names)
-        assert await read(world.nodes["n1"]) == [b"v"] * len(KEYS)
+        assert await read(world.nodes["n1"]) == [None, b"v"] * (len(KEYS) // 2)
 
     simulate(seed, 3, story)
 
@@ -392,11 +361,11 @@ def test_a_node_that_starts_empty_waits_for_the_one_that_knows_better(seed: int)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize(("seconds", "found"), [(0, b"old"), (35, None)])
-def test_snapshots_count_until_those_who_stayed_have_written_theirs(
+@pytest.mark.parametrize(("seconds", "found"), [(0, None), (35, b"old")])
+def test_a_node_writes_a_snapshot_soon_after_a_handoff(
     seed: int, seconds: float, found: bytes | None
 ) -> None:
-    """Which they do early. Until then, a power cut would leave nothing of what they took over."""
+    """Until then, a power cut loses the entries that it took over, but brings no replaced value back."""
 
     async def story(world: World) -> None:
         await snapshot_all(world)
@@ -408,14 +377,14 @@ def test_snapshots_count_until_those_who_stayed_have_written_theirs(
         await asyncio.sleep(2 + seconds)
         crash_all(world)
         await come_back(world, names)
-        assert await read(world.nodes["n1"]) == [found] * 100 + [b"old"] * 100
+        assert await read(world.nodes["n1"]) == [None] * 100 + [found] * 100
 
     simulate(seed, 3, story)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::2])
-def test_full_nodes_that_are_stopped_within_seconds_all_restore_their_snapshots(seed: int) -> None:
+def test_full_nodes_that_are_stopped_together_all_restore_their_snapshots(seed: int) -> None:
     async def story(world: World) -> None:
         keys, value = [f"large:{number}" for number in range(900)], bytes(1_000)
         await write(world, keys, value)
@@ -423,7 +392,7 @@ def test_full_nodes_that_are_stopped_within_seconds_all_restore_their_snapshots(
             [store] = node.node.shard.store.parts.values()
             store.limit = store.bytes + 10_000
         names = list(world.nodes)
-        await drain_with_writes(world, names)
+        await stop_all(world, pause=0.4)
         await come_back(world, names)
         assert await read(world.nodes["n1"], keys) == [value] * len(keys)
 

@@ -335,6 +335,9 @@ class _Succession:
                 return rank, 3
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
                 return rank, 2, -self._present[node_id].restored
+            if node_id not in self._running or placed.term < min(self._last.term, seats[node_id].joined):
+                # Journals differ by the writes that were in flight, so all but one are compared.
+                return rank, 2, seats[node_id].disk
             return rank, seats[node_id].joined == self._term
 
         order = sorted(set(map(standing, placed.ranks)))

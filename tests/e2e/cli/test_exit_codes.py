@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from cacheservice.testing import LocalCluster
 from cacheservice.cli.main import app
-from cacheservice.testing import ProcessCluster
+from cacheservice.testing import LocalCluster, ProcessCluster
 from tests.documents import ROOT
 from tests.e2e.test_docs import COMMANDS
 
@@ -92,7 +91,8 @@ def test_nodes_that_refuse_give_their_reason_once(tmp_path: Path) -> None:
 def test_only_absent_nodes_can_be_forgotten() -> None:
     with LocalCluster() as cluster:
         absent, member = (
-            CliRunner().invoke(app, ["forget", node_id, "--target", cluster.addresses[0]]) for node_id in ("n2", "n1")
+            CliRunner().invoke(app, ["forget", node_id, "--target", cluster.addresses[0]])
+            for node_id in ("n2", "n1")
         )
     assert (absent.exit_code, absent.stdout) == (0, "no key waits for a node\n")
     assert member.exit_code == 1

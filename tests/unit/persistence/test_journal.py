@@ -20,11 +20,8 @@ from cacheservice.clock import SystemClock
 from cacheservice.errors import NotOnDisk, ResourceExhausted
 from cacheservice.node.shard import tombstones
 from cacheservice.persistence.files import DataFolder, UnusableFiles
-from cacheservice.persistence.recovery import INCOMPLETE
-from cacheservice.persistence.restorer import Restorer
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
-from cacheservice.server.from_settings import persistence_config
 from cacheservice.testing.local import TEST_SETTINGS
 from tests.resource_limits import limited
 from tests.unit.persistence.lives import life
@@ -268,13 +265,9 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
     assert found == {"cart:1": b"2", "cart:3": b"3", "seen:1": b"2"}
 
 
-async def test_a_node_whose_journal_has_a_gap_lets_others_ahead_until_it_has_a_snapshot(folder: Path) -> None:
-    def snapshot_ms() -> int:
-        files = DataFolder(folder / "n1", settings.cluster_id, "n1", 2, 1)
-        restorer = Restorer(files, SystemClock(), persistence_config(settings))
-        assert restorer._found is not None
-        restorer._found.close()
-        return restorer.snapshot_ms
+async def test_a_node_whose_journal_has_a_gap_reports_it_until_it_has_a_snapshot(folder: Path) -> None:
+    def has_gap() -> bool:
+        return DataFolder(folder / "n1", settings.cluster_id, "n1", 2, 1).has_gap()
 
     settings = Settings(**TEST_SETTINGS)
     async with AsyncExitStack() as stack:
@@ -283,9 +276,9 @@ async def test_a_node_whose_journal_has_a_gap_lets_others_ahead_until_it_has_a_s
             with pytest.raises(NotOnDisk):
                 await client.set("cart:1", b"1")
             await until(lambda: any(folder.rglob("*.gap")))
-            assert snapshot_ms() == INCOMPLETE
+            assert has_gap()
         await until(lambda: not any(folder.rglob("*.gap")))
-    assert snapshot_ms() > INCOMPLETE
+    assert not has_gap()
 
 
 async def test_a_snapshot_counts_although_the_disk_was_full_when_the_node_started(folder: Path) -> None:
