@@ -162,8 +162,9 @@ async def test_a_rolling_update_of_full_pods_loses_only_what_is_hardly_read(
     memory: str,
     record_property: Callable[[str, object], None],
 ) -> None:
-    # Time to drain also where this machine has much else to do.
-    objects = charted(tool, "--set", f"maxMemory={memory},settings.drain_seconds=300")
+    # Time to drain and to replicate also where this machine has much else to do.
+    patient = "settings.replication_timeout_seconds=2,settings.forward_timeout_seconds=4"
+    objects = charted(tool, "--set", f"maxMemory={memory},settings.drain_seconds=300,{patient}")
     pods = kubernetes.install(objects)
     pods.wait_ready()
     outcome = await update_full_pods(pods, objects, value_bytes)

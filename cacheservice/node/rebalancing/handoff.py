@@ -26,7 +26,7 @@ from cacheservice.node.tasks import resolve
 KEYS_PER_STEP = 512
 KEYS_PER_ROUND = 8_192
 """Maximum number of entries in a round of the handoff, after which it records its progress."""
-BYTES_PER_ROUND = 16 << 20
+BYTES_PER_ROUND = 2 << 20
 QUARTERS = 4
 """Number of parts in which the entries are sent, so that those most likely to be read arrive first."""
 HOT_QUARTERS = 2
@@ -113,6 +113,8 @@ class Handoff:
             is_interrupted = before.is_moving and self._passes_done + self._position > 0
             self._compares_first = is_interrupted or before.seats.keys() == current.seats.keys()
             self._passes_done = self._position = self.refused = 0
+        else:  # Without it, terms that are shorter than a round would resend the same entries for ever.
+            self._compares_first = True
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()
@@ -233,7 +235,7 @@ class Handoff:
         """Yields each round's changes by receiving node, and the store position that the round reaches."""
         store, position = self._shard.store, self._position
         average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
-        round_size = min(KEYS_PER_ROUND, BYTES_PER_ROUND // (average or 1))
+        round_size = min(KEYS_PER_ROUND, 1 + BYTES_PER_ROUND // (average or 1))
         by_node: ByNode = {}
         if pass_ is _LAST_PASS and len(self._ownership.configuration.placements) > 1:
             holders = self._ownership.holders

@@ -63,6 +63,16 @@ async def test_each_entry_is_sent_once_and_dropped_by_its_former_owner(copies: i
     )
 
 
+async def test_the_handoff_ends_although_terms_are_shorter_than_its_rounds() -> None:
+    cluster = await filled("n1", size=MAX_BATCH_BYTES // 2, rate=4 * MAX_BATCH_BYTES)
+    giver, taker = cluster.nodes["n1"], cluster.add("n2")
+    async with asyncio.timeout(120):
+        while not taker.is_settled:
+            await asyncio.sleep(1.5)
+            giver.agreement.end_term(giver.ownership.term, "n2")
+    await check_placement(cluster)
+
+
 async def test_writes_during_the_handoff_reach_the_new_owner() -> None:
     cluster = await filled("n1", rate=5_000)
     cluster.add("n2")
