@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from typing import Any
 
 import pytest
+
+SEEDS = int(os.environ.get("SEEDS", "200"))
+"""Scales the number of stories in `make simulate`."""
 
 
 def in_simulation(values: Iterable[int]) -> list[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -26,11 +27,12 @@ WRITES = (
 
 async def call(world: World, request: Any, *, reaches_owner: bool = True) -> Any:
     owner, replica = world.nodes["n1"].ring.owners(KEY, 2)
-    unreachable = frozenset(() if reaches_owner else (owner,))
-    node = world.nodes[replica].node
-    [answer] = await node.forwarder.execute(
-        [codec.decode(request)], timeout_ms=TIMEOUT_MS, unreachable=unreachable
-    )
+    if not reaches_owner:
+        world.network.hung.add(world.nodes[owner].address)
+        await asyncio.sleep(2)
+    [answer] = await world.nodes[replica].serve(codec.decode(request), TIMEOUT_MS)
+    world.network.hung.clear()
+    await world.until_whole(30)
     return answer
 
 
@@ -57,7 +59,7 @@ def test_the_load_is_void(write: Any, writer_reaches_owner: bool) -> None:
         assert not any(node.node.shard.holds(KEY) for node in world.nodes.values())
         assert (await call(world, await begin_load(world))).outcome is CollectionOutcome.DONE
 
-    simulate(story)
+    simulate(story, nodes=3)
 
 
 def test_without_a_load_nothing_is_left_behind() -> None:
@@ -68,7 +70,7 @@ def test_without_a_load_nothing_is_left_behind() -> None:
         await call(world, conditional, reaches_owner=False)
         assert not any(node.node.shard.knows(KEY) for node in world.nodes.values())
 
-    simulate(story)
+    simulate(story, nodes=3)
 
 
 def test_the_ids_of_earlier_writes_outlast_a_void_load() -> None:

@@ -23,9 +23,9 @@ KINDS = ("sorted_set", "hash", "list", "set")
 MEMBERS = [f"member-{number:03}" for number in range(100)]
 
 
-def simulate(story: Callable[[World], Awaitable[None]], **options: Any) -> None:
+def simulate(story: Callable[[World], Awaitable[None]], nodes: int = 2, **options: Any) -> None:
     async def once() -> None:
-        world = World(0, 2, **options)
+        world = World(0, nodes, **options)
         try:
             await world.until_whole(30)
             await story(world)
@@ -155,9 +155,9 @@ def test_a_replica_gets_the_change_and_the_whole_only_if_it_lacks_the_version_be
     sent: list[str] = []
     replicate = SimNode.replicate
 
-    async def noting(node: SimNode, to: str, changes: Sequence[Change], *, timeout_ms: int) -> list[int]:
+    async def noting(node: SimNode, to: str, changes: Sequence[Change], **options: int) -> list[int]:
         sent.extend("whole" if change.patch is None else "patch" for change in changes)
-        return await replicate(node, to, changes, timeout_ms=timeout_ms)
+        return await replicate(node, to, changes, **options)
 
     async def story(world: World) -> None:
         await add(world, MEMBERS[:-2])

@@ -25,7 +25,7 @@ from tests.simulation.history import (
     check_no_resurrection,
     check_one_loader,
 )
-from tests.simulation.marks import in_simulation
+from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import CACHED, Workload
@@ -51,7 +51,7 @@ class Story:
             seed,
             0,
             virtual_nodes=8,
-            max_skew_ms=random.choice((0, 500, 5_000)),
+            max_skew_ms=random.choice((0, 500, 5_000, 3_600_000)),
             max_bytes=kind.max_bytes,
             namespaces=Namespaces(NamespacePolicy(is_strict=kind.is_strict)),
         )
@@ -60,7 +60,7 @@ class Story:
         # These few entries take seconds to hand off, and overflow the hints, only under tight limits.
         self.world.handoff_bytes_per_second = random.choice((2_000, 1 << 20))
         max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
-        for number in range(max(NODES[seed % len(NODES)], 3 if kind.is_strict else 2)):
+        for number in range(max(NODES[seed % len(NODES)], 3 if kind.is_exact else 2)):
             self.world.start(f"n{number + 1}").node.replicator.hints._max_bytes = max_hint_bytes
         self._nemesis = Nemesis(self.world, Random(random.random()))
         self._workload = Workload(self.world, Random(random.random()))
@@ -184,7 +184,7 @@ class Story:
 class Kind:
     round: Callable[[Story], Awaitable[None]]
     is_exact: bool = True
-    """Whether read-modify-write must be exact. Evictions and partitions rule that out by default."""
+    """Whether read-modify-write must be exact. That needs three nodes, no evictions and no forks."""
     is_strict: bool = False
     max_bytes: int = 1 << 20
 
@@ -212,7 +212,7 @@ async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 1 + int(os.environ.get("SEEDS", "200"))))])
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 2 + 5 * SEEDS // len(KINDS)))])
 def test_promises_hold(kind: str, seed: int) -> None:
     _, violations = run(tell(kind, seed))
     if violations:

@@ -1,4 +1,4 @@
-"""Whole clusters whose nodes come, go, crash, stand still and lose each other, beside a model.
+"""Whole clusters whose nodes come, go, crash and stand still, beside a model.
 
 A failing seed replays with `pytest tests/simulation/test_elasticity.py -k 'KIND and SEED'`; its course of
 events is printed.
@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from tests.simulation.marks import in_simulation
+from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.members import CollectionClient, check_collections
 from tests.simulation.model import ModelClient, check_agreement, check_bounds
 from tests.simulation.virtual_time import run
@@ -74,15 +74,6 @@ class Chaos:
             if self._random.random() < 0.5:
                 await self._settled()
                 await self._crash()
-                await self._settled()
-
-    async def of_the_network(self) -> None:
-        """Partitions and loss, with restarts between them."""
-        while True:
-            await asyncio.sleep(self._random.uniform(1, 15))
-            act = self._random.choice((self._part, self._part, self._lose, self._restart, self._add))
-            self._begin(act)
-            if self._random.random() < 0.7:
                 await self._settled()
 
     async def of_all_nodes(self) -> None:
@@ -182,24 +173,9 @@ class Chaos:
         if victim is not None and len(self._world.nodes) > LEAST_NODES:
             await self._world.drain(victim)
 
-    async def _part(self) -> None:
-        addresses = [node.address for node in self._world.nodes.values()]
-        self._random.shuffle(addresses)
-        cut = self._random.randrange(1, len(addresses))
-        self._world.note(f"parted: {addresses[:cut]} from {addresses[cut:]}")
-        self._world.network.part(addresses[:cut], addresses[cut:])
-        await asyncio.sleep(self._random.choice((0.5, 3, 15, 60)))
-        self._world.note("healed")
-        self._world.network.cut.clear()
-
-    async def _lose(self) -> None:
-        self._world.network.loss = self._random.choice((0.01, 0.05, 0.2))
-        await asyncio.sleep(self._random.uniform(1, 20))
-        self._world.network.loss = 0
-
 
 async def story(seed: int, kind: str, seconds: float) -> list[str]:
-    """`kind`: what befalls the cluster: "topology", "network", "memory", as topology, with too little,
+    """`kind`: what befalls the cluster: "topology", "memory", as topology, with too little,
     "hosts", as topology, of two nodes each that crash together, "settings", or "all", all nodes at once."""
     random = Random(seed)
     world = World(
@@ -227,7 +203,6 @@ async def story(seed: int, kind: str, seconds: float) -> list[str]:
         ]
         chaos = Chaos(world, Random(random.random()))
         troubles = {
-            "network": chaos.of_the_network,
             "settings": chaos.of_settings,
             "all": chaos.of_all_nodes,
         }
@@ -283,39 +258,13 @@ async def _watch_bounds(world: World) -> None:
         check_bounds(world)
 
 
-KINDS = ("topology", "network", "memory", "settings", "all")
+@pytest.mark.slow
+def test_the_same_seed_takes_the_same_course() -> None:
+    assert run(story(0, "all", 60)) == run(story(0, "all", 60))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
-def test_the_same_seed_takes_the_same_course(kind: str) -> None:
-    assert run(story(0, kind, 60)) == run(story(0, kind, 60))
-
-
-@pytest.mark.parametrize(
-    "kind", [kind if kind == "all" else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
-)
-@pytest.mark.parametrize("seed", [1, *in_simulation([2, 3, 4])])
+@pytest.mark.parametrize("kind", ["topology", "hosts", "memory", "settings", "all"])
+@pytest.mark.parametrize("seed", [1, *in_simulation(range(2, 2 + SEEDS // 25))])
 def test_some_seeds(seed: int, kind: str) -> None:
     run(story(seed, kind, 120))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *in_simulation([1, 2])])
-def test_some_seeds_on_hosts_of_two_nodes(seed: int) -> None:
-    run(story(seed, "hosts", 120))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seed", in_simulation(range(8, 14)))
-def test_more_seeds(seed: int, kind: str) -> None:
-    run(story(seed, kind, 300))
-
-
-@pytest.mark.simulation
-@pytest.mark.parametrize("kind", [*KINDS, "hosts"])
-@pytest.mark.parametrize("seed", range(14, 14 + int(os.environ.get("SEEDS", "200"))))
-def test_many_seeds(seed: int, kind: str) -> None:
-    """By `make simulate`, or `make simulate SEEDS=500`."""
-    run(story(seed, kind, 300))

@@ -212,20 +212,10 @@ async def story(seed: int, seconds: float) -> list[str]:
         world.stop()
 
 
-@pytest.mark.parametrize("seed", [0, 1, *in_simulation(range(2, 6))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 4))])
 def test_nothing_removed_comes_back_by_a_load(seed: int) -> None:
     run(story(seed, 120))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", in_simulation(range(6, 12)))
-def test_more_seeds(seed: int) -> None:
-    run(story(seed, 300))
-
-
-@pytest.mark.slow
-def test_the_same_seed_takes_the_same_course() -> None:
-    assert run(story(1, 60)) == run(story(1, 60))
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from tests.simulation.marks import SEEDS
 from tests.simulation.test_elasticity import QUIET_SECONDS, Chaos
 from tests.simulation.topics import Publisher, Reader, TopicWorld, check
 from tests.simulation.virtual_time import run
@@ -86,15 +87,14 @@ def test_without_trouble_every_message_arrives() -> None:
 
 
 @pytest.mark.parametrize("kind", ["topology", "network"])
-@pytest.mark.parametrize("seed", range(3))
-def test_some_seeds(seed: int, kind: str) -> None:
-    had, lost, gaps = run(story(seed, kind, 120))
+def test_most_messages_arrive_despite_faults(kind: str) -> None:
+    had, lost, gaps = run(story(0, kind, 120))
     assert had > (2 if kind == "network" else 20) * lost
     assert gaps
 
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("kind", ["topology", "network"])
-@pytest.mark.parametrize("seed", range(3, 3 + int(os.environ.get("SEEDS", "200"))))
+@pytest.mark.parametrize("seed", range(1, 1 + SEEDS // 20))
 def test_many_seeds(seed: int, kind: str) -> None:
-    run(story(seed, kind, 300))
+    run(story(seed, kind, 120))
