@@ -26,9 +26,7 @@ SEEDS = [*range(2), *in_simulation(range(2, 4))]
 TIMEOUT_MS = 5_000
 
 
-def simulate(
-    seed: int, count: int, scenario: Callable[[World], Awaitable[None]], skew_ms: int = 0
-) -> None:
+def simulate(seed: int, count: int, scenario: Callable[[World], Awaitable[None]], skew_ms: int = 0) -> None:
     async def once() -> None:
         world = World(seed, count, max_skew_ms=skew_ms)
         await world.until_whole(20)

@@ -7,7 +7,6 @@ events is printed.
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random

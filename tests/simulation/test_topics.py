@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from random import Random
 
 import pytest

@@ -8,6 +8,7 @@ from typing import Any
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.node import Node
+from cacheservice.rpc.deadlines import remaining_ms
 from cacheservice.rpc.server import Context, MaybePending, MemoryBudget, OnSlow, Pipeline, PipelineContext
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import configuration, decode, replication
@@ -85,10 +86,11 @@ class PeerServicer:
         offer = request.offer
         self.requests.check(offer.header)
         decode.batch_size("copies", range(replication.size_of(offer.copies)))
-        changes = replication.from_proto(offer.copies, self._node.now_ms(), self._bounds)
-        await self._node.accept_offers(
-            list(filter(None, changes)), adds=offer.adds, timeout_ms=request.timeout_ms
-        )
+        # Ages decide between two writes, so an offer must not become younger by arriving late.
+        left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
+        sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)
+        changes = replication.from_proto(offer.copies, sent_at, self._bounds)
+        await self._node.accept_offers(list(filter(None, changes)), adds=offer.adds, timeout_ms=left_ms)
         return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:

@@ -19,6 +19,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.membership import PROTOCOL
+from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -398,3 +399,16 @@ async def test_an_increment_if_present_does_not_use_its_time_to_live(start_node:
     await stub.Increment(pb.IncrementRequest(key="k", delta=1, ttl_seconds=600, if_present=True))
     found = await stub.Get(pb.GetRequest(key="k"))
     assert (found.value, found.ttl_seconds) == (b"2", 0)
+
+
+async def test_an_offer_does_not_become_younger_by_arriving_late(
+    channel: grpc.aio.Channel, cache: Any
+) -> None:
+    await cache.Set(pb.SetRequest(key="k", value=b"new"))
+    await cache.Get(pb.GetRequest(key="k"))
+    # Only one minute of its hour is left.
+    request = peer_pb2.PeerServiceExchangeRequest(timeout_ms=3_600_000, deadline_ms=clock_ms() + 60_000)
+    request.offer.header.cluster_id, request.offer.header.to_node = "cacheservice", "n1"
+    request.offer.copies.CopyFrom(peer_pb2.Copies(keys=["k"], versions=[1], values=[b"old"]))
+    assert not (await asked(PeerServiceStub(channel), request)).HasField("error")
+    assert (await cache.Get(pb.GetRequest(key="k"))).value == b"new"
