@@ -544,7 +544,7 @@ class DataFolder:
         is_new = any(
             durable.get(name, durable[""]) > before.get(name, before[""]) for name in durable | before
         )
-        if not is_new or self.mark_gap(taken):
+        if durable != self.manifest.content.durable and (not is_new or self.mark_gap(taken)):
             with suppress(OSError):  # The next update includes it.
                 self.manifest.update(durable=durable)
 

@@ -58,10 +58,6 @@ class HintedHandoff:
                 await self._transport.pass_hints(primary, keys, term=ownership.term, timeout_ms=TIMEOUT_MS)
             self._hints.remove(keys)
 
-    def offer_all(self) -> None:
-        """Has all entries offered once the node is a member, because they come from files without a vote."""
-        self._diverged_at = 1
-
     def term_began(self) -> None:
         """Adds hints for the leases of keys with a returning owner, which has forgotten its copies."""
         ownership = self._ownership
@@ -112,6 +108,10 @@ class Reconciliation:
     def is_pending(self) -> bool:
         """Whether this node has writes to offer. They must not be overwritten or dropped until then."""
         return self._diverged_at > 0 or len(self._replicator.stranded) > 0
+
+    def offer_all(self) -> None:
+        """Has all entries offered once the node is a member, because they come from files without a vote."""
+        self._diverged_at = 1
 
     def term_began(self) -> None:
         current, own = self._ownership.configuration, self.served_under.placements

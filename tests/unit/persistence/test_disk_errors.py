@@ -93,8 +93,6 @@ async def live_on(disk: Disk, original: Path, data: Path) -> None:
         try:
             async with life(data) as node:
                 assert node.held() == KEYS
-                with suppress(OSError):
-                    node.save_peers()
                 for key in ("new", "newer"):
                     await node.set(key)
                     if not node.snapshots.stats.journal.lost:
@@ -105,7 +103,9 @@ async def live_on(disk: Disk, original: Path, data: Path) -> None:
             is_refused = True
     after = contents(data / "n1")
     assert after.items() >= (before if is_refused else FOREIGN).items()
-    assert all(after.get(name, data) == data for name, data in before.items() if not name.endswith(".json"))
+    assert all(
+        after.get(name, data) == data for name, data in before.items() if not name.startswith("manifest")
+    )
     async with life(data) as node:
         assert node.held([*KEYS, *durable]) == [*KEYS, *durable]
 

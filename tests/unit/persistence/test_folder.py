@@ -31,7 +31,7 @@ def folder_at(path: Path, kept: int = 2, share: float = 1.0) -> DataFolder:
 
 
 def suffixes(path: Path) -> list[str]:
-    return [file.suffix for file in path.iterdir() if file.suffix]
+    return [file.suffix for file in path.iterdir() if file.suffix and file.stem != "manifest"]
 
 
 def write(folder: DataFolder, wall_ms: int) -> Path:
