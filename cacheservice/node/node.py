@@ -265,6 +265,7 @@ class Node:
         self.hinted_handoff.term_began()
         lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
+        self.invalidations.term_began(before)
         self.reconciliation.term_began()
         self.replicator.term_began(is_unbroken)
         self.replica.term_began(is_new_handoff)

@@ -11,13 +11,16 @@ import pytest
 
 from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import TO_LOAD, Delete, Get, Operation, Set
+from cacheservice.node.shard.namespaces import Namespaces
 from tests.simulation.virtual_time import run
-from tests.simulation.world import World
+from tests.simulation.world import NO_NAMESPACES, World
 
 
-def simulate(nodes: int, story: Callable[[World], Awaitable[None]]) -> None:
+def simulate(
+    nodes: int, story: Callable[[World], Awaitable[None]], namespaces: Namespaces = NO_NAMESPACES
+) -> None:
     async def once() -> None:
-        world = World(0, nodes, virtual_nodes=8)
+        world = World(0, nodes, virtual_nodes=8, namespaces=namespaces)
         try:
             await world.until_whole(30)
             await story(world)

@@ -193,6 +193,8 @@ class _Succession:
             return None
         term, seats = self._term, self._seats(set())
         target = self._target(seats)
+        if not target:
+            return None
         empty = Placement(
             term, term, (self._first_version,), (_voters(seats),), frozenset(seats), (), 0, {}, {}, {}
         )
@@ -396,7 +398,10 @@ class _Succession:
         )
         if guarantee is Guarantee.STRICT or quorum < _Quorum.MAJORITY:
             # Dead nodes may be behind a partition, so each remains a voter until a new node replaces it.
-            voters = voters.union(gone[len(next_.seats.keys() - dict(previous).keys()) :])
+            gone = gone[len(next_.seats.keys() - dict(previous).keys()) :]
+            # Its replacement may have joined first. Going from an even count to an odd one loses no majority.
+            is_surplus = guarantee is Guarantee.STRICT and (len(voters) + len(gone)) % 2 == 0
+            voters = voters.union(gone[1:] if is_surplus else gone)
         if quorum < _Quorum.MAJORITY and not (placed.is_minority and placed.members <= self._running):
             forks = (forks[0], *(*forks[1:], self._first_version)[1 - MAX_FORKS :])
         return replace(

@@ -8,12 +8,14 @@ nodes get the fence later; nodes that join or rejoin get all fences.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NoOwnerReachable
 from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -69,7 +71,9 @@ class Invalidations:
         self._in_flight: set[asyncio.Task[int]] = set()
         self._last_number = 0
         self._own: dict[int, Fence] = {}
-        """Fences that were made or restored here, by number, until all nodes have them."""
+        """Fences that were made, restored or relayed here, by number, until all nodes have them."""
+        self._received: deque[Fence] = deque(maxlen=FENCES_PER_REQUEST)
+        """The latest fences from other nodes; see `term_began`."""
         self._acknowledged: dict[str, tuple[object, int]] = {}
         """By node: its membership generation, and the number of the last fence in `_own` that it has."""
 
@@ -78,6 +82,14 @@ class Invalidations:
         self._last_number += 1
         self._own[self._last_number] = fence
         self._shard.fence(fence)
+
+    def term_began(self, before: Configuration) -> None:
+        """Passes on the recent fences if a member is gone, which may have sent its own to only some nodes."""
+        current = self._ownership.configuration
+        if not all(current.joined(each, before.seats[each].process) for each in before.members):
+            for fence in filter(self._shard.fences.holds, self._received):
+                self.record(fence)
+            self._received.clear()
 
     async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
         """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
@@ -120,6 +132,7 @@ class Invalidations:
         durable = None
         for fence in fences:
             if self._shard.fence(fence):
+                self._received.append(fence)
                 durable = self._wait_durable(fence, self._version_timeout_ms)
                 removed += await self._remove(fence)
         if durable is not None:

@@ -54,9 +54,11 @@ class HintedHandoff:
                 if not all(isinstance(ack, int) for ack in acks):
                     return
                 continue
+            term = ownership.term
             if primary:  # A key without one gets a full comparison when it has one again.
-                await self._transport.pass_hints(primary, keys, term=ownership.term, timeout_ms=TIMEOUT_MS)
-            self._hints.remove(keys)
+                await self._transport.pass_hints(primary, keys, term=term, timeout_ms=TIMEOUT_MS)
+            if term == ownership.term:  # In a later term, this node may have written the keys itself.
+                self._hints.remove(keys)
 
     def term_began(self) -> None:
         """Adds hints for the leases of keys with a returning owner, which has forgotten its copies."""

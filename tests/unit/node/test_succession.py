@@ -170,3 +170,16 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
         Message(1, Step.ACCEPT, proposal=proposal),
     ):
         assert codec.message_from_proto(codec.message_to_proto(PeerHeader(), message)) == message
+
+
+def test_a_journal_gap_counts_although_the_node_restarted_without_a_quorum() -> None:
+    nodes = Nodes("abc")
+    nodes.update("a", process=1, has_journal_gap=True)
+    assert served(nodes.elect("a")) == {VOLATILE}
+    nodes.update("b", process=2)
+    placements = nodes.elect("ab").placements
+    assert placements[DURABLE].in_sync("ab") == placements[STRICT].in_sync("abc") == ["b"]
+
+
+def test_nodes_that_begin_to_leave_during_the_first_proposal_found_no_cluster() -> None:
+    assert successor(Survey({"a": Status(1, 1, is_leaving=True)}), frozenset("a"), 1) is None
