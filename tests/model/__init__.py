@@ -1,0 +1,1 @@
+"""Promela models of the consistency protocol, and the tests that check them with Spin."""

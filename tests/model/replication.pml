@@ -1,0 +1,368 @@
+/* One key under a sequence of agreed configurations: node/cluster/{succession,ownership}.py, node/primary.py,
+ * node/replication/ and node/rebalancing/. Property: its operations are linearizable.
+ *
+ * A term begins at once on all its members. Other nodes go on in their old terms for as long as they like:
+ * there are no clocks or leases. Any step may be delayed for ever, which covers stalls, cuts and crashes.
+ * On the ring, the nodes follow the key in the order 0, 1, 2, 3. Sets are bit masks.
+ */
+
+#ifndef NODES
+#define NODES 3
+#endif
+#ifndef COPIES
+#define COPIES 2
+#endif
+#ifndef WRITES
+#define WRITES 2  /* After the initial one; at most 6. Reads are not limited. */
+#endif
+#ifndef FAULTS
+#define FAULTS 2  /* Restarts, and terms that exclude nodes or take them out of the ring. */
+#endif
+#ifndef JOINING
+#define JOINING 0  /* The set of nodes that are not in the ring at first. */
+#endif
+
+#define RESURRECTION 1  /* A value is read although its acknowledged successor has expired. */
+#define STALE_READ   2  /* Any other read lacks a write that a client had seen before. */
+#define LOST_UPDATE  4  /* Clients have seen two states of which neither builds on the other. */
+#define BEGUN_ANEW   8  /* The key is missing, although it has not expired. */
+#define LATE_WRITE  16  /* An abandoned request is executed after its caller's next write. */
+#ifndef ANOMALIES
+#define ANOMALIES 31
+#endif
+#define FORBID(anomaly, condition) assert(!((anomaly) & ANOMALIES && (condition)))
+
+#define BIT(n)         (1 << (n))
+#define ALL            (BIT(NODES) - 1)
+#define HAS(set, n)    ((set) >> (n) & 1)
+#define WITHIN(a, b)   (((a) & ~(b)) == 0)
+#define ADD(set, more) set = set | (more)
+#define CUT(set, less) set = set & ~(less)
+#define SIZE(set)      (HAS(set, 0) + HAS(set, 1) + HAS(set, 2) + HAS(set, 3))
+#define NOBODY         4
+#define FIRST(set)     (HAS(set, 0) -> 0 : (HAS(set, 1) -> 1 : (HAS(set, 2) -> 2 : (HAS(set, 3) -> 3 : NOBODY))))
+#define OWNERS(set)    ((set) & (SIZE((set) & 3) == COPIES -> 3 : (SIZE((set) & 7) == COPIES -> 7 : 15)))
+#define EACH(n)        for (n : 0 .. NODES - 1)
+
+/* An entry is its version: the number of its write, plus FIRST_VERSION if that was in the node's present term.
+ * Absence is 0, and leaves no tombstone. */
+#define FIRST_VERSION    8
+#define NUMBER(entry)    ((entry) % FIRST_VERSION)
+#define UNEXPIRED(entry) (NUMBER(entry) == expired -> 0 : (entry))
+
+/* A majority leaves out at most one node, so two names for terms are enough. */
+#define CURRENT 1
+#define EARLIER 2
+
+/* The current Configuration, its Placement, and the key's Holders. */
+byte seats, members, placed, in_sync, primary;
+byte rank[NODES], rank_after_hints[NODES];
+byte lost;  /* Nodes whose disk is not the one in Placement.disks. */
+bool is_moving, is_lagging;
+#define TARGETS   (OWNERS(seats) & members)
+#define PRESENT   (placed & members & ~lost)
+#define IS_STABLE (!is_moving && !is_lagging && PRESENT == placed && placed == OWNERS(seats))
+
+typedef Node {
+    byte entry;
+    byte in_term;  /* 0 after a restart. */
+    bool is_primary; byte replicas; bool needs_hint;  /* Its Holders in that term. */
+    byte sent; byte sent_in; byte waiting;  /* The state in flight, its term, and the replicas that lack it. */
+    bool has_client; byte result; byte seen_before  /* The operation that waits for these replicas. */
+}
+Node node[NODES];
+byte hinted, restarted, wiped;  /* Sets of nodes. */
+byte unverified;                /* The nodes that must compare their entry with the primary's in a handoff. */
+byte batch, batch_to;           /* The entry that the handoff has read, and the nodes that it has yet to reach. */
+bool is_sent;
+#define IS_CURRENT(n) (n != NOBODY && node[n].in_term == CURRENT)
+#define IS_IDLE(n)    (!node[n].waiting)
+
+/* The clients' view. Each write is a read-modify-write, so a state is the set of the writes that led to it. */
+byte lineage[WRITES + 2], seen = BIT(1), expired, writes = 1, faults;
+#define STATE(entry) lineage[(entry -> NUMBER(entry) : expired)]
+
+hidden byte i, j, best, returned, was_stable, standing[NODES];
+
+/* _Layout._compute and Ownership.adopt */
+inline adopt() {
+    best = NODES; in_sync = 0;
+#ifdef NO_REFUSAL
+#define CANDIDATES (PRESENT -> PRESENT : TARGETS)
+    EACH(i) { best = (HAS(CANDIDATES, i) && rank[i] < best -> rank[i] : best) }
+    EACH(i) { ADD(in_sync, (rank[i] == best -> BIT(i) & CANDIDATES : 0)) }
+#else
+    EACH(i) { best = (HAS(placed, i) && rank[i] < best -> rank[i] : best) }
+    EACH(i) { ADD(in_sync, (rank[i] == best -> BIT(i) & PRESENT : 0)) }
+#endif
+    primary = FIRST(in_sync);
+    EACH(i) {
+        if
+        :: HAS(members, i) ->
+            node[i].in_term = CURRENT; node[i].entry = NUMBER(node[i].entry);
+            node[i].is_primary = (i == primary);
+            node[i].replicas = (i == primary -> (PRESENT | TARGETS | OWNERS(members)) & ~BIT(i) : 0);
+            node[i].needs_hint = (i == primary && ((placed | OWNERS(seats)) & seats & ~members) != 0)
+        :: else ->
+            node[i].in_term = (node[i].in_term -> EARLIER : 0); node[i].sent_in = (node[i].sent_in -> EARLIER : 0)
+        fi
+    }
+}
+
+inline check_result(state, earlier) {
+    FORBID(BEGUN_ANEW, !HAS(state, 1));
+    FORBID(LOST_UPDATE, !WITHIN(state, seen) && !WITHIN(seen, state));
+    FORBID((expired && state && HAS(earlier & ~state, expired) -> RESURRECTION : STALE_READ),
+           !WITHIN(earlier, state))
+}
+
+inline end_operation(n) { node[n].has_client = false; node[n].result = 0; node[n].seen_before = 0 }
+inline end_requests(n) { node[n].sent = 0; node[n].sent_in = 0; node[n].waiting = 0 }
+
+/* Replicator._finish. The response takes no time, since a delay would only allow more orders. */
+inline finish_if_confirmed(n) {
+    if
+    :: !node[n].waiting && node[n].has_client ->
+        check_result(node[n].result, node[n].seen_before);
+        ADD(seen, node[n].result);
+        end_operation(n); end_requests(n)
+    :: !node[n].waiting && !node[n].has_client -> end_requests(n)
+    :: else
+    fi
+}
+
+/* Replicator._start */
+inline replicate(n) {
+    node[n].sent = node[n].entry; node[n].sent_in = node[n].in_term; node[n].waiting = node[n].replicas;
+    ADD(hinted, node[n].needs_hint << n);
+    finish_if_confirmed(n)
+}
+
+/* Replica._discard_unacknowledged and Shard.merge. An absence has a new version, so it always wins. */
+inline merge(n, change) {
+    if
+    :: change == 0 || change > node[n].entry -> node[n].entry = UNEXPIRED(change)
+#ifndef NO_OVERWRITE
+    :: node[n].entry < FIRST_VERSION -> node[n].entry = UNEXPIRED(change)
+#endif
+    :: else
+    fi
+}
+
+/* Agreement.admit and Replica.apply_replicated */
+#ifdef NO_FENCING
+#define ADMITS(sent_in) (node[me].in_term != 0)
+#else
+#define ADMITS(sent_in) (node[me].in_term == sent_in)
+#endif
+inline receive(sender) {
+    d_step {
+        sender < NODES && HAS(node[sender].waiting, me) && ADMITS(node[sender].sent_in);
+        merge(me, node[sender].sent);
+        CUT(node[sender].waiting, BIT(me));
+        finish_if_confirmed(sender)
+    }
+}
+
+inline begin_operation() {
+    node[me].has_client = true; node[me].result = STATE(node[me].entry); node[me].seen_before = seen
+}
+
+inline write() {
+    writes++;
+    lineage[writes] = STATE(node[me].entry) | BIT(writes);
+    node[me].entry = FIRST_VERSION + writes;
+    begin_operation();
+    replicate(me)
+}
+
+proctype serve(byte me) {
+    do
+    /* Primary.apply: a write; a strict read, or a condition that fails. */
+    :: d_step { node[me].is_primary && IS_IDLE(me) && writes <= WRITES; write() }
+    :: d_step {
+        node[me].is_primary && IS_IDLE(me);
+        begin_operation();
+#ifdef NO_CONFIRMATION
+        finish_if_confirmed(me)
+#else
+        replicate(me)
+#endif
+    }
+    /* A default read. It is local, and up to date only in the current term. */
+    :: d_step { me == primary && IS_CURRENT(me); j = STATE(node[me].entry); check_result(j, seen) }
+#ifdef NO_DEADLINE
+    /* A request arrives that its caller gave up before all other operations. */
+    :: d_step { node[me].is_primary && IS_IDLE(me) && writes <= WRITES; FORBID(LATE_WRITE, seen != BIT(1)); write() }
+#endif
+    :: receive(0) :: receive(1) :: receive(2) :: receive(3)
+
+    /* HintedHandoff.deliver */
+    :: d_step {
+        HAS(hinted, me) && IS_CURRENT(me) && members == seats && IS_IDLE(me) &&
+        (primary == NOBODY || IS_CURRENT(primary));
+        CUT(hinted, BIT(me));
+        if
+#ifdef NO_ABSENCE
+        :: me == primary && !node[me].entry
+#endif
+        :: me == primary -> replicate(me)
+        :: else -> ADD(hinted, BIT(primary) & ALL)
+        fi
+    }
+
+    /* Handoff._purge */
+    :: d_step {
+        is_moving && !is_lagging && HAS(unverified, me) && IS_CURRENT(me) &&
+        (primary == NOBODY || IS_CURRENT(primary));
+        CUT(unverified, BIT(me));
+        if
+        :: primary != NOBODY && !HAS(in_sync, me) && node[me].entry != node[primary].entry -> node[me].entry = 0
+        :: else
+        fi
+    }
+    /* Handoff._send_all and Transfer._send_batches. Writes may overtake the batch. */
+    :: d_step {
+        is_moving && !is_lagging && me == primary && IS_CURRENT(me) && !HAS(unverified, me) && !is_sent;
+        batch_to = (node[me].entry -> TARGETS & ~in_sync : 0);
+        batch = (batch_to -> node[me].entry : 0);
+        is_sent = true
+    }
+    :: d_step {
+        HAS(batch_to, me) && IS_CURRENT(me);
+        merge(me, batch);
+        ADD(hinted, (IS_CURRENT(primary) && node[me].entry == batch && node[primary].entry != batch) << primary);
+        CUT(batch_to, BIT(me));
+        batch = (batch_to -> batch : 0)
+    }
+
+    /* One of the written entries expires, on all nodes. */
+    :: d_step {
+        !expired && NUMBER(node[me].entry) > 1;
+        expired = NUMBER(node[me].entry);
+        EACH(i) { node[i].entry = UNEXPIRED(node[i].entry) }
+        skip
+    }
+    /* A restart, with or without the disk. Requests in flight may still arrive. */
+    :: atomic {
+        faults < FAULTS && node[me].in_term;
+        faults++;
+        node[me].in_term = 0; node[me].is_primary = false; node[me].replicas = 0; node[me].needs_hint = false;
+        end_operation(me);
+        CUT(hinted, BIT(me)); ADD(restarted, BIT(me));
+        if :: node[me].entry = 0; ADD(wiped, BIT(me)) :: skip fi
+    }
+    od
+}
+
+/* _Succession._ranked */
+inline split_ranks() {
+    EACH(i) { standing[i] = 3 * rank[i] + (HAS(PRESENT, i) -> HAS(returned, i) : 2) }
+    EACH(i) {
+        rank[i] = 0;
+#ifndef NO_RANKS
+        EACH(j) { rank[i] = rank[i] + (HAS(placed, i) && HAS(placed, j) && standing[j] < standing[i]) }
+#endif
+    }
+}
+
+/* Node.term_began */
+inline begin_term() {
+    adopt();
+    EACH(i) {
+        if
+        :: HAS(members & restarted, i) -> end_requests(i)
+        :: HAS(members & ~restarted, i) && node[i].waiting ->
+            if
+            :: i == primary && !HAS(returned, i) -> replicate(i)
+            :: else -> end_operation(i); end_requests(i); ADD(hinted, BIT(i))
+            fi
+        :: else
+        fi;
+        if
+        :: primary != NOBODY && !is_lagging && HAS(members & ~PRESENT & ~TARGETS, i) -> node[i].entry = 0
+        :: else
+        fi
+    }
+    CUT(restarted, members); CUT(wiped, members);
+    is_sent = is_sent && !batch_to; batch = 0; batch_to = 0
+}
+
+/* _Succession.configuration, when the nodes change. */
+#define IS_FAULT (!WITHIN(members & ~restarted, next_members) || !WITHIN(seats & ~restarted, next_seats))
+inline change_nodes() {
+    faults = faults + IS_FAULT;
+    was_stable = IS_STABLE;
+    returned = next_members & (~members | restarted);
+    members = next_members;
+    ADD(lost, wiped & members & placed);
+    split_ranks();
+    if
+    :: next_seats != seats || restarted & members ->
+        EACH(i) { rank_after_hints[i] = rank[i] }
+        ADD(unverified, returned);
+#ifndef NO_REVERIFICATION
+        unverified = (was_stable -> unverified | next_seats & ~members : next_seats);
+#else
+        ADD(unverified, next_seats & ~members | (is_lagging -> next_seats : 0));
+#endif
+        seats = next_seats; is_moving = true; is_sent = false; is_lagging = (members != seats)
+    :: else -> is_lagging = true
+    fi;
+    begin_term()
+}
+
+/* _Succession._with_progress */
+#define IS_QUIET(n)   (n >= NODES || !HAS(members, n) || !node[n].waiting)
+#define IS_CAUGHT_UP  (!((hinted | restarted) & members) && IS_QUIET(0) && IS_QUIET(1) && IS_QUIET(2) && IS_QUIET(3))
+#define IS_HANDED_OFF (is_moving && !(unverified & members) && (is_sent && !batch_to || primary == NOBODY && !is_lagging))
+inline record_progress() {
+    if
+    :: IS_HANDED_OFF ->
+        is_moving = false; is_sent = false;
+        if
+        :: primary != NOBODY -> placed = OWNERS(seats); lost = 0; EACH(i) { rank_after_hints[i] = 0 }
+        :: else  /* Placement.awaited */
+        fi
+    :: else
+    fi;
+    EACH(i) { rank[i] = rank_after_hints[i] }
+    is_lagging = false; returned = 0;
+    begin_term()
+}
+
+init {
+    byte n, next_members, next_seats;
+    atomic {
+        d_step {
+            seats = ALL & ~JOINING; members = seats; placed = OWNERS(seats); lineage[1] = BIT(1);
+            adopt();
+            EACH(i) { node[i].entry = HAS(placed, i) }
+            skip
+        }
+        EACH(n) { run serve(n) }
+    }
+    do
+    :: atomic {
+        /* Any majority may be the members. It keeps hints for the other nodes, or takes them for dead. */
+        if
+        :: next_members = ALL
+        :: faults < FAULTS || members != ALL || restarted ->
+            if
+            :: next_members = ALL - BIT(0) :: next_members = ALL - BIT(1) :: next_members = ALL - BIT(2)
+            :: NODES > 3 -> next_members = ALL - BIT(3)
+            fi
+        fi;
+        if :: next_seats = seats | next_members :: !WITHIN(seats, next_members) -> next_seats = next_members fi;
+        d_step {
+            if
+            :: faults + IS_FAULT <= FAULTS &&
+               (next_members != members || next_seats != seats || restarted & members) -> change_nodes()
+            :: else
+            fi;
+            next_members = 0; next_seats = 0
+        }
+    }
+    :: d_step { members == seats && IS_CAUGHT_UP && (is_lagging || IS_HANDED_OFF); record_progress() }
+    od
+}

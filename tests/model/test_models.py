@@ -1,0 +1,63 @@
+"""Checks the models exhaustively, and checks that each of their rules is needed. See README.md."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.programs import installed
+
+pytestmark = pytest.mark.slow
+
+
+def verify(folder: Path, model: str, defines: str, optimization: str) -> str:
+    """Returns the report of Spin's verifier, which stops at the first counterexample."""
+    source = Path(__file__).with_name(f"{model}.pml")
+    generate = (installed("spin"), *(f"-D{each}" for each in defines.split()), "-a", str(source))
+    build = (installed("gcc"), "-w", optimization, "-DSAFETY", "-DNOREDUCE", "-o", "pan", "pan.c")
+    for command in generate, build:
+        subprocess.run(command, cwd=folder, check=True)
+    # -E: a run may end anywhere. -b: reaching the depth limit is an error.
+    report = subprocess.check_output(("./pan", "-E", "-b", "-n", "-w22"), cwd=folder, text=True)
+    print(report)
+    return report
+
+
+@pytest.mark.parametrize(
+    ("model", "bounds"),
+    [
+        ("agreement", "TERMS=3"),
+        ("replication", "NODES=3 COPIES=2 WRITES=2 FAULTS=2"),
+        ("replication", "NODES=4 COPIES=3 WRITES=2 FAULTS=1 JOINING=1"),
+    ],
+)
+def test_no_reachable_state_has_an_anomaly(tmp_path: Path, model: str, bounds: str) -> None:
+    report = verify(tmp_path, model, bounds, "-O1")
+    assert "errors: 0" in report
+    assert "Full statespace search" in report
+    assert "Search not completed" not in report
+
+
+@pytest.mark.parametrize(
+    ("model", "defines"),
+    [
+        ("agreement", "NO_MAJORITY"),
+        ("agreement", "NO_JOINT_VOTERS"),
+        ("agreement", "NO_PROMISE"),
+        ("agreement", "NO_DISK_IDENTITY"),
+        ("replication", "NO_FENCING ANOMALIES=LOST_UPDATE FAULTS=1"),
+        ("replication", "NO_RANKS ANOMALIES=LOST_UPDATE FAULTS=1"),
+        ("replication", "NO_ABSENCE ANOMALIES=RESURRECTION FAULTS=1 WRITES=1"),
+        ("replication", "NO_REVERIFICATION ANOMALIES=RESURRECTION FAULTS=1 WRITES=1 JOINING=1"),
+        ("replication", "NO_CONFIRMATION ANOMALIES=STALE_READ FAULTS=1 WRITES=1"),
+        ("replication", "NO_OVERWRITE ANOMALIES=LOST_UPDATE"),
+        ("replication", "NO_REFUSAL ANOMALIES=BEGUN_ANEW WRITES=0"),
+        ("replication", "NO_DEADLINE ANOMALIES=LATE_WRITE FAULTS=0"),
+    ],
+)
+def test_each_rule_prevents_an_anomaly(tmp_path: Path, model: str, defines: str) -> None:
+    report = verify(tmp_path, model, defines, "-O0")
+    assert "assertion violated" in report
+    assert "invalid array index" not in report
