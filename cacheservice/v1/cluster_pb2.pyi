@@ -177,9 +177,7 @@ class Member(_message.Message):
     protocol: _builtins.int
     """Its version of the protocol between nodes; 0 if it announces none."""
     snapshot: _builtins.int
-    """Time of the snapshot that its process found at startup, in milliseconds since 1970; 0 without a snapshot, and 1
-    if its journal is incomplete.
-    """
+    """Time of the snapshot that its process found at startup, in milliseconds since 1970; 0 without a snapshot."""
     candidate_since: _builtins.int
     """When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process has taken
     the node id over from another one, and from versions that do not announce it. Of two processes with one id, the
