@@ -162,7 +162,8 @@ def result_from_peer(result: Result) -> Result | None:
     """Returns a peer's result with its hop counted, or None if the next owner must be tried."""
     if isinstance(result, GetResult):
         result.hops += 1
-    return None if isinstance(result, NotReady) else result
+    # The peer's deadline was that of one attempt. The caller may have time for another.
+    return None if isinstance(result, (NotReady, DeadlineExceeded)) else result
 
 
 def date_retries(operations: Sequence[Operation], deadline: int) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cacheservice.testing import ProcessCluster
+from tests.e2e.processes import PATIENT
 from tests.e2e.test_elasticity import Load, drain
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -32,7 +33,7 @@ def earlier(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def cluster(tmp_path: Path, earlier: Path) -> Iterator[ProcessCluster]:
-    cluster = ProcessCluster(3, source=earlier, folder=tmp_path)
+    cluster = ProcessCluster(3, *PATIENT, source=earlier, folder=tmp_path)
     yield cluster
     cluster.stop()
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import DEFAULT, patch
 
 import pytest
 
-from cacheservice.errors import NoOwnerReachable, NotReady, OutcomeUnknown, TooFewReplicas
+from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady, OutcomeUnknown, TooFewReplicas
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import (
     Delete,
@@ -187,3 +188,11 @@ async def test_two_separated_nodes_refuse_increments_and_keep_the_later_write() 
         assert isinstance(await cluster.one(via, Increment("counter")), NotReady)
     await cluster.heal()
     assert await cluster.values("n1", "ab") == [b"n2", b"n1"]
+
+
+async def test_an_attempt_that_expires_on_the_primary_is_repeated(cluster: Cluster) -> None:
+    key, transport = key_owned_by("n1"), cluster.nodes["n2"].transport
+    responses = [[DeadlineExceeded("the owner did not answer in time")], DEFAULT]
+    with patch.object(transport, "forward", wraps=transport.forward, side_effect=responses):
+        await cluster.write("n2", key, b"v")
+    assert await cluster.values("n1", [key]) == [b"v"]
