@@ -13,7 +13,7 @@ from functools import partial
 from cacheservice.clock import Clock
 from cacheservice.node.shard.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
-from cacheservice.persistence.files import DataFolder, VolumeFull
+from cacheservice.persistence.files import DataFolder, VolumeFull, number_of
 from cacheservice.persistence.format import JournalWriter, SnapshotWriter
 from cacheservice.persistence.threads import run_in
 
@@ -70,6 +70,8 @@ class JournalFlusher:
         self._writer: JournalWriter | None = None
         self._lock = asyncio.Lock()
         self._retry_at = 0.0
+        self._number = 0
+        """Number of the latest journal file. Files are replayed in the order of their numbers."""
         self._listed: JournalWriter | None = None
         """The last journal file that was added to the manifest."""
         # A dedicated thread, because DNS lookups and other work may occupy the default executor.
@@ -89,7 +91,7 @@ class JournalFlusher:
         Raises OSError.
         """
         async with self._lock:
-            await self._open(snapshot)
+            await self._open(snapshot if number_of(snapshot.path) > self._number else None)
             self._stats.size = 0
 
     async def run(self) -> None:
@@ -105,6 +107,8 @@ class JournalFlusher:
         with suppress(TimeoutError):
             async with asyncio.timeout(STUCK_SECONDS):
                 await self._flush()
+                async with self._lock:  # An earlier commit may be opening a file.
+                    pass
         if self._writer is not None:
             self._writer.close()
         self._thread.shutdown(wait=False)
@@ -188,7 +192,7 @@ class JournalFlusher:
         def replace() -> None:
             # Runs entirely in the thread, so that cancelling the snapshot cannot interrupt the switch.
             begun = self._folder.begin_journal(taken, snapshot)
-            before, self._writer = self._writer, begun
+            before, self._writer, self._number = self._writer, begun, number_of(begun.path)
             if before is not None:
                 before.end()
 

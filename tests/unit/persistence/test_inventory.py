@@ -331,7 +331,7 @@ async def test_a_copy_stays_in_a_folder_whose_node_was_killed_before_its_first_s
 ) -> None:
     source, new = last(folder, "*.snapshot"), tmp_path / "new" / "n1"
     async with life(new.parent, journal="none") as node:
-        node.save_peers()
+        assert not node.held()
     shutil.copy(source, new)
     assert await go_on(new, journal="none") == KEYS[:2]
     assert contents(new)[source.name] == source.read_bytes()

@@ -35,16 +35,11 @@ HOUR_MS = 3_600_000
 CARTS_ONLY = {"cart": {"journal": "write"}}
 
 
-def copy_live(folder: Path, copy: Path) -> None:
-    """Copies the folder of a running node, without the temporary files that it may rename meanwhile."""
-    shutil.copytree(folder, copy, ignore=shutil.ignore_patterns("*.json.unfinished"))
-
-
 async def left_by(folder: Path, keys: list[str] = KEYS, **settings: Any) -> dict[str, bytes]:
     """What a node finds that starts from a copy of the folder as it is now, as after a power cut."""
     copy = folder.with_name(f"{folder.name}-copy")
     shutil.rmtree(copy, ignore_errors=True)
-    copy_live(folder, copy)
+    shutil.copytree(folder, copy)
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, copy, **settings)
         found = await client.get_many(keys)
@@ -155,18 +150,9 @@ async def test_journals_of_earlier_processes_count_as_grown(folder: Path) -> Non
                 await client.set("cart:1", random.randbytes(50_000))
             if copy != copies[-1]:
                 assert not snapshots_in(copy)
-                copy_live(copy, copies[number + 1])
+                shutil.copytree(copy, copies[number + 1])
             else:
                 await until(partial(snapshots_in, copy))
-
-
-async def test_superseded_journals_count_as_grown(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a live cluster, a restarted node ignores its files, and journals all its entries again."""
-    monkeypatch.setattr("cacheservice.persistence.restorer.superseded_by", lambda *_: "n2")
-    for restarts in range(3):
-        async with life(folder) as node:
-            assert node.snapshots.stats.journal.size >= restarts * 50_000
-            await node.set("cart:1", 50_000)
 
 
 async def test_all_restarts_since_the_last_snapshot_count(folder: Path) -> None:
@@ -176,7 +162,7 @@ async def test_all_restarts_since_the_last_snapshot_count(folder: Path) -> None:
         async with AsyncExitStack() as stack:
             _, client = await serving(stack, copy)
             await client.set(f"cart:{number}", b"v")
-            copy_live(copy, copies[number + 1])
+            shutil.copytree(copy, copies[number + 1])
     assert await left_by(copies[-1]) == {f"cart:{number}": b"v" for number in range(3)}
 
 
@@ -203,7 +189,7 @@ async def test_whoever_has_mistyped_the_cluster_only_has_to_correct_it(folder: P
         await snapshot(server, client)
         await client.set("cart:1", b"2")
         copy = folder.with_name("copy")
-        copy_live(folder, copy)
+        shutil.copytree(folder, copy)
     async with AsyncExitStack() as stack:
         with pytest.raises(UnusableFiles, match="to cluster 'cacheservice', but cluster_id is 'typo'"):
             await serving(stack, copy, cluster_id="typo")

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice.persistence.recovery import Recovery, Stage
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError, NotReady, ResourceExhausted
 from cacheservice.persistence import restorer
@@ -168,8 +169,11 @@ async def test_the_keys_that_were_read_most_come_from_a_snapshot_that_is_not_res
     async def look(server: NodeServer, _: Client) -> None:
         assert KEYS[0] in await most_read(server, 1)
 
+    async def find_running(recovery: Recovery) -> None:
+        recovery.stage, recovery.node_ids = Stage.RUNNING, ["n2"]
+
     await use(tmp_path, fill)
-    monkeypatch.setattr(restorer, "superseded_by", lambda *_: "n2")
+    monkeypatch.setattr(Recovery, "poll", find_running)
     assert await use(tmp_path, look) == {}
 
 
