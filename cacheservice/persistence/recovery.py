@@ -60,8 +60,6 @@ MAX_RINGS = 8
 POLL_SECONDS = 0.1
 INCOMPLETE = 1
 """`Status.restored` of a node that lacks some of its files' entries. Others report `Manifest.version`."""
-FINAL = 1 << 60
-"""`Status.restored` for a snapshot that was taken after the cluster's last write."""
 BACKGROUND_STEP_ROWS = 128
 """Number of entries that a background restore stores per event loop iteration, in about a millisecond."""
 MAX_BACKGROUND_MS = TOMBSTONE_MS // 2

@@ -12,7 +12,7 @@ from random import Random
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
-from cacheservice.node.cluster.configuration import Vote
+from cacheservice.node.cluster.configuration import FINAL, Vote
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import Namespaces
@@ -27,7 +27,6 @@ from cacheservice.persistence.blocks import (
     blocks_of,
 )
 from cacheservice.persistence.recovery import (
-    FINAL,
     BackgroundRestore,
     Recovery,
     Stage,

@@ -17,6 +17,8 @@ from cacheservice.ring import Ring, RingMember, shared_ring
 
 MIN_STRICT_COPIES = 3
 MAX_STRICT_COPIES = 5
+FINAL = 1 << 60
+"""`Status.restored` for a snapshot that was taken after the cluster's last write."""
 MAX_FORKS = 64
 """Maximum length of `Placement.forks`."""
 

@@ -18,6 +18,7 @@ from enum import IntEnum
 
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.node.cluster.configuration import (
+    FINAL,
     MAX_FORKS,
     MIN_STRICT_COPIES,
     Configuration,
@@ -336,7 +337,8 @@ class _Succession:
             if not placed.is_present(node_id, seats):
                 return rank, 3
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
-                return rank, 2, -self._present[node_id].restored
+                restored = self._present[node_id].restored
+                return rank, 2, -restored, 0 if restored == FINAL else seats[node_id].disk
             if node_id not in self._running or placed.term < min(self._last.term, seats[node_id].joined):
                 # Journals differ by the writes that were in flight, so all but one are compared.
                 return rank, 2, seats[node_id].disk

@@ -181,7 +181,7 @@ class Handoff:
     async def _sync_journal(self) -> None:
         """Makes the drops of outdated entries durable, because this node is about to count as in sync."""
         if (journal := self._shard.journal) is not None:
-            failure = await resolve(journal.wait_durable("", TIMEOUT_MS, lambda _, failure: failure))
+            failure: str = await resolve(journal.wait_durable("", TIMEOUT_MS, lambda _, failure: failure))
             if failure and not journal.is_gap_recorded and len(self._ownership.configuration.placements) > 1:
                 raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
 

@@ -24,7 +24,6 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS
 from tests.resource_limits import limited
-from tests.unit.persistence.lives import life
 from tests.unit.persistence.test_snapshots import snapshot
 from tests.unit.server.serving import address_of, started
 from tests.waiting import until

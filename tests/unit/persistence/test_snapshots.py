@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from cacheservice.persistence.recovery import Recovery, Stage
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError, NotReady, ResourceExhausted
 from cacheservice.persistence import restorer
 from cacheservice.persistence.blocks import SnapshotBlock
 from cacheservice.persistence.files import DataFolder
 from cacheservice.persistence.format import SnapshotReader
+from cacheservice.persistence.recovery import Recovery, Stage
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
@@ -83,6 +83,12 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
             yield block
             go_on.wait()
 
+    async def stop_with_another(server: NodeServer, client: Client) -> None:
+        async with AsyncExitStack() as stack:
+            other = await started(stack, node_id="n2", seeds=(address_of(server),), data_dir=tmp_path)
+            await fill(server, client)
+            await asyncio.gather(server.drain(60), other.drain(60))
+
     async def beside_another(server: NodeServer, client: Client) -> None:
         try:
             async with AsyncExitStack() as stack:
@@ -102,12 +108,12 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
     monkeypatch.setattr("cacheservice.persistence.snapshot.RECENT_MS", -1_000)
     monkeypatch.setattr(restorer, "READ_AHEAD", 1)
     early: dict[str, Any] = {"data_dir": tmp_path, "restore_timeout_seconds": 0}
-    await use(tmp_path, fill)
-    await use(tmp_path, fill, node_id="n2")
+    await use(tmp_path, stop_with_another)
+    monkeypatch.setattr("cacheservice.node.cluster.agreement.OVERDUE_MS", 600_000)
     monkeypatch.setattr(SnapshotReader, "blocks", slowly)
     async with asyncio.timeout(60):
-        await use(tmp_path, beside_another, restore_timeout_seconds=0)
-    assert await use(tmp_path) == {key: VALUES[key] for key in KEYS[100:]}
+        await use(tmp_path, beside_another, restore_timeout_seconds=0, restore_wait_seconds=0)
+    assert await use(tmp_path, node_id="n2") == {key: VALUES[key] for key in KEYS[100:]}
 
 
 @pytest.mark.slow
@@ -278,9 +284,11 @@ async def test_a_node_that_went_before_the_others_does_not_bring_back_what_they_
         client = await stack.enter_async_context(Client(address_of(staying), timeout=20))
         async with AsyncExitStack() as first:
             going = await started(first, data_dir=tmp_path, seeds=(address_of(staying),))
-            await until(lambda: all(len(each._snapshots._peers.epochs) == 2 for each in (going, staying)))
+            await until(
+                lambda: all(len(each._node.ownership.configuration.seats) == 2 for each in (going, staying))
+            )
             await fill(going, client)
-        await until(lambda: len(staying._snapshots._peers.epochs) == 1)
+        await until(lambda: len(staying._node.ownership.configuration.seats) == 1)
         await client.set(KEYS[0], b"brief", ttl=0.001)
         await until(lambda: not staying._node.shard.holds(KEYS[0]))
     async with AsyncExitStack() as stack:
