@@ -39,8 +39,13 @@ HOT_PATH = (
     "store",
     "wire_format.py",
 )
-LEFT_OUT = {"server/codecs/gossip.py"}
-"""Not on the path of a key, and mypyc 2.4.1 fails on it."""
+LEFT_OUT = {
+    "node/cluster/configuration.py",
+    "node/cluster/succession.py",
+    "server/codecs/configuration.py",
+    "server/codecs/gossip.py",
+}
+"""Not on the path of a key. mypyc 2.4.1 also fails on the last one."""
 
 
 def is_compiled(path: Path) -> bool:
