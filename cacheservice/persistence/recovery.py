@@ -56,6 +56,8 @@ _log = logging.getLogger(__name__)
 
 LOADING_WAIT_MS = 120_000
 """Maximum time that a starting node waits for other nodes to read their files."""
+STRAGGLER_WAIT_MS = 5_000
+"""Time that a starting node waits even for nodes that it can do without: their snapshots may be later."""
 MAX_RINGS = 8
 POLL_SECONDS = 0.1
 INCOMPLETE = 1
@@ -91,6 +93,7 @@ class Recovery:
         self._node = node
         self._clock = clock
         self._members = members
+        self._awaits_all_until = clock.now_ms() + STRAGGLER_WAIT_MS
         self._saved = node.agreement.vote.accepted
 
     async def poll(self) -> None:
@@ -106,7 +109,12 @@ class Recovery:
         starting = [each for each in members.values() if each.phase is Phase.JOINING]
         loaded = {node_id for node_id, status in statuses.items() if status.restored}
         loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
-        missing = missing_nodes(latest, {self._node.node_id, *(each.node_id for each in starting)})
+        present = {self._node.node_id, *(each.node_id for each in starting)}
+        missing = missing_nodes(latest, present)
+        if missing:
+            self._awaits_all_until = self._clock.now_ms() + STRAGGLER_WAIT_MS
+        elif self._clock.now_ms() < self._awaits_all_until:
+            missing = sorted(latest.seats.keys() - present)
         if entered or not (loading or missing):
             self.stage, self.node_ids = Stage.RESUMING, serving
         else:

@@ -74,6 +74,8 @@ class Disks:
         """The same for all other blocks."""
         self.full: set[str] = set()
         """Nodes whose disk takes nothing more."""
+        self.hung: set[str] = set()
+        """Nodes whose journal syncs do not return."""
         self.late: dict[str, BackgroundRestore] = {}
         """Of the last process of each node, if it serves before it has read everything."""
         self.snapshots: dict[str, SavedSnapshot] = {}
@@ -154,6 +156,8 @@ class Disks:
             notes = journal.take()
             blocks = [(block.kind, pack_rows(block.rows)) for block in blocks_of(notes)]
             await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
+            while node.node_id in self.hung:
+                await asyncio.sleep(FLUSH_SECONDS)
             journal.failure = "no space left on device" if node.node_id in self.full else ""
             journal.is_gap_recorded = bool(journal.failure)
             if journal.failure:

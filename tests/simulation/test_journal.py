@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from cacheservice.errors import NotOnDisk
 from cacheservice.node.operations import Increment, IncrementResult, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
@@ -281,6 +282,27 @@ def test_keys_are_refused_until_their_nodes_are_forgotten(caplog: pytest.LogCapt
             assert await survivor.node.agreement.forget(["n2", "n3"])
             await world.until_whole(30)
             assert await read(survivor, COUNTERS) == held
+        finally:
+            world.stop()
+
+    run(scenario())
+
+
+def test_neither_a_write_nor_a_handoff_completes_without_a_disk_that_hangs() -> None:
+    async def scenario() -> None:
+        world = World(0, 2, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+        try:
+            await world.until_whole(30)
+            primary, replica = world.nodes["n1"].ring.owners("cart", 2)
+            world.disks.hung = {replica}
+            [result] = await world.nodes[primary].serve(Set("cart", b"v"), 10_000)
+            assert isinstance(result, NotOnDisk)
+            world.disks.hung = {"n3"}
+            joining = world.start("n3")
+            await asyncio.sleep(5)
+            assert not joining.node.is_settled
+            world.disks.hung.clear()
+            await world.until_whole(30)
         finally:
             world.stop()
 

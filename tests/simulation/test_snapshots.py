@@ -439,3 +439,19 @@ def test_the_workers_of_a_crashed_host_bring_nothing_back() -> None:
         assert await read(world.nodes["n1"]) == [None] * len(KEYS)
 
     simulate(0, 6, story, workers=2)
+
+
+@pytest.mark.parametrize("pause", [0, 5])
+def test_snapshots_without_a_vote_are_restored_on_all_nodes(pause: float) -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, b"v")
+        await snapshot_all(world)
+        names = crash_all(world)
+        world.disks.votes.clear()
+        await asyncio.sleep(2)
+        await start_all(world, names, pause)
+        await world.until_whole(30)
+        assert await read(world.nodes["n1"]) == [b"v"] * len(KEYS)
+        assert sum(len(node.node.shard.store) for node in world.nodes.values()) == 2 * len(KEYS)
+
+    simulate(0, 3, story)

@@ -522,8 +522,14 @@ def _responses(node_ids: list[str], statuses: list[Status | None]) -> dict[str, 
     return {node_id: status for node_id, status in zip(node_ids, statuses, strict=True) if status is not None}
 
 
+def _long_awaited(configuration: Configuration) -> list[str]:
+    """Returns the awaited nodes, without those that are only excluded and may be back in a moment."""
+    excluded = configuration.seats.keys() - configuration.members
+    return [node_id for node_id in configuration.awaited() if node_id not in excluded]
+
+
 def _log_change(before: Configuration, after: Configuration) -> None:
-    if (awaited := after.awaited()) and awaited != before.awaited():
+    if (awaited := _long_awaited(after)) and awaited != _long_awaited(before):
         _log.warning(
             "refusing some journaled or strict keys until these nodes are back with their data: %s. "
             "If the data is lost for good, run `cacheservice forget %s`",
