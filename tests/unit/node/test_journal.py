@@ -30,7 +30,7 @@ from cacheservice.node.operations import (
     SetResult,
     Touch,
 )
-from cacheservice.node.shard.journal import MAX_PENDING_BYTES, Journal, PendingRecords
+from cacheservice.node.shard.journal import NOT_DURABLE, MAX_PENDING_BYTES, Journal, PendingRecords
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -306,7 +306,7 @@ async def test_a_copy_counts_once_it_is_on_the_disk() -> None:
     assert isinstance(taken, Deferred)
     assert isinstance(known, Deferred)
     journal.take().settle("full")
-    assert await later(taken) == await later(known) == [7, 0]
+    assert await later(taken) == await later(known) == [7, NOT_DURABLE]
     assert node.replica.versions(
         ["page:1"], "n2", node.ownership.term, are_used=False, timeout_ms=TIMEOUT_MS
     ) == [7]
