@@ -221,9 +221,6 @@ class Restorer:
         folder, is_restored = self._folder, False
         if folder is None:
             return False
-        namespaces = node.shard.namespaces
-        durable = {name: namespaces.awaits_disk(f"{name}:") for name in ("", *namespaces.by_name)}
-        await in_thread(folder.set_durable, durable, SnapshotTime.of(self._clock))
         recovery = Recovery(node, self._clock, members)
         await recovery.poll()
         while self._found is not None:
@@ -243,7 +240,7 @@ class Restorer:
         restored = FINAL if manifest.is_final else manifest.version or self.snapshot_ms
         await recovery.finish(
             restored if is_restored else min(self.snapshot_ms, INCOMPLETE),
-            has_gap=await in_thread(folder.has_gap),
+            has_gap=await self._check_gap(node, folder),
             wait_ms=self._wait_seconds * 1_000,
         )
         return is_restored
@@ -296,10 +293,10 @@ class Restorer:
             if not has_journal:
                 return False
         began, left_out, timeout_ms = self._clock.now_ms(), self.stats.left_out, self._timeout_ms
-        if has_journal and self._folder is not None and await in_thread(self._folder.has_gap):
-            timeout_ms = inf  # A namespace may have become durable since the snapshot.
         if not await in_thread(found.verify):
             raise _FileSkipped
+        if has_journal and self._folder is not None and await self._check_gap(node, self._folder):
+            timeout_ms = inf  # A namespace may have become durable since the snapshot.
         taken, entries, size = latest, 0, 0
         if found.snapshot is not None:
             taken, entries = found.snapshot.footer.taken, found.snapshot.footer.entries
@@ -328,6 +325,13 @@ class Restorer:
             self._restore_in_background(background, found, began, files.pop_all())
         )
         return True
+
+    async def _check_gap(self, node: Node, folder: DataFolder) -> bool:
+        """Records which namespaces are durable now, and returns whether the files may lack their writes."""
+        namespaces = node.shard.namespaces
+        durable = {name: namespaces.awaits_disk(f"{name}:") for name in ("", *namespaces.by_name)}
+        await in_thread(folder.set_durable, durable, SnapshotTime.of(self._clock))
+        return await in_thread(folder.has_gap)
 
     async def _restore_in_background(
         self, background: BackgroundRestore, found: RecoveryFiles, began: int, files: AsyncExitStack

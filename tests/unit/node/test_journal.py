@@ -30,7 +30,7 @@ from cacheservice.node.operations import (
     SetResult,
     Touch,
 )
-from cacheservice.node.shard.journal import NOT_DURABLE, MAX_PENDING_BYTES, Journal, PendingRecords
+from cacheservice.node.shard.journal import MAX_PENDING_BYTES, NOT_DURABLE, Journal, PendingRecords
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
