@@ -52,7 +52,7 @@ class NodeConfig:
     replication_timeout_ms: int = 500
     """Time after which a replica that does not respond is excluded."""
     forward_timeout_ms: int = 1_000
-    """Time to wait for an owner's response before the next owner is asked."""
+    """Time to wait for a primary's response before the operation is routed again."""
     breaker_pause_ms: int = 1_000
     """Interval at which a peer that did not respond is tried again."""
     handoff_bytes_per_second: int = 64 << 20
@@ -250,7 +250,7 @@ class Node:
             or (replicator.writes_in_flight and not ownership.is_serving())
         )
         dropped_hints = replicator.hints.has_gap or self.replica.borrowed.has_gap
-        return Progress(not has_backlog, self.handoff.completed, dropped_hints, replicator.forked.has_gap)
+        return Progress(not has_backlog, self.handoff.completed, dropped_hints, self.reconciliation.has_gap)
 
     async def finish_writes(self, node_ids: Collection[str]) -> None:
         while requests := self.replicator.requests_to(node_ids):

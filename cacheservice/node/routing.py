@@ -159,7 +159,7 @@ class Router:
 
 
 def result_from_peer(result: Result) -> Result | None:
-    """Returns a peer's result with its hop counted, or None if the next owner must be tried."""
+    """Returns a peer's result with its hop counted, or None if the operation must be routed again."""
     if isinstance(result, GetResult):
         result.hops += 1
     # The peer's deadline was that of one attempt. The caller may have time for another.

@@ -110,7 +110,8 @@ def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),
         max_loads_per_second=settings.max_loads_per_second,
-        is_async=not is_strict and (settings.replication or node.replication) == "async",
+        is_async=not (is_strict or journal == "write")
+        and (settings.replication or node.replication) == "async",
         journal=JournalMode[journal.upper()],
         is_compressed=(settings.compression or node.compression) == "dictionary",
         is_strict=is_strict,

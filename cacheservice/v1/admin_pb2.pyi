@@ -157,9 +157,9 @@ class StatsResponse(_message.Message):
     forwarded: _builtins.int
     """Operations that this node passed on to an owner."""
     failovers: _builtins.int
-    """Operations that a replica took because the primary could not be reached."""
+    """Forwarded operations that got no response."""
     replication_failures: _builtins.int
-    """Writes that some replica did not confirm in time."""
+    """Changes that an owner missed, refused or did not confirm."""
     refused: _builtins.int
     """Requests refused because too many were in flight."""
     tombstones: _builtins.int

@@ -67,7 +67,7 @@ class _ReadPreferenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadPr
     READ_PREFERENCE_UNSPECIFIED: _ReadPreference.ValueType  # 0
     """As OWNER."""
     READ_PREFERENCE_OWNER: _ReadPreference.ValueType  # 1
-    """The key's primary; a replica only while the primary is unreachable."""
+    """The key's primary; a replica only once it has taken the primary's place."""
     READ_PREFERENCE_NEAREST: _ReadPreference.ValueType  # 2
     """The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
     missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes, and changes made
@@ -80,7 +80,7 @@ class ReadPreference(_ReadPreference, metaclass=_ReadPreferenceEnumTypeWrapper):
 READ_PREFERENCE_UNSPECIFIED: ReadPreference.ValueType  # 0
 """As OWNER."""
 READ_PREFERENCE_OWNER: ReadPreference.ValueType  # 1
-"""The key's primary; a replica only while the primary is unreachable."""
+"""The key's primary; a replica only once it has taken the primary's place."""
 READ_PREFERENCE_NEAREST: ReadPreference.ValueType  # 2
 """The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
 missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes, and changes made

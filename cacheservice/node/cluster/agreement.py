@@ -460,7 +460,7 @@ class Agreement:
             return False
 
     def _is_isolated(self, draft: Configuration) -> bool:
-        """Whether this member would go on alone beside silent nodes. Without clients, it has no reason to."""
+        """Whether the draft leaves this node alone while the others may be running."""
         others = self._ownership.configuration.members - {self._node_id}
         return (
             len(draft.members) == 1 < len(others)

@@ -17,6 +17,8 @@ from cacheservice.ring import Ring, RingMember, shared_ring
 
 MIN_STRICT_COPIES = 3
 MAX_STRICT_COPIES = 5
+SEPARATELY_FOUNDED = 1
+"""The result of `Placement.diverged_at` for two clusters that have no common history."""
 FINAL = 1 << 60
 """`Status.restored` for a snapshot that was taken after the cluster's last write."""
 MAX_FORKS = 64
@@ -106,7 +108,7 @@ class Placement:
     def diverged_at(self, winner: Placement) -> int:
         """Returns the version from which `winner` lacks the writes under this placement; 0 if it has all."""
         if self.forks[0] != winner.forks[0]:
-            return 1
+            return SEPARATELY_FOUNDED
         forgotten = winner.forks[1] if len(winner.forks) == MAX_FORKS else 0
         return next((fork for fork in self.forks if fork > forgotten and fork not in winner.forks), 0)
 
@@ -131,7 +133,7 @@ class Configuration:
     is_lagging: bool = False
     """Whether a node is excluded, or has returned and waits for its hints."""
     completions_lost_ms: int = 0
-    """The highest `Status.completions_lost_ms`. Nodes that take over keys inherit the gap."""
+    """Completion records that are older than their retention period minus this time may be missing."""
 
     @property
     def members(self) -> frozenset[str]:
@@ -172,7 +174,10 @@ class Configuration:
 
 
 def copies_in(ring: Ring, guarantee: Guarantee) -> int:
-    """Returns how many owners a key has. Any majority of up to ten failure domains has a strict one."""
+    """Returns how many owners a key has.
+
+    With up to ten failure domains, every majority holds a copy of each strict key.
+    """
     if guarantee is not Guarantee.STRICT:
         return ring.replication_factor
     half = (ring.failure_domain_count + 1) // 2

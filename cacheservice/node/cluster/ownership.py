@@ -202,7 +202,7 @@ class Ownership:
         return self._clock.now_ms() < self.lease_until
 
     def may_serve(self, keys: Collection[str]) -> bool:
-        """Whether this node is the primary of all the keys, and holds its lease. See also `drop_stale`."""
+        """Whether this node is the primary of all the keys, and holds its lease. Calls `drop_stale`."""
         if not self.is_serving():
             return False
         if self.is_stable:

@@ -114,6 +114,16 @@ class _Quorum(IntEnum):
     MAJORITY = 3
 
 
+class _Standing(IntEnum):
+    """Orders nodes of one rank, the most reliable first."""
+
+    UNBROKEN = 0
+    REJOINED = 1
+    RESTARTED = 2
+    ABSENT = 3
+    LOST = 4
+
+
 class _Succession:
     """The computation of one successor."""
 
@@ -182,7 +192,7 @@ class _Succession:
         return replace(next_, placements=before | elected, is_lagging=next_.is_lagging or not next_.is_whole)
 
     def _is_about_to_enter(self, node_id: str) -> bool:
-        """Whether a node has restored its files. It follows the first node that enters the ring at once."""
+        """Whether a restarted node has restored its files, and is about to enter the ring."""
         status = self._survey.statuses.get(node_id)
         if status is None or status.place or status.is_leaving:
             return False
@@ -333,16 +343,16 @@ class _Succession:
         def standing(node_id: str) -> tuple[int, ...]:
             rank = placed.ranks[node_id]
             if node_id not in disks:
-                return rank, 4
+                return rank, _Standing.LOST
             if not placed.is_present(node_id, seats):
-                return rank, 3
+                return rank, _Standing.ABSENT
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
                 restored = self._present[node_id].restored
-                return rank, 2, -restored, 0 if restored == FINAL else seats[node_id].disk
+                return rank, _Standing.RESTARTED, -restored, 0 if restored == FINAL else seats[node_id].disk
             if node_id not in self._running or placed.term < min(self._last.term, seats[node_id].joined):
                 # Journals differ by the writes that were in flight, so all but one are compared.
-                return rank, 2, seats[node_id].disk
-            return rank, seats[node_id].joined == self._term
+                return rank, _Standing.RESTARTED, seats[node_id].disk
+            return rank, _Standing.REJOINED if seats[node_id].joined == self._term else _Standing.UNBROKEN
 
         order = sorted(set(map(standing, placed.ranks)))
         return replace(

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NoOwnerReachable
+from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
@@ -94,7 +94,8 @@ class Invalidations:
     async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
         """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
 
-        Returns within `timeout_ms`, even if some nodes do not respond.
+        Like a write, it needs all members: raises Unavailable unless each has responded, or was excluded,
+        within `timeout_ms`.
         """
         deadline = self._clock.now_ms() + timeout_ms
         others = self._generations()
@@ -116,12 +117,19 @@ class Invalidations:
             if version is None or count is None
         ]
         self._prune()
+        await self._until_excluded(unreachable, deadline - timeout_ms // 10)
         unreachable += [node_id for node_id in self.recently_dead() if node_id not in unreachable]
         if durable is not None:
             await durable.future
             unreachable += [self._node_id] if durable.result() else []
         self._check_disks(fence)
         return InvalidationResult((local or 0) + sum(filter(None, remote)), tuple(unreachable))
+
+    async def _until_excluded(self, node_ids: Sequence[str], deadline: int) -> None:
+        while missing := sorted(self._ownership.configuration.members.intersection(node_ids)):
+            if self._clock.now_ms() >= deadline:
+                raise NotReady(f"{', '.join(missing)} did not confirm the invalidation in time")
+            await self._agreement.changed(deadline - self._clock.now_ms())
 
     async def apply(self, fences: Iterable[Fence]) -> int:
         """Applies tag and prefix invalidations from another node.
@@ -133,10 +141,12 @@ class Invalidations:
         for fence in fences:
             if self._shard.fence(fence):
                 self._received.append(fence)
-                durable = self._wait_durable(fence, self._version_timeout_ms)
+                durable = self._wait_durable(fence, self._version_timeout_ms) or durable
                 removed += await self._remove(fence)
+            elif self._in_flight:  # The sweep of this fence, or of a later one, may not have ended.
+                await asyncio.wait(self._in_flight)
         if durable is not None:
-            # A disk error is tolerable: a starting node fetches the fences from its peers.
+            # A disk error is tolerable: a starting node gets the fences from its peers.
             await durable.future
         return removed
 
@@ -187,10 +197,8 @@ class Invalidations:
 
     def _check_disks(self, fence: Fence) -> None:
         """Raises NoOwnerReachable if an absent disk could bring entries back after the fence expires."""
-        current, prefix = (
-            self._ownership.configuration,
-            fence.pattern if fence.kind is FenceKind.PREFIX else "",
-        )
+        current = self._ownership.configuration
+        prefix = fence.pattern if fence.kind is FenceKind.PREFIX else ""
         namespaces = self._shard.namespaces
         covered = {namespaces.of(prefix).guarantee} if ":" in prefix else namespaces.guarantees
         for guarantee, placed in current.placements.items():

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted
-from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED, Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -111,9 +111,18 @@ class Reconciliation:
         """Whether this node has writes to offer. They must not be overwritten or dropped until then."""
         return self._diverged_at > 0 or len(self._replicator.stranded) > 0
 
+    @property
+    def has_gap(self) -> bool:
+        """Whether this node has forgotten a write or an invalidation that it made without a majority."""
+        placed = self.served_under.placements.get(Guarantee.VOLATILE)
+        lost_fence = (
+            placed is not None and placed.is_minority and self._shard.fences.forgotten > placed.forks[-1]
+        )
+        return lost_fence or self._replicator.forked.has_gap
+
     def offer_all(self) -> None:
         """Has all entries offered once the node is a member, because they come from files without a vote."""
-        self._diverged_at = 1
+        self._diverged_at = SEPARATELY_FOUNDED
 
     def term_began(self) -> None:
         current, own = self._ownership.configuration, self.served_under.placements
@@ -142,7 +151,7 @@ class Reconciliation:
         await self._offer_keys(stranded)
         if since := self._diverged_at:
             await self._offer_keys(forked)
-            if since == 1 or forked.has_gap or not self._knows_keys:
+            if since == SEPARATELY_FOUNDED or forked.has_gap or not self._knows_keys:
                 await self._offer(self._recent_deletions(since))
                 for _, found in self._shard.store.walk():
                     until = self._ownership.stale_below
@@ -171,7 +180,7 @@ class Reconciliation:
         return (_deletion(each, (each.version >> LOGICAL_BITS) + offset) for each in removals)
 
     async def _offer(self, changes: Iterable[Change]) -> None:
-        adds = self._diverged_at == 1
+        adds = self._diverged_at == SEPARATELY_FOUNDED
         for batch, size in batches(changes):
             by_primary: dict[str, list[Change]] = {}
             for change in batch:
@@ -199,9 +208,12 @@ class Reconciliation:
                 continue
             if ours is not None and (ours.version == theirs.version or _valid_at(ours) >= _valid_at(theirs)):
                 continue
-            if ours is None and not (
-                (adds or guarantee is Guarantee.DURABLE) and shard.version(key) < offer.version
-            ):
+            if adds:
+                may_create = shard.version(key) < offer.version
+            else:
+                is_durable = guarantee is Guarantee.DURABLE
+                may_create = is_durable and not shard.tombstones.may_be_deleted_since(key, _valid_at(theirs))
+            if ours is None and not may_create:
                 if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
                     shard.leases.settle(key, shard.next_version())
                     changes.append(shard.state_of(key))

@@ -181,7 +181,7 @@ class Completions:
         return b"".join(parts[::-1])
 
     def follow(self, key: str, sent: bytes, now: int) -> None:
-        """Applies the update or copy that came with the state that this node now holds."""
+        """Applies the records that the primary sent with a change: one new record, or all of the key's."""
         header: tuple[int, int, int, int, int] = (
             _unpack_header(sent) if len(sent) >= _HEADER_BYTES else (_UPDATE, 0, 0, RETENTION_MS, 0)
         )

@@ -45,6 +45,8 @@ class Tombstones:
         """Version and time of each removal."""
         self._expires_at = 0
         """No tombstone expires before this time."""
+        self._dropped_until = -(1 << 60)
+        """The time of the latest deletion whose tombstone was dropped."""
         self.is_retaining = False
         """True between `retain` and `release`."""
         self._retained: dict[str, int] = {}
@@ -64,7 +66,8 @@ class Tombstones:
         now = self._clock.now_ms()
         self._expire(now)
         self._found.put(key, (version, now), key, TOMBSTONE_BYTES + text_bytes(key))
-        self._found.trim()
+        while self._found.is_overdrawn():
+            self._drop(self._found.victim())
         self.may_exist = True
         self.mark_outdated(key, version)
 
@@ -86,7 +89,16 @@ class Tombstones:
             key = next(iter(rows))
             self._expires_at = rows[key][1] + TOMBSTONE_MS
             if now >= self._expires_at:
-                self._found.remove(key)
+                self._drop(key)
+
+    def _drop(self, key: str) -> None:
+        self._dropped_until = max(self._dropped_until, self._found.rows[key][1])
+        self._found.remove(key)
+
+    def may_be_deleted_since(self, key: str, time: int) -> bool:
+        """Whether the key has a tombstone from that time or later, or may have had one that was dropped."""
+        found = self._found.rows.get(key)
+        return (self._dropped_until if found is None else found[1]) >= time
 
     def retain(self, since: int) -> None:
         """Starts protecting against outdated entries from a snapshot that is being restored.

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
+from cacheservice.errors import NotReady
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.replication import invalidations as invalidations_module
 from cacheservice.node.replication.invalidations import InvalidationResult
@@ -203,6 +204,35 @@ async def test_the_same_fence_removes_nothing_twice(cluster: Cluster) -> None:
 
 async def test_the_response_comes_in_time_though_others_hang(cluster: Cluster) -> None:
     cluster.mute = {"n2", "n3", "n4"}
-    async with asyncio.timeout(0.9):
-        done = await cluster.nodes["n1"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
-    assert done.unreachable == ("n2", "n3", "n4")
+    async with asyncio.timeout(1):
+        with pytest.raises(NotReady):
+            await cluster.nodes["n1"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+
+
+async def test_an_isolated_node_acknowledges_no_invalidation(cluster: Cluster) -> None:
+    await cluster.exclude("n1")
+    with pytest.raises(NotReady, match="n2, n3, n4 did not confirm"):
+        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+
+
+async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_fence(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.exclude("n1")
+    cluster.gossip()
+    await cluster.write("n1", "other", b"v")
+    await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    monkeypatch.setattr("cacheservice.node.shard.tombstones.FENCE_MS", 0)
+    assert list(cluster.nodes["n1"].shard.fences) == []
+    await cluster.heal()
+    assert held(cluster) == set()
+
+
+async def test_a_repeated_fence_is_confirmed_only_after_its_sweep(cluster: Cluster) -> None:
+    node = cluster.nodes["n1"]
+    fence = Fence(FenceKind.TAG, "t", node.shard.next_version())
+    first = asyncio.create_task(node.invalidations.apply([fence]))
+    await asyncio.sleep(0)
+    await node.invalidations.apply([fence])
+    assert not any(map(node.shard.holds, KEYS))
+    await first
