@@ -331,7 +331,10 @@ class Restorer:
         namespaces = node.shard.namespaces
         durable = {name: namespaces.awaits_disk(f"{name}:") for name in ("", *namespaces.by_name)}
         await in_thread(folder.set_durable, durable, SnapshotTime.of(self._clock))
-        return await in_thread(folder.has_gap)
+        try:
+            return await in_thread(folder.has_gap)
+        except OSError as error:
+            raise startup_error({"its folder": reason_of(error)}) from None
 
     async def _restore_in_background(
         self, background: BackgroundRestore, found: RecoveryFiles, began: int, files: AsyncExitStack
