@@ -115,9 +115,10 @@ class LocalCluster:
 
     async def __aexit__(self, *_: object) -> None:
         try:
-            async with AsyncExitStack() as stack:
-                for node_id in self.servers:
-                    stack.push_async_callback(self.remove, node_id)
+            # All at once, so that no node takes over keys or warns of missing replicas.
+            for outcome in await asyncio.gather(*map(self.remove, self.servers), return_exceptions=True):
+                if outcome is not None:
+                    raise outcome
         finally:
             self._loop = None
 

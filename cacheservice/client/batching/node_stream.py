@@ -106,6 +106,8 @@ class NodeStream:
         self.address = address
         self.is_usable = True
         """Whether to prefer this node for its keys: false after a failure, until the node responds again."""
+        self.is_avoided = False
+        """Whether the node responds, but is not usable because it has just refused an operation."""
         self._hedging = hedging
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
@@ -238,6 +240,16 @@ class NodeStream:
         if self._may_send:
             self.wake()
 
+    def avoid(self, seconds: float) -> None:
+        """Makes the node unusable for `seconds`, even if it responds."""
+        if self.is_usable:
+            self.is_usable, self.is_avoided = False, True
+            self._loop.call_later(seconds, self._stop_avoiding)
+
+    def _stop_avoiding(self) -> None:
+        if self.is_avoided:
+            self.is_usable, self.is_avoided = True, False
+
     def probe(self, seconds: float) -> None:
         """Replaces the connection unless the node sends something within `seconds`."""
         if self._call is not None:
@@ -256,7 +268,7 @@ class NodeStream:
         self._busy.clear()
         self._is_ending = False
         self._call = call
-        self.is_usable = True
+        self.is_usable, self.is_avoided = True, False
         self._dispatcher.opened(self)
         self.wake()
 
@@ -295,7 +307,7 @@ class NodeStream:
 
         `maybe_executed` is whether the node may have executed the batches in flight.
         """
-        self.is_usable = False
+        self.is_usable = self.is_avoided = False
         sent, waiting = list(self._in_flight.values()), self._pending.take_all()
         self._in_flight.clear()
         self._abandoned.clear()
@@ -415,7 +427,7 @@ class NodeStream:
 
     def receive(self, message: bytes) -> None:
         response = pb.ExchangeResponse.FromString(message)
-        self.is_usable = self._has_received = True
+        self.is_usable, self._has_received = not self.is_avoided, True
         if self._call is not None:
             self._call.clock.observe(response.clock_ms)
         if response.batch_id in self._in_flight:
@@ -461,5 +473,5 @@ class NodeStream:
             self._dispatcher.hedge(self, batch)
 
     def _fail_over(self, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False) -> None:
-        self.is_usable = False
+        self.is_usable = self.is_avoided = False
         self._dispatcher.fail_over(self, batch, error, maybe_executed=maybe_executed)

@@ -24,7 +24,7 @@ from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import await_leased_read, await_leased_reads
 from cacheservice.client.batching.node_stream import NodeStream
-from cacheservice.client.cluster.nodes import MAX_REFUSALS, Nodes
+from cacheservice.client.cluster.nodes import CUT_OFF, MAX_REFUSALS, PENALTY_SECONDS, Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.values.results import SetResult
@@ -355,6 +355,8 @@ class Router:
         """
         if not self._is_closed:
             sdk.count_unanswered(stream.address, len(batch.keys), error)
+        if isinstance(error, CUT_OFF):
+            stream.avoid(PENALTY_SECONDS)
         batch.maybe_executed |= maybe_executed
         if batch.is_in_doubt and not batch.is_deduplicated:
             batch.fail(error)
@@ -458,9 +460,9 @@ class Router:
         return TracedFuture(self._loop) if self.is_traced else self._loop.create_future()
 
     def _choose(self, key: str, tried: frozenset[str]) -> NodeStream | None:
-        """Returns the first usable node for the key that was not tried; if none is usable, the first one."""
+        """Returns the key's first node that was not tried: a usable one, or else one that responds."""
         streams = [self._stream(address) for address in self._candidates(key) if address not in tried]
-        return next((stream for stream in streams if stream.is_usable), streams[0] if streams else None)
+        return min(streams, key=lambda stream: (not stream.is_usable, not stream.is_avoided), default=None)
 
     def _candidates(self, key: str) -> Sequence[str]:
         """Addresses of all nodes, the owners of the key first."""

@@ -15,6 +15,7 @@ from cacheservice.client.cluster.dictionaries import dictionaries_header
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
+    NoOwnerReachable,
     NotReady,
     OutcomeUnknown,
     Overloaded,
@@ -28,11 +29,14 @@ from cacheservice.wire import CLUSTER_HEADER, from_call
 
 MAX_REFUSALS = 3
 """Maximum number of extra rounds over all addresses when nodes refuse an operation as not ready."""
-_PENALTY_SECONDS = 1.0
+PENALTY_SECONDS = 1.0
+"""Time for which a node is tried last after it has failed."""
 _RETRY_PAUSE_SECONDS = 0.05
 
 NO_RESPONSE = (Unavailable, DeadlineExceeded)
 """The exact types of errors after which a call may have been executed."""
+CUT_OFF = (NotReady, NoOwnerReachable)
+"""The errors of a node that may be cut off from the rest of the cluster."""
 _FINAL = (OutcomeUnknown, TooFewReplicas)
 """Errors that come from the key's primary, so that a retry through another node cannot help."""
 
@@ -42,7 +46,7 @@ Response = TypeVar("Response")
 class Nodes:
     """Makes unary calls with failover. Starts with `targets`; `set_members` adds the other nodes.
 
-    A node that does not respond is tried last for a second. Can be used from a single event loop.
+    A node that does not respond or is cut off is tried last for a second. For a single event loop.
     """
 
     def __init__(
@@ -138,8 +142,9 @@ class Nodes:
                     rounds += 1
                     untried = self._attempt_order(loop.time(), first)
             no_response = type(error) in NO_RESPONSE
+            if no_response or isinstance(error, CUT_OFF):
+                self._penalized_until[address] = loop.time() + PENALTY_SECONDS
             if no_response:
-                self._penalized_until[address] = loop.time() + _PENALTY_SECONDS
                 sdk.count_unanswered(address, 1, error)
                 # A load balancer's address leads to the nodes even if all of them have moved.
                 untried.sort(key=self._member_addresses.__contains__)
