@@ -178,10 +178,10 @@ class Coordinator:
         result: Result | None
         try:
             result = result_from_peer(sent.result()[0])
-            self._router.record_attempt(attempt.node_id, 1)
+            self._router.record_attempt(1)
         except PeerUnreachable as failure:
             failure.__traceback__ = None  # A reference cycle through `sent` would keep the value in memory.
-            self._router.record_attempt(attempt.node_id, 1, attempt.timeout_ms, failure)
+            self._router.record_attempt(1, attempt.timeout_ms, failure)
             result = self._router.result_after_failure(attempt.operation, failure, attempt.sent_at)
         except Exception:
             _copy_outcome(attempt.results, sent)

@@ -136,13 +136,21 @@ class Forwarder:
                 with WaitingFor(OWNERS):
                     await self._agreement.changed(pause)
             # Without a quorum, waiting longer would only keep the caller from trying another node.
-            is_hopeless = pause == RETRY_MS[-1] and not self._agreement.has_quorum
+            is_hopeless = pause == RETRY_MS[-1] and all(
+                self._lacks_quorum(operations[row].key) for row in pending
+            )
             if pause <= 0 or is_hopeless:
                 for row in pending:
                     results[row] = self._unavailable(operations[row].key)
                 break
             unreachable = NOWHERE
         return [result for result in results if result is not None]
+
+    def _lacks_quorum(self, key: str) -> bool:
+        ownership = self._ownership
+        return not self._agreement.has_quorum or (
+            ownership.is_minority and not ownership.holders(key).primary
+        )
 
     def _unavailable(self, key: str) -> Result:
         if self._ownership.is_serving():
@@ -209,24 +217,22 @@ class Forwarder:
         sent_at = self._clock.now_ms()
         set_retry_windows(operations, sent_at + timeout_ms)
         try:
-            results = await self._call(node_id, 0 if alone else len(operations), timeout_ms, request)
+            results = await self._call(0 if alone else len(operations), timeout_ms, request)
         except PeerUnreachable as failure:
             return [
                 self._router.result_after_failure(operation, failure, sent_at) for operation in operations
             ]
         return [None if isinstance(result, WrongOwner) else result_from_peer(result) for result in results]
 
-    async def _call(
-        self, node_id: str, count: int, timeout_ms: int, request: Callable[..., Awaitable[T]]
-    ) -> T:
+    async def _call(self, count: int, timeout_ms: int, request: Callable[..., Awaitable[T]]) -> T:
         """Sends a request with `count` operations, and records the outcome. Raises PeerUnreachable."""
         try:
             with WaitingFor(OWNERS):
                 response = await request(timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
-            self._router.record_attempt(node_id, count, timeout_ms, failure)
+            self._router.record_attempt(count, timeout_ms, failure)
             raise
-        self._router.record_attempt(node_id, count)
+        self._router.record_attempt(count)
         return response
 
     async def _get_one(self, read: Get, timeout_ms: int) -> Result:
@@ -319,7 +325,7 @@ class Forwarder:
             return None
         timeout_ms = self._router.attempt_timeout_ms(left_ms, sent_bytes, idempotent=True)
         try:
-            return await self._call(primary, count, timeout_ms, request)
+            return await self._call(count, timeout_ms, request)
         except PeerUnreachable:
             return None
 

@@ -15,14 +15,11 @@ from cacheservice.errors import NotReady
 from cacheservice.node.cluster.agreement import Agreement, VoteStorage
 from cacheservice.node.cluster.configuration import Configuration, Progress
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.cluster.peers import (
-    ClusterView,
-    Peers,
-    SettledRings,
-)
+from cacheservice.node.cluster.peers import ClusterView, Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.forwarder import Forwarder
+from cacheservice.node.listing import Listing
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
@@ -53,8 +50,6 @@ class NodeConfig:
     """Time after which a replica that does not respond is excluded."""
     forward_timeout_ms: int = 1_000
     """Time to wait for a primary's response before the operation is routed again."""
-    breaker_pause_ms: int = 1_000
-    """Interval at which a peer that did not respond is tried again."""
     handoff_bytes_per_second: int = 64 << 20
     """Maximum rate of the handoff to new owners."""
     max_lease_waiters: int = 1_000
@@ -82,8 +77,7 @@ class Node:
         self.forward_timeout_ms = config.forward_timeout_ms
         self._clock = clock
         self.transport = transport
-        self.peers = Peers(config.node_id, view, config.breaker_pause_ms, clock, on_peer_failed)
-        self.settled_rings = SettledRings(view)
+        self.peers = Peers(config.node_id, view, on_peer_failed, self._suspect)
         shard.load_limits.ring_changed(view.ring, config.node_id)
         self.config = config
         self.on_view: Callable[[ClusterView], None] | None = None
@@ -124,6 +118,7 @@ class Node:
         self.handoff = Handoff(
             node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress
         )
+        self.listing = Listing(node_id, shard, self.sweeps, clock, ownership, agreement, self.handoff)
         self.hot_replicas = HotReplicas(node_id, shard, ownership, transfer)
         self._spare_replicas = SpareReplicas(shard, self.handoff.is_spare)
         self.replica = Replica(
@@ -152,11 +147,6 @@ class Node:
     @property
     def ring(self) -> Ring:
         return self.peers.view.ring
-
-    def lists(self, ring: Ring, key: str, unreachable: Collection[str]) -> bool:
-        """Whether a scan lists the key here: this node is its primary in `ring` without `unreachable`."""
-        owners = ring.owners(key, ring.replication_factor)
-        return next((owner for owner in owners if owner not in unreachable), None) == self.node_id
 
     async def run_hinted_handoff(self) -> None:
         """Repeatedly sends other nodes the writes and invalidations that they missed; never returns."""
@@ -216,8 +206,7 @@ class Node:
     def set_view(self, view: ClusterView) -> None:
         """Takes note of the members that gossip knows now."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
-        self.settled_rings.view_changed(view, self.handoff.dropped_unowned)
-        self.peers.set_view(view)
+        self.peers.view = view
         self.router.ring_changed(view.ring)
         if self.on_view is not None:
             self.on_view(view)
@@ -262,6 +251,9 @@ class Node:
         if is_new_handoff and self.replicator.hints.has_gap:
             self.replicator.hints.clear()
         self.shard.leases.term_began(lambda key: is_unbroken and ownership.is_holder(key))
+        self.listing.term_ended(before)
+        if self.node_id in before.members and not is_unbroken:
+            self.events.missed_writes()
         self.hinted_handoff.term_began()
         lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
@@ -273,6 +265,9 @@ class Node:
         self._spare_replicas.view_changed(is_moving=ownership.configuration.is_moving)
         self._term_began.set()
         self._on_progress()
+
+    def _suspect(self, node_id: str) -> None:
+        self.agreement.suspect(node_id)
 
     def _is_handoff_paused(self) -> bool:
         return self.is_restoring or self.reconciliation.is_pending

@@ -17,7 +17,7 @@ from cacheservice.errors import (
 )
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, Peers, RequestBudget, attempt_ms
+from cacheservice.node.cluster.peers import Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Get, GetResult, Operation, Result, Write
 from cacheservice.node.shard.shard import Shard
@@ -144,18 +144,12 @@ class Router:
             return OutcomeUnknown(f"{result.message}; an earlier attempt may have been executed")
         return result
 
-    def record_attempt(
-        self, node_id: str, count: int, timeout_ms: int = 0, failure: PeerUnreachable | None = None
-    ) -> None:
+    def record_attempt(self, count: int, timeout_ms: int = 0, failure: PeerUnreachable | None = None) -> None:
         """Updates the statistics after forwarding `count` operations to a node, and reports a failure."""
         self.stats.forwarded += count
-        if failure is None:
-            self._peers.succeeded(node_id)
-        else:
+        if failure is not None:
             self._peers.failed(failure, timeout_ms)
             self.stats.failovers += count
-            if timeout_ms >= MIN_FAILURE_WAIT_MS or not failure.maybe_executed:
-                self._agreement.suspect(node_id)
 
 
 def result_from_peer(result: Result) -> Result | None:

@@ -8,7 +8,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from importlib.metadata import version
 
 from cacheservice.address import is_wildcard, join_address, split_address
 from cacheservice.certificates import names_in
@@ -67,7 +66,7 @@ from cacheservice.server.process.memory import NodeBuffers, configure_gc
 from cacheservice.server.pubsub import PubSub
 from cacheservice.server.readiness import Health, Readiness
 from cacheservice.server.scan import ClusterScan
-from cacheservice.server.telemetry.telemetry import NodeTelemetry
+from cacheservice.server.telemetry.telemetry import VERSION, NodeTelemetry
 from cacheservice.server.watch import Watches
 
 _log = logging.getLogger(__name__)
@@ -142,7 +141,7 @@ class NodeServer:
             phase=Phase.JOINING,
             zone=settings.zone,
             weight=settings.weight,
-            version=version("cacheservice"),
+            version=VERSION,
             epoch=clock.wall_ms(),
             failure_domain=settings.failure_domain,
             virtual_nodes=settings.vnodes,
@@ -283,8 +282,14 @@ class NodeServer:
 
     def has_stable_ring(self, members: int) -> bool:
         """Whether this node's ring has that many members, and none of them is still receiving entries."""
-        view = self._node.peers.view
-        return len(view.ring.members) == members and view.before is None and not self._node.awaited()
+        is_changing = any(each.is_in_ring != each.is_established for each in self._core.members)
+        ownership = self._node.ownership
+        is_agreed = len(ownership.configuration.members) == members and ownership.is_serving()
+        return (
+            len(self._node.ring.members) == members
+            and is_agreed
+            and not (is_changing or self._node.awaited())
+        )
 
     def own_process(self) -> None:
         """Treats all memory of the process as this node's, and keeps it within its limit."""
@@ -352,7 +357,14 @@ class NodeServer:
         settings, node, clock = self._settings, self._node, self._clock
         admission, slow_calls = self._admission, self._telemetry.slow_calls
         cluster_scan = ClusterScan(settings.node_id, node, self._transport, settings.max_message_bytes, clock)
-        self._watches = Watches(settings.node_id, node.events, self._channels, clock, node.shard.namespaces)
+        self._watches = Watches(
+            settings.node_id,
+            node.events,
+            self._channels,
+            clock,
+            node.shard.namespaces,
+            node.ownership.may_be_excluded,
+        )
         self._pubsub = PubSub(node, self._transport.topics, clock, settings, admission)
         timeout_ms = round(settings.default_timeout_seconds * 1_000)
         gateway = Gateway(

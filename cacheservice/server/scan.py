@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady
+from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
@@ -23,27 +22,25 @@ _TOKEN = re.compile(rf"([0-9a-f]{{1,16}}):({_NAME}):([0-9a-f-]*):{_NAMES}:{_NAME
 _MAX_TOKEN_CHARACTERS = 65_536
 """Maximum length of a page token, with room for the ids of all nodes."""
 TIMEOUT_MS = 2_000
-RETRY_SECONDS = (0.05, 0.1, 0.2)
-"""Pauses between the retries of a page request to a node that does not know the scan's ring yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Cursor:
     """Where the next page begins. Its text form is the page token."""
 
-    epoch: int
-    """Epoch of the ring that the scan uses."""
+    term: int
+    """The term in which the scan started; 0 before its first page."""
     node_id: str = ""
     token: str = ""
     """The page token within `node_id`; empty to start at its first entry."""
     skipped: tuple[str, ...] = ()
     """Nodes that could not be reached when their turn came."""
     partial: tuple[str, ...] = ()
-    """Nodes that failed after listing some entries. Their replicas cannot tell which entries remain."""
+    """Other nodes whose entries may be missing. No replica stands in, because some may have been listed."""
 
     def __str__(self) -> str:
         skipped, partial = ",".join(self.skipped), ",".join(self.partial)
-        return f"{self.epoch:x}:{self.node_id}:{self.token}:{skipped}:{partial}"
+        return f"{self.term:x}:{self.node_id}:{self.token}:{skipped}:{partial}"
 
     @classmethod
     def parse(cls, text: str) -> _Cursor:
@@ -57,8 +54,8 @@ class _Cursor:
 class ClusterScan:
     """Serves pages of the whole cluster's entries, and pages of this node's entries to other nodes.
 
-    All pages of a scan use the ring from its start, so that entries that move in the meantime are listed
-    once. If a node does not respond, it is skipped, and the next owners list its entries from then on.
+    All pages of a scan use the configuration from its start, so that entries that move are listed once.
+    If a node does not respond, it is skipped, and the next owners list its entries from then on.
     """
 
     def __init__(
@@ -74,12 +71,12 @@ class ClusterScan:
     async def page(self, request: pb.ScanRequest, timeout_ms: int) -> pb.ScanResponse:
         """Returns the next page. Each node may take half of the time left, so the caller's limit is kept."""
         budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0)
-        rings = self._node.settled_rings
-        cursor = _Cursor.parse(request.page_token) if request.page_token else _Cursor(rings.latest.epoch)
-        ring = rings.find(cursor.epoch)
-        if ring is None:
-            raise NotReady("this node does not know the ring with which the scan started; start it again")
-        names = [member.node_id for member in ring.members if member.node_id >= cursor.node_id]
+        cursor = _Cursor.parse(request.page_token) if request.page_token else _Cursor(0)
+        deadline = self._clock.now_ms() + budget.attempt_ms(self._timeout_ms)
+        first = await self._node.listing.configuration(cursor.term, deadline)
+        if not cursor.term:
+            cursor = _Cursor(first.term, partial=tuple(sorted(first.missing_holders())))
+        names = sorted(node_id for node_id in first.members if node_id >= cursor.node_id)
         response = pb.ScanResponse()
         while names and not response.entries:
             node_id = names[0]
@@ -98,23 +95,20 @@ class ClusterScan:
         return response
 
     async def local_page(
-        self, request: pb.ScanRequest, skipped: Collection[str], epoch: int
+        self, request: pb.ScanRequest, skipped: Collection[str], term: int, timeout_ms: int
     ) -> pb.ScanResponse:
         """Returns a page of the entries whose primary, apart from the nodes in `skipped`, is this node.
 
-        The owners are those of the ring with that epoch.
+        The primaries are those of `term`. Raises NotReady if this node cannot serve that term's scans.
         """
         scan = decode.scan(request)
-        rings = self._node.settled_rings
-        ring = rings.find(epoch) if epoch else self._node.ring
-        if ring is None:
-            raise NotReady("this node does not know the ring of this scan")
         limits = Limits(scan.page_size, self._max_bytes, request.include_values)
-        page = await self._node.sweeps.scan(
-            scan.prefix, scan.start, limits, lambda key: self._node.lists(ring, key, skipped)
+        deadline = self._clock.now_ms() + min(timeout_ms, self._timeout_ms) // 2
+        page, is_complete = await self._node.listing.page(
+            term, skipped, scan.prefix, scan.start, limits, deadline
         )
         response = encode.page(page, self._node.ring_epoch(), with_values=request.include_values)
-        if epoch and not rings.is_whole(epoch, self._node.handoff.dropped_unowned):
+        if not is_complete:
             response.unreachable.append(self._node_id)
         return response
 
@@ -136,17 +130,9 @@ class ClusterScan:
     async def _page_of(
         self, node_id: str, request: pb.ScanRequest, cursor: _Cursor, budget: RequestBudget
     ) -> pb.ScanResponse:
+        timeout_ms = budget.attempt_ms(self._timeout_ms)
         if node_id == self._node_id:
-            return await self.local_page(request, frozenset(cursor.skipped), cursor.epoch)
-        for pause in RETRY_SECONDS:
-            try:
-                return await self._transport.scan(
-                    node_id,
-                    request,
-                    cursor.skipped,
-                    cursor.epoch,
-                    timeout_ms=budget.attempt_ms(self._timeout_ms),
-                )
-            except NotReady:
-                await asyncio.sleep(pause)
-        raise NotReady(f"{node_id} does not know the ring of this scan")
+            return await self.local_page(request, frozenset(cursor.skipped), cursor.term, timeout_ms)
+        return await self._transport.scan(
+            node_id, request, cursor.skipped, cursor.term, timeout_ms=timeout_ms
+        )

@@ -93,8 +93,16 @@ class Watches:
     """Serves watchers until they disconnect, or `close` ends their streams."""
 
     def __init__(
-        self, node_id: str, events: Events, channels: PeerChannels, clock: Clock, namespaces: Namespaces
+        self,
+        node_id: str,
+        events: Events,
+        channels: PeerChannels,
+        clock: Clock,
+        namespaces: Namespaces,
+        may_be_excluded: Callable[[], bool],
     ) -> None:
+        """Heartbeats pause while `may_be_excluded()`, so that near caches stop serving their copies."""
+        self._may_be_excluded = may_be_excluded
         policies = {"": namespaces.default, **namespaces.by_name} if namespaces.any_strict else {}
         self._strict = {name: policy.is_strict for name, policy in policies.items()}
         self._node_id = node_id
@@ -159,7 +167,8 @@ class Watches:
             wakeup.clear()
             left_ms = heartbeat_at - self._clock.now_ms()
             if left_ms <= 0:
-                backlog.add(self._events.alive())
+                if not self._may_be_excluded():
+                    backlog.add(self._events.alive())
                 heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
             taken = backlog.take()
             if taken is None:

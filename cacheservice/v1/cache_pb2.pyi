@@ -2170,7 +2170,9 @@ Global___Invalidation: _TypeAlias = Invalidation  # noqa: Y015
 
 @_typing.final
 class Heartbeat(_message.Message):
-    """Nothing happened on the node; the stream is alive, and so is the node. Sent every half second of silence."""
+    """Nothing happened on the node; the stream is alive, and so is the node. Sent every half second of silence,
+    except while the node cannot tell whether the others have excluded it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1247,9 +1247,12 @@ class ScanNodeRequest(_message.Message):
     SCAN_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     ring_epoch: _builtins.int
-    """The ring that determines ownership for all pages of the scan; 0 for the current ring. A receiver that has since
-    dropped entries of that ring lists itself as unreachable.
+    """No longer used."""
+    term: _builtins.int
+    """The term whose primaries list the entries, on all pages of the scan; 0 for the current one. A receiver that has
+    since dropped such entries, or missed writes of them, lists itself as unreachable.
     """
     @_builtins.property
     def header(self) -> Global___PeerHeader:
@@ -1270,10 +1273,11 @@ class ScanNodeRequest(_message.Message):
         scan: _cache_pb2.ScanRequest | None = ...,
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
         ring_epoch: _builtins.int = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "scan", b"scan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "ring_epoch", b"ring_epoch", "scan", b"scan", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "ring_epoch", b"ring_epoch", "scan", b"scan", "term", b"term", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

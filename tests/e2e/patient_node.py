@@ -3,26 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
-from dataclasses import replace
 from unittest.mock import patch
 
 from cacheservice.__main__ import main
-from cacheservice.membership import Member
-from cacheservice.node.cluster.peers import ClusterView, ViewBuilder
 
 NO_DEATHS = "TESTS_NO_DEATHS"
 """Variable of the environment with which a suspect has an hour until it is declared dead."""
-_view_of = ViewBuilder.view_of
-
-
-def _without_suspects(views: ViewBuilder, members: Collection[Member]) -> ClusterView:
-    """Gossip still suspects members and declares them dead, but until then their topics stay with them."""
-    return replace(_view_of(views, members), suspects=frozenset())
-
-
 CHANGES: dict[str, object] = {
-    "node.cluster.peers.ViewBuilder.view_of": _without_suspects,
     "node.shard.leases.FIRST_PAUSE_MS": 3_000,
     "rpc.http2.channel.CONNECT_SECONDS": 5.0,
     "server.peers.channels.CONNECT_SECONDS": 5.0,

@@ -84,10 +84,12 @@ class Agreement:
         timeout_ms: int,
     ) -> None:
         """`process` is the node's `Seat.process`. A node has `timeout_ms` to respond to a ping."""
-        self.unreachable: dict[str, bool] = {}
+        self.unreachable = peers.unreachable
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
         self.has_quorum = True
         """False if the last attempt to change the configuration found too few nodes."""
+        self.terms = 0
+        """Number of configurations that this process has adopted."""
         self.restored = 0
         """See `Status.restored`. Recovery sets it and `has_journal_gap` before the node enters the ring."""
         self.has_journal_gap = False
@@ -110,6 +112,8 @@ class Agreement:
         self._responded_at: dict[str, int] = {}
         """By node, when the latest message was sent that it has responded to."""
         self._suspects: set[str] = set()
+        self._guarantees_digest = shard.namespaces.guarantees_digest()
+        self._misconfigured: set[str] = set()
         self._ended_term = -1
         self._excluded_since: dict[str, int] = {}
         self._ticked_at = clock.now_ms()
@@ -223,6 +227,7 @@ class Agreement:
             self.restored,
             self.has_journal_gap,
             self._replication.progress(),
+            guarantees_digest=self._guarantees_digest,
             completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),
         )
 
@@ -260,6 +265,7 @@ class Agreement:
         self._excluded_since = {node_id: self._excluded_since.get(node_id, now) for node_id in excluded}
         self.has_quorum = True
         self._shard.observe(configuration.first_version)
+        self.terms += 1
         ownership.adopt(configuration, joined)
         if joined and all(each.term == configuration.term for each in configuration.placements.values()):
             self.has_journal_gap = False  # The configuration has recorded it.
@@ -304,7 +310,9 @@ class Agreement:
             self._stalled_until = now
         self._ticked_at = now
         known, members = self._known_nodes(), self._ownership.configuration.members
-        self.unreachable = {each: is_closed for each, is_closed in self.unreachable.items() if each in known}
+        for node_id in self.unreachable.keys() - known:
+            del self.unreachable[node_id]
+        self._misconfigured &= known
         self._responded_at = {each: time for each, time in self._responded_at.items() if each in known}
         # Each node starts its round after itself, so that all members are pinged equally often.
         others = sorted(members - {self._node_id}, key=lambda each: (each < self._node_id, each))
@@ -365,17 +373,28 @@ class Agreement:
                 is_ping = message.step is Step.PING
                 return await self._call(node_id, message, timeout_ms, is_retry=True) if is_ping else None
             if node_id not in self.unreachable:
-                self._peers.failed(failure, timeout_ms)
+                self._peers.probe(node_id)
             self.unreachable[node_id] = failure.is_refused
             return None
         self._responded_at[node_id] = max(sent_at, self._responded_at.get(node_id, 0))
-        if self.unreachable.pop(node_id, None) is not None:
-            self._peers.succeeded(node_id)
+        self.unreachable.pop(node_id, None)
+        self._compare_settings(node_id, status)
         if status.vote.accepted.term == known.term:
             status = replace(status, vote=status.vote._replace(accepted=known))
         if node_id != self._node_id:
             self._learn(node_id, status, sent_at)
         return status
+
+    def _compare_settings(self, node_id: str, status: Status) -> None:
+        if status.guarantees_digest == self._guarantees_digest:
+            self._misconfigured.discard(node_id)
+        elif node_id not in self._misconfigured:
+            self._misconfigured.add(node_id)
+            _log.warning(
+                '%s differs from this node in which namespaces have consistency = "strict" or '
+                'journal = "write"; these guarantees hold only once all nodes have the same settings',
+                node_id,
+            )
 
     def _learn(self, node_id: str, status: Status, sent_at: int) -> None:
         _, theirs, is_committed = status.vote

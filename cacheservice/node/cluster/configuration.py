@@ -165,6 +165,24 @@ class Configuration:
                 awaited.update(placed.awaited(self.seats))
         return sorted(awaited)
 
+    def refuses_keys(self, guarantee: Guarantee) -> bool:
+        """Whether keys are unavailable, because they lack their quorum or their holders are away."""
+        placed = self.placements.get(guarantee)
+        return placed is None or placed.term != self.term or bool(placed.awaited(self.seats))
+
+    def missing_holders(self) -> set[str]:
+        """Returns the excluded nodes, and the owners of keys for which no member is in sync."""
+        missing = self.seats.keys() - self.members
+        for placed in self.placements.values():
+            present = {node_id for node_id in placed.ranks if placed.is_present(node_id, self.seats)}
+            absent = placed.ranks.keys() - present
+            if placed.term != self.term:
+                missing |= absent or present
+            for owners in shared_ring(placed.ring).owner_lists(placed.copies) if absent else ():
+                if present.isdisjoint(placed.in_sync(owners)):
+                    missing |= absent.intersection(owners)
+        return missing
+
     def supersedes(self, other: Configuration) -> bool:
         """Whether this is a later configuration of the same cluster, or `other` is the empty one."""
         return not other.term or (
@@ -236,6 +254,8 @@ class Status:
     progress: Progress = field(default_factory=Progress)
     completions_lost_ms: int = 0
     """See `Completions.lost_ms`."""
+    guarantees_digest: int = 0
+    """See `Namespaces.guarantees_digest`."""
 
 
 class Step(IntEnum):

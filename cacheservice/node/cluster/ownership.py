@@ -40,7 +40,7 @@ _UNKNOWN: Final = Holders()
 _UNKNOWN.refusal = "this node has not joined a cluster yet"
 
 
-class _Layout:
+class Layout:
     """Computes and caches the holders of the keys of one guarantee."""
 
     def __init__(self, configuration: Configuration, guarantee: Guarantee) -> None:
@@ -141,8 +141,8 @@ class Ownership:
         self._any_strict = Guarantee.STRICT in shard.namespaces.guarantees
         self._ring = shared_ring(())
         self._member_count = 0
-        self._layouts: dict[Guarantee, _Layout] = {}
-        self._only_layout: _Layout | None = None
+        self._layouts: dict[Guarantee, Layout] = {}
+        self._only_layout: Layout | None = None
 
     def adopt(self, configuration: Configuration, joined: int) -> None:
         """Switches to a committed configuration, in which this node has been a member since term `joined`."""
@@ -151,7 +151,7 @@ class Ownership:
         self.configuration, self.joined = configuration, joined
         self.term, self.first_version = configuration.term, configuration.first_version
         used, placements = self._namespaces.guarantees, configuration.placements
-        self._layouts = {guarantee: _Layout(configuration, guarantee) for guarantee in used}
+        self._layouts = {guarantee: Layout(configuration, guarantee) for guarantee in used}
         self._only_layout = next(iter(self._layouts.values())) if len(used) == 1 else None
         self._ring = ring = shared_ring(configuration.target)
         self._member_count = len(configuration.members)
@@ -200,6 +200,10 @@ class Ownership:
     def is_serving(self) -> bool:
         """Whether this node is a member, and has recently heard that its term is the current one."""
         return self._clock.now_ms() < self.lease_until
+
+    def may_be_excluded(self) -> bool:
+        """Whether this node takes itself for a member, but has no lease that confirms it."""
+        return self.joined > 0 and not self.is_serving()
 
     def may_serve(self, keys: Collection[str]) -> bool:
         """Whether this node is the primary of all the keys, and holds its lease. Calls `drop_stale`."""

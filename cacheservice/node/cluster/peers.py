@@ -16,14 +16,6 @@ class ClusterView:
     """The nodes as gossip knows them. Clients and topics route by this ring; see `Ownership` for entries."""
 
     ring: Ring
-    suspects: frozenset[str] = field(default_factory=frozenset)
-    """Members of the ring that gossip suspects to be dead."""
-    before: Ring | None = None
-    """The ring by which the entries are placed until a handoff is complete.
-
-    It lacks the nodes that joined recently, and still has those that are leaving. None if no node is joining
-    or leaving.
-    """
     dead: frozenset[str] = field(default_factory=frozenset)
     """Members that gossip considers dead."""
     membership_generations: Mapping[str, int] = field(default_factory=dict)
@@ -45,7 +37,7 @@ class ViewBuilder:
     def __init__(self, virtual_nodes: int, replication_factor: int = DEFAULT_REPLICATION_FACTOR) -> None:
         self._virtual_nodes = virtual_nodes
         self._replication_factor = replication_factor
-        self._ring = self._before = Ring((), virtual_nodes, replication_factor)
+        self._ring = Ring((), virtual_nodes, replication_factor)
         self._known: dict[str, Member] = {}
         self._generations: dict[str, int] = {}
         self._last_generation = 0
@@ -65,11 +57,8 @@ class ViewBuilder:
         self._generations = membership_generations
         self._known = holding
         self._ring = self._updated(self._ring, (m for m in holding.values() if m.is_in_ring))
-        self._before = self._updated(self._before, (m for m in holding.values() if m.is_established))
         return ClusterView(
             self._ring,
-            frozenset(m.node_id for m in holding.values() if m.is_in_ring and m.state is State.SUSPECT),
-            None if self._before.members == self._ring.members else self._before,
             frozenset(member.node_id for member in members if member.state is State.DEAD),
             self._generations,
             frozenset(member.node_id for member in members if member.state is State.LEFT),
@@ -133,118 +122,22 @@ MIN_FAILURE_WAIT_MS = 200
 """A timeout shorter than this does not count as a failure of the peer, which may only have been busy."""
 
 
-class CircuitBreaker:
-    """Circuit breaker for peers: an unresponsive peer is tried last until it responds again.
-
-    Gossip needs seconds to suspect a node that hangs. Until then, only the calls in progress, and one more
-    every `pause_ms`, wait for it in vain.
-    """
-
-    def __init__(self, pause_ms: int) -> None:
-        self._pause_ms = pause_ms
-        self._until: dict[str, int] = {}
-
-    def failed(self, node_id: str, now: int) -> None:
-        self._until[node_id] = now + self._pause_ms
-
-    def succeeded(self, node_id: str) -> None:
-        self._until.pop(node_id, None)
-
-    def retain(self, node_ids: frozenset[str]) -> None:
-        """Forgets all peers that are not in `node_ids`."""
-        self._until = {node_id: until for node_id, until in self._until.items() if node_id in node_ids}
-
-    def is_open(self, node_id: str, now: int) -> bool:
-        """Whether to avoid the peer. After each pause, a single caller may try it."""
-        until = self._until.get(node_id)
-        if until is None:
-            return False
-        if now >= until:
-            self._until[node_id] = now + self._pause_ms
-            return False
-        return True
-
-
 class Peers:
-    """The current view, and a circuit breaker for its nodes; `on_failed` is called for each failure."""
+    """The current view, and the nodes that do not respond."""
 
     def __init__(
-        self,
-        node_id: str,
-        view: ClusterView,
-        breaker_pause_ms: int,
-        clock: Clock,
-        on_failed: Callable[[str], None],
+        self, node_id: str, view: ClusterView, probe: Callable[[str], None], suspect: Callable[[str], None]
     ) -> None:
+        """`probe` makes gossip check a node, and `suspect` is `Agreement.suspect`."""
         self.node_id = node_id
         self.view = view
-        self._clock = clock
-        self._breaker = CircuitBreaker(breaker_pause_ms)
-        self._on_failed = on_failed
-
-    def set_view(self, view: ClusterView) -> None:
-        self.view = view
-        self._breaker.retain(
-            frozenset(view.membership_generations) | {member.node_id for member in view.ring.members}
-        )
-
-    def is_avoided(self, node_id: str) -> bool:
-        """Whether gossip suspects the peer, or it did not respond recently."""
-        return node_id in self.view.suspects or self._breaker.is_open(node_id, self._clock.now_ms())
-
-    def succeeded(self, node_id: str) -> None:
-        self._breaker.succeeded(node_id)
+        self.unreachable: dict[str, bool] = {}
+        """The same object as `Agreement.unreachable`, which maintains it."""
+        self.probe = probe
+        self._suspect = suspect
 
     def failed(self, failure: PeerUnreachable, waited_ms: int) -> None:
-        """Records that a peer did not respond, which opens its circuit breaker.
-
-        A very short timeout says nothing about the peer, and is ignored.
-        """
-        if failure.maybe_executed and waited_ms < MIN_FAILURE_WAIT_MS:
-            return
-        self._breaker.failed(failure.node_id, self._clock.now_ms())
-        self._on_failed(failure.node_id)
-
-
-MAX_REMEMBERED = 16
-
-
-class SettledRings:
-    """Remembers recent settled rings: rings whose owners had received all their entries.
-
-    A scan that follows one such ring lists each entry once, even while entries move.
-    """
-
-    def __init__(self, view: ClusterView) -> None:
-        self.latest = _settled(view)
-        self._previous: dict[int, tuple[Ring, int]] = {}
-        """By epoch, the oldest first: the ring, and the count of dropped entries when it was superseded."""
-
-    def view_changed(self, view: ClusterView, dropped_unowned: int) -> None:
-        """Records a new view, and how many entries this node has dropped so far because others own them."""
-        ring = _settled(view)
-        if ring.epoch == self.latest.epoch:
-            return
-        self._previous.pop(self.latest.epoch, None)
-        self._previous[self.latest.epoch] = self.latest, dropped_unowned
-        if len(self._previous) > MAX_REMEMBERED:
-            del self._previous[next(iter(self._previous))]
-        self.latest = ring
-
-    def find(self, epoch: int) -> Ring | None:
-        if epoch == self.latest.epoch:
-            return self.latest
-        found = self._previous.get(epoch)
-        return None if found is None else found[0]
-
-    def is_whole(self, epoch: int, dropped_unowned: int) -> bool:
-        """Whether this node still has everything that it owned in the ring of that epoch."""
-        if epoch == self.latest.epoch:
-            return True
-        found = self._previous.get(epoch)
-        return found is not None and found[1] == dropped_unowned
-
-
-def _settled(view: ClusterView) -> Ring:
-    """Returns the ring by which the entries are placed: during a change, it is the previous one."""
-    return view.before or view.ring
+        """Has a peer checked that did not respond. A very short timeout says nothing, and is ignored."""
+        if waited_ms >= MIN_FAILURE_WAIT_MS or not failure.maybe_executed:
+            self.probe(failure.node_id)
+            self._suspect(failure.node_id)

@@ -195,7 +195,7 @@ class Subscriptions:
         self._move(feed, owner)
 
     def _is_reachable(self, node_id: str) -> bool:
-        return node_id == self._peers.node_id or not self._peers.is_avoided(node_id)
+        return node_id not in self._peers.unreachable
 
     def _move(self, feed: Feed, owner: str) -> None:
         if self._peers.view.owners(feed.topic)[0] == owner:
@@ -312,12 +312,11 @@ class Subscriptions:
         link = self._links.get(owner)
         if owner == self._peers.node_id or (link is not None and link.is_up):
             return True
-        if self._peers.is_avoided(owner):
+        if not self._is_reachable(owner):
             return False
         try:
             await self._subscribe(owner, 0, (), is_new=False)
         except PeerUnreachable as failure:
             self._peers.failed(failure, RENEW_MS)
             return False
-        self._peers.succeeded(owner)
         return True

@@ -94,9 +94,7 @@ class Topics:
                 if owner == self._peers.node_id:
                     return self.primary.publish(topic, value)
                 left = attempt_ms(deadline - self._clock.now_ms(), self._forward_timeout_ms, len(value))
-                count = await self._transport.publish(owner, topic, value, timeout_ms=left)
-                self._peers.succeeded(owner)
-                return count
+                return await self._transport.publish(owner, topic, value, timeout_ms=left)
             except PeerUnreachable as failure:
                 self._peers.failed(failure, left)
                 if failure.maybe_executed:
@@ -136,10 +134,7 @@ class Topics:
         owners = [owner for owner in self._peers.view.owners(topic) if owner not in unreachable]
         if not owners:
             raise NoOwnerReachable(f"no node that owns the topic {format_key(topic)} could be reached")
-        for owner in owners:
-            if owner == self._peers.node_id or not self._peers.is_avoided(owner):
-                return owner
-        return owners[0]
+        return next((owner for owner in owners if owner not in self._peers.unreachable), owners[0])
 
     async def _subscribe(
         self, owner: str, session: int, interests: Sequence[Interest], *, is_new: bool

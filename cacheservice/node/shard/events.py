@@ -204,6 +204,13 @@ class Events:
         """Returns a heartbeat, which confirms that all events up to now have been reported."""
         return self._notification(None)
 
+    def missed_writes(self) -> None:
+        """Reports a gap, because this node was excluded: the values that it has served may be outdated."""
+        gap = self._notification(Lost(0))
+        for backlogs in self._watchers.values():
+            for backlog in backlogs:
+                backlog.add(gap)
+
     def invalidated(self, fence: Fence) -> None:
         """Reports an invalidation. Must be called when everything that the fence covers has been removed."""
         notification = self._notification(ChangeEvent(fence.kind, fence.pattern, fence.version))
@@ -220,7 +227,7 @@ class Events:
                 for backlog in backlogs:
                     backlog.add(notification)
 
-    def _notification(self, event: ChangeEvent | None) -> Notification:
+    def _notification(self, event: ChangeEvent | Lost | None) -> Notification:
         return Notification(self._node_id, self._clock.now_ms(), self._ring_epoch(), event)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
+from zlib import crc32
 
 
 class JournalMode(IntEnum):
@@ -92,6 +93,14 @@ class Namespaces:
     def guarantees(self) -> frozenset[Guarantee]:
         """The guarantees of all namespaces."""
         return frozenset([policy.guarantee for policy in (self.default, *self.by_name.values())])
+
+    def guarantees_digest(self) -> int:
+        """Returns a 32-bit checksum that is equal on nodes that give each key the same guarantee."""
+        default = self.default.guarantee
+        others = [
+            (name, each.guarantee.value) for name, each in self.by_name.items() if each.guarantee != default
+        ]
+        return crc32(ascii((default.value, sorted(others))).encode())
 
     @property
     def any_async(self) -> bool:

@@ -806,6 +806,17 @@ class Shard:
             # Near caches refuse entries below this version, so it must not exceed that of a successor.
             self.changes.key_changed(key, version + 1)
 
+    def reject(self, key: str, version: int) -> None:
+        """Drops the predecessor of a replicated entry that violates this node's limits.
+
+        A strict entry stays, because the primary does not acknowledge a write that a replica has refused.
+        """
+        if self.version(key) < version and not self.namespaces.of(key).is_strict:
+            if self.holds(key):
+                self.discard(key)
+            self.tombstones.written(key, version)
+            self.completions.lose(key, version, self._clock.now_ms())
+
     def observe(self, version: int) -> None:
         """Makes all versions that are assigned here from now on higher than `version`."""
         self._versions.observe(version)

@@ -62,6 +62,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         restored=status.restored,
         has_journal_gap=status.has_journal_gap,
         completions_lost_ms=status.completions_lost_ms,
+        guarantees_digest=status.guarantees_digest,
         **status.progress._asdict(),
     )
 
@@ -84,6 +85,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
         status.has_journal_gap,
         Progress(status.is_caught_up, status.handed_off, status.dropped_hints, status.dropped_forked_keys),
         completions_lost_ms=status.completions_lost_ms,
+        guarantees_digest=status.guarantees_digest,
     )
 
 

@@ -13,6 +13,7 @@ from zstandard import ZstdError
 
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.errors import InvalidArgument, Unavailable
+from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, LeaseState
 from cacheservice.node.shard.leases import MAX_EARLIER_TOKENS, version_in
@@ -96,6 +97,21 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
         if change is not None:
             change.lease = state
     return changes
+
+
+def rejected(batch: peer_pb2.Copies, changes: Sequence[Change | None]) -> list[tuple[str, int]]:
+    """Returns the key and version of each entry that was decoded as None, if these two are valid."""
+    others = dict(zip(batch.other_positions, batch.others, strict=True))
+    plain = iter(zip(batch.keys, batch.versions, strict=True))
+    found: list[tuple[str, int]] = []
+    for position, change in enumerate(changes):
+        other = others.get(position)
+        key, version = (
+            next(plain) if other is None else (other.key, other.collection.version or other.version)
+        )
+        if change is None and 0 < len(key) <= MAX_KEY_BYTES and 0 < version <= decode.MAX_VERSION:
+            found.append((key, version))
+    return found
 
 
 def _lease_from_proto(lease: peer_pb2.LeaseCopy, size: int) -> LeaseState:

@@ -103,5 +103,7 @@ class PeerServicer:
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.scan.header)
         scan = request.scan
-        page = await self._cluster_scan.local_page(scan.scan, frozenset(scan.unreachable), scan.ring_epoch)
+        page = await self._cluster_scan.local_page(
+            scan.scan, frozenset(scan.unreachable), scan.term, request.timeout_ms
+        )
         return _Response(scan=page)

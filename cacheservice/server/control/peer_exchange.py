@@ -198,7 +198,8 @@ class PeerExchange:
         header = request.replicate.header
         self.check(header)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
-        held = _store_valid(
+        held = self._store_valid(
+            request.replicate.copies,
             self._changes(request, request.replicate.copies, decompressor),
             lambda changes: self._node.replica.apply_replicated(
                 changes, header.from_node, request.term, timeout_ms
@@ -231,7 +232,9 @@ class PeerExchange:
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
         changes = self._changes(request, sent.copies, decompressor)
-        return self._respond(request, _store_valid(changes, accept_handoff), _handoff_response)
+        return self._respond(
+            request, self._store_valid(sent.copies, changes, accept_handoff), _handoff_response
+        )
 
     def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
         self.check(request.header)
@@ -272,16 +275,20 @@ class PeerExchange:
     def error_response(self, request: peer_pb2.PeerServiceExchangeRequest, error: CacheServiceError) -> bytes:
         return self._serialize(request, _Response(error=to_status(error)))
 
-
-def _store_valid(
-    changes: list[Change | None], store: Callable[[list[Change]], MaybeDeferred[list[int]]]
-) -> MaybeDeferred[list[int]]:
-    """Stores the valid changes. Returns each key's version afterwards, or 0 for an invalid change (None)."""
-    kept = [change for change in changes if change is not None]
-    held = store(kept)
-    if len(kept) == len(changes):
-        return held
-    return then(held, partial(_with_refused, changes))
+    def _store_valid(
+        self,
+        sent: peer_pb2.Copies,
+        changes: list[Change | None],
+        store: Callable[[list[Change]], MaybeDeferred[list[int]]],
+    ) -> MaybeDeferred[list[int]]:
+        """Stores the valid changes. Returns each key's version afterwards, or 0 for an invalid one (None)."""
+        kept = [change for change in changes if change is not None]
+        held = store(kept)
+        if len(kept) == len(changes):
+            return held
+        for key, version in replication.rejected(sent, changes):
+            self._node.shard.reject(key, version)
+        return then(held, partial(_with_refused, changes))
 
 
 def _held_response(versions: list[int]) -> _Response:

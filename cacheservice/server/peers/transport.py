@@ -242,11 +242,11 @@ class GrpcTransport:
         node_id: str,
         scan: cache_pb2.ScanRequest,
         unreachable: Collection[str],
-        ring_epoch: int,
+        term: int,
         *,
         timeout_ms: int,
     ) -> cache_pb2.ScanResponse:
-        """Requests a page of the entries whose primary is the node, in the ring with `ring_epoch`.
+        """Requests a page of the entries whose primary the node was in `term`.
 
         Raises PeerUnreachable if it does not respond.
         """
@@ -257,7 +257,7 @@ class GrpcTransport:
                     header=self._headers.to(node_id),
                     scan=scan,
                     unreachable=unreachable,
-                    ring_epoch=ring_epoch,
+                    term=term,
                 )
             )
 

@@ -31,6 +31,9 @@ from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBat
 from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
 
+VERSION = version("cacheservice")
+"""Read once, because parsing the package's metadata takes milliseconds."""
+
 
 class NodeTelemetry:
     """A node's telemetry. Only the slow call log is active unless `http_listen` or an OTLP push is set."""
@@ -135,6 +138,6 @@ def _resource_of(settings: Settings) -> Resource:
         "service.name": SCOPE,
         "service.namespace": settings.cluster_id,
         "service.instance.id": settings.node_id,
-        "service.version": version("cacheservice"),
+        "service.version": VERSION,
     }
     return Resource(own).merge(OTELResourceDetector().detect())

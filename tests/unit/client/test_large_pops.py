@@ -87,7 +87,7 @@ async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_re
 async def test_many_small_pops_through_another_node_are_executed_in_one_batch_and_in_order() -> None:
     async with AsyncExitStack() as stack:
         first, second = await two_settled(stack, replication_factor=1)
-        key = next(key for key in ELEMENTS if second._node.router.is_primary(key))
+        key = next(key for key in ELEMENTS if second._node.ownership.is_primary(key))
         jobs = [str(number).encode() for number in range(200)]
         channel = await channel_to(stack, first)
         await CollectionServiceStub(channel).ListPush(typed.ListPushRequest(key=key, elements=jobs))
@@ -107,7 +107,7 @@ async def default_channel(stack: AsyncExitStack, route: str) -> tuple[grpc.aio.C
     """Returns a channel with gRPC's default limits, and a client. `route` holds for the hash tag {a}."""
     nodes = await two_settled(stack, replication_factor=1, max_collection_bytes="8MiB", max_memory="256MiB")
     address = address_of(
-        next(node for node in nodes if node._node.router.is_primary("{a}") == (route == "local"))
+        next(node for node in nodes if node._node.ownership.is_primary("{a}") == (route == "local"))
     )
     channel = await stack.enter_async_context(grpc.aio.insecure_channel(address))
     return channel, await stack.enter_async_context(Client(address, timeout=30))

@@ -44,7 +44,7 @@ async def test_a_subscription_survives_its_node_and_reports_only_real_gaps(
     publisher = await connect([address_of(servers[2])], routing="proxy")
     cache = await connect([address_of(server) for server in servers[:2]], routing="proxy")
     # A topic that the last node numbers: it stays.
-    topic = next(f"t{i}" for i in range(100) if servers[2]._node.router.is_primary(f"t{i}"))
+    topic = next(f"t{i}" for i in range(100) if servers[2]._node.ownership.is_primary(f"t{i}"))
     async with cache.subscribe(topic) as messages:
         await publisher.publish(topic, b"1")
         assert await following(messages, 1) == [b"1"]

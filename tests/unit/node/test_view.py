@@ -1,4 +1,4 @@
-"""What the members' states and phases mean for who owns what, and who held it before."""
+"""What the members' states and phases mean for who owns what."""
 
 from __future__ import annotations
 
@@ -35,11 +35,8 @@ def test_what_a_member_is_in_each_state_and_phase(builder: ViewBuilder, state: S
     view = builder.view_of([member("n1"), member("n2", phase, state)])
     is_there = state in (State.ALIVE, State.SUSPECT)
     owns, owned = is_there and phase in IN_RING, is_there and phase in ESTABLISHED
-    before = view.ring if view.before is None else view.before
-    assert ("n2" in ids(view.ring), "n2" in ids(before)) == (owns, owned)
-    assert (view.before is None) is (owns == owned)
+    assert ("n2" in ids(view.ring)) == owns
     assert view.membership_generations.keys() == ({"n1", "n2"} if owns or owned else {"n1"})
-    assert view.suspects == ({"n2"} if owns and state is State.SUSPECT else set())
     assert view.dead == ({"n2"} if state is State.DEAD else set())
 
 
@@ -62,14 +59,12 @@ def test_a_replication_factor_holds_from_the_first_who_enters_with_it_to_the_las
     builder: ViewBuilder,
 ) -> None:
     old, three = member("n1"), {"virtual_nodes": 16, "replication_factor": 3}
-    factors: list[tuple[int, int | None]] = []
+    factors: list[int] = []
     for phase in Phase:
         new = replace(member("n2", phase), **three)  # type: ignore[arg-type]
         view = builder.view_of([old, new])
-        factors.append(
-            (view.ring.replication_factor, view.before.replication_factor if view.before else None)
-        )
-    assert factors == [(2, None), (3, 2), (3, None), (2, 3)]
+        factors.append(view.ring.replication_factor)
+    assert factors == [2, 3, 3, 2]
 
 
 def test_an_unchanged_ring_is_not_computed_again(builder: ViewBuilder) -> None:
@@ -83,7 +78,6 @@ def test_an_unchanged_ring_is_not_computed_again(builder: ViewBuilder) -> None:
         ]
     )
     assert again.ring is first.ring is builder.ring
-    assert again.before is first.before
 
 
 @pytest.mark.parametrize("changed", [{"epoch": 2}, {"absences": 1}])

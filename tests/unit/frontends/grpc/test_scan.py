@@ -10,8 +10,6 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice.node.cluster.peers import MAX_REMEMBERED, ClusterView, SettledRings
-from cacheservice.ring import Ring, RingMember
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -119,7 +117,7 @@ async def test_a_node_that_leaves_during_a_scan(two: tuple[list[grpc.aio.Channel
     assert set(seen.values()) == {1}
 
 
-async def test_a_scan_of_an_unknown_ring_is_to_be_begun_again(
+async def test_a_scan_of_an_unknown_term_is_to_be_begun_again(
     two: tuple[list[grpc.aio.Channel], str],
 ) -> None:
     (first, _), _ = two
@@ -129,29 +127,3 @@ async def test_a_scan_of_an_unknown_ring_is_to_be_begun_again(
     with pytest.raises(grpc.aio.AioRpcError, match="page_token") as caught:
         await page(first, "abc:n1", Counter(), 50)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-
-
-def view(count: int, before: int | None = None) -> ClusterView:
-    def ring(count: int) -> Ring:
-        return Ring([RingMember(f"n{number}") for number in range(count)])
-
-    return ClusterView(ring(count), before=None if before is None else ring(before))
-
-
-def test_settled_rings() -> None:
-    rings = SettledRings(view(1))
-    first = rings.latest.epoch
-    rings.view_changed(view(2, before=1), 0)
-    assert rings.latest.epoch == first
-    rings.view_changed(view(2), 5)
-    second = rings.latest.epoch
-    assert [rings.is_whole(first, let_go) for let_go in (5, 6)] == [True, False]
-    assert rings.is_whole(second, 6)
-    rings.view_changed(view(1), 7)
-    assert rings.is_whole(first, 8)
-    assert not rings.is_whole(second, 8)
-    assert rings.find(12345) is None
-    assert not rings.is_whole(12345, 0)
-    for count in range(3, 4 + MAX_REMEMBERED):
-        rings.view_changed(view(count), 8)
-    assert rings.find(second) is None

@@ -33,6 +33,9 @@ class Caller:
     """Connected to a node without a socket, so that the test decides what arrives together."""
 
     def __init__(self, stack: AsyncExitStack, server: NodeServer) -> None:
+        # The queue's clock stands still, because after a pause it would defer the calls by a turn.
+        queue = builtin_of(server)._methods._queue
+        queue._now = lambda: queue._turn_started
         # Compiled code checks what these return.
         methods = ("get_extra_info", "set_write_buffer_limits", "pause_reading", "resume_reading")
         self.socket = Mock(asyncio.Transport, **{f"{method}.return_value": None for method in methods})
@@ -76,7 +79,7 @@ def between_nodes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int]]:
     seen: list[tuple[str, int]] = []
     create = PeerStream.__init__
 
-    def create_watched(stream: PeerStream, open_stream: OpenStream) -> None:
+    def create_watched(stream: PeerStream, open_stream: OpenStream, on_silence: Callable[[], None]) -> None:
         def open_watched(receive: Callable[[bytes], None], wake: Callable[[], None]) -> Any:
             def note(message: bytes) -> None:
                 response = PeerServiceExchangeResponse.FromString(message)
@@ -86,7 +89,7 @@ def between_nodes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int]]:
 
             return open_stream(note, wake)
 
-        create(stream, open_watched)
+        create(stream, open_watched, on_silence)
 
     monkeypatch.setattr(PeerStream, "__init__", create_watched)
     return seen

@@ -77,7 +77,7 @@ async def test_a_small_copy_does_not_wait_for_a_large_one(
     transport.set_addresses({"n2": address})
     copies = [
         transport.replicate(
-            "n2", [Change.of(f"{version}", Entry(bytes(size), version, 0))], timeout_ms=60_000
+            "n2", [Change.of(f"{version}", Entry(bytes(size), version, 0))], term=1, timeout_ms=60_000
         )
         for version, size in ((LARGE, LARGE_BYTES), (SMALL, 1))
     ]
@@ -134,6 +134,6 @@ async def test_copies_do_not_wait_for_those_that_have_to_be_on_a_disk(
     transport.set_addresses({"n2": await served(stack, silent)})
     async with asyncio.timeout(20):
         for key in ("cart:1", "page:1"):
-            sent = transport.replicate("n2", [Change.of(key, Entry(b"", 1, 0))], timeout_ms=60_000)
+            sent = transport.replicate("n2", [Change.of(key, Entry(b"", 1, 0))], term=1, timeout_ms=60_000)
             assert await silent.keys.get() == key
             assert not sent.done()

@@ -43,7 +43,7 @@ class Link:
         self.open()
 
     def send(self, changes: list[Change]) -> None:
-        request = ReplicateRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 600_000)
+        request = ReplicateRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 1, 600_000)
         request.kind = ""  # So that it does not wait for those before it, as if they were slow.
         self.in_flight.append((changes, self.batcher.submit(request)))
         self.batcher._send()
