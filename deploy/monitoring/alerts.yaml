@@ -83,6 +83,46 @@ groups:
           summary: The nodes do not see the same members
           description: The network between them is interrupted, and both sides serve. Compare `cacheservice members`.
 
+      - alert: CacheserviceNodeExcluded
+        expr: cacheservice_node_serving{job="cacheservice"} == 0 and cacheservice_node_ready == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but serves no keys"
+          description: It cannot reach all other nodes, or they cannot reach it. Compare `cacheservice members`.
+
+      - alert: CacheserviceNoMajority
+        expr: cacheservice_cluster_minority{job="cacheservice"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} serves without a majority of the cluster"
+          description: Half of the nodes or more are away. If they run behind a partition, keys have two values.
+
+      - alert: CacheserviceKeysUnavailable
+        expr: max by (job, cacheservice_guarantee) (cacheservice_keys_unavailable{job="cacheservice"}) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Some {{ $labels.cacheservice_guarantee }} keys are refused"
+          description: Keys wait for missing nodes. Start these, or give their data up with `cacheservice forget`.
+
+      - alert: CacheserviceTermsChangeOften
+        expr: max by (job) (increase(cacheservice_cluster_terms_total{job="cacheservice"}[5m])) > 15
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The configuration has kept changing for half an hour"
+          description: Unless an update is rolling out, a node stalls or loses packets, and is excluded repeatedly.
+
+      - alert: CacheserviceStrictNamespaceFull
+        expr: rate(cacheservice_store_refusals_total{job="cacheservice"}[5m]) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes to {{ $labels.cacheservice_store_part }}"
+          description: Strict entries are never evicted. Delete some, or give the namespace more memory.
+
       - alert: CacheserviceRefusesRequests
         expr: rate(cacheservice_request_refused_total{job="cacheservice"}[5m]) > 0
         for: 5m

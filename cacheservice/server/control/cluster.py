@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cacheservice.errors import NotReady
+from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import Context
 from cacheservice.server.admission import Admission
@@ -47,7 +48,13 @@ class ClusterServicer:
             virtual_nodes=self._node.ring.virtual_nodes,
             replication_factor=self._node.ring.replication_factor,
             members=[
-                gossip_codec.member_to_proto(member, self._gossip.reason(member.node_id))
-                for member in self._gossip.members
+                gossip_codec.member_to_proto(member, self._reason(member)) for member in self._gossip.members
             ],
         )
+
+    def _reason(self, member: Member) -> str:
+        """Returns gossip's reason for the member's state, and whether the member is excluded."""
+        reason, current = self._gossip.reason(member.node_id), self._node.ownership.configuration
+        if member.label == "alive" and current.term and member.node_id not in current.members:
+            return "; ".join(filter(None, ("excluded: it serves no keys", reason)))
+        return reason

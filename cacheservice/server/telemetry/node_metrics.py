@@ -118,6 +118,7 @@ class NodeMetrics:
         self._loads(series)
         self._messages(series)
         self._cluster(series)
+        self._agreement(series)
         self._disk(series)
         self._credentials(series)
         self._process(series)
@@ -431,6 +432,44 @@ class NodeMetrics:
             "{version}",
             "Versions that were more than a minute ahead of this node's clock.",
             node.shard.too_far_ahead,
+        )
+
+    def _agreement(self, series: Series) -> None:
+        ownership = self._node.ownership
+        current = ownership.configuration
+        unavailable = {
+            each.name.lower(): int(current.term > 0 and current.refuses_keys(each))
+            for each in sorted(self._node.shard.namespaces.guarantees)
+        }
+        series.counter(
+            "cacheservice.cluster.terms",
+            "{term}",
+            "Configurations that this node has adopted. Each exclusion, return or handoff takes a few.",
+            self._node.agreement.terms,
+        )
+        series.gauge(
+            "cacheservice.cluster.excluded",
+            "{member}",
+            "Nodes that are in the ring, but take no part in writes.",
+            len({each.node_id for each in self._node.ring.members} - current.members) if current.term else 0,
+        )
+        series.gauge(
+            "cacheservice.cluster.minority",
+            "",
+            "1 while this node goes on without a majority of the cluster, otherwise 0.",
+            int(ownership.is_minority),
+        )
+        series.gauge(
+            "cacheservice.node.serving",
+            "",
+            "1 while this node takes part in writes and holds its lease, otherwise 0.",
+            int(ownership.is_serving()),
+        )
+        series.gauge(
+            "cacheservice.keys.unavailable",
+            "",
+            "1 while keys are refused because their majority or their holders are away, otherwise 0.",
+            by("cacheservice.guarantee", unavailable),
         )
 
     def _disk(self, series: Series) -> None:

@@ -59,6 +59,18 @@ SCENARIOS = {
     "a cluster forms": Scenario({"cacheservice_cluster_members_missing": "2 1 0x58"}),
     "not ready": Scenario({"cacheservice_node_ready": "0x60"}, "NotReady"),
     "a partition": Scenario(members(1, 2), "ClusterDisagrees"),
+    "a link is cut": Scenario(
+        {"cacheservice_node_serving": "1x9 0x50", "cacheservice_node_ready": "1x60"}, "NodeExcluded"
+    ),
+    "a minority goes on": Scenario({"cacheservice_cluster_minority": "0x9 1x50"}, "NoMajority"),
+    "all holders are away": Scenario({"cacheservice_keys_unavailable": "0x9 1x50"}, "KeysUnavailable"),
+    "a node flaps": Scenario({"cacheservice_cluster_terms_total": "0+6x60"}, "TermsChangeOften"),
+    "a strict namespace is full": Scenario(
+        {"cacheservice_store_refusals_total": "0x9 1+1x50"}, "StrictNamespaceFull"
+    ),
+    "a long restore": Scenario(
+        {"cacheservice_node_serving": "0x9 1x50", "cacheservice_node_ready": "0x9 1x50"}
+    ),
     "overload": Scenario({"cacheservice_request_refused_total": "0+1x60"}, "RefusesRequests"),
     "too little CPU": Scenario(
         {
