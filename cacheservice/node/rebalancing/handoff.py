@@ -47,6 +47,8 @@ class _Pass:
     """Whether the entries must not evict others."""
 
 
+_HOT_PASS = _Pass(0.0, 1 / QUARTERS, if_room=False)
+"""Compares the hottest quarter again. A new owner gets no reads yet, so it evicts its first entries first."""
 _LAST_PASS = _Pass(0.0, 1.0, if_room=True)
 """Compares all entries, because some move from one quarter to another while the quarters are sent."""
 _PASSES = (
@@ -54,6 +56,7 @@ _PASSES = (
         _Pass(part / QUARTERS, (part + 1) / QUARTERS, if_room=part >= HOT_QUARTERS)
         for part in range(QUARTERS)
     ),
+    _HOT_PASS,
     _LAST_PASS,
 )
 
@@ -139,7 +142,7 @@ class Handoff:
         current = self._ownership.configuration
         if not current.is_moving or not self._ownership.joined or self.completed == current.handoff:
             return 0
-        start = self._position if self._passes_done == QUARTERS else 0
+        start = self._position if self._passes_done == len(_PASSES) - 1 else 0
         return sum(count for _, count in self._shard.store.counts(start))
 
     async def run(self) -> None:
@@ -265,7 +268,7 @@ class Handoff:
         has_entries = self._ownership.configuration.volatile.disks
         sends = []
         for node_id, changes in by_node.items():
-            compares = pass_ is _LAST_PASS or self._compares_first or node_id in has_entries
+            compares = self._passes_done >= QUARTERS or self._compares_first or node_id in has_entries
             send = self._transfer.send_missing if compares else self._transfer.send
             sends.append(send(node_id, changes, term, if_room=pass_.if_room))
         refusals: Counter[str] = Counter()

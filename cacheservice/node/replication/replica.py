@@ -60,6 +60,11 @@ class Replica:
             for key in keys:
                 if self._node_id not in ownership.holders(key).owners:
                     self.borrowed.add(key)
+            if ownership.configuration.is_moving:
+                # Otherwise these writes would evict the entries that this node is about to serve.
+                size = 2 * bytes_in(changes)
+                for key in keys:
+                    self._spare_replicas.make_room(key, size)
         if not ownership.is_stable and self._has_offers():
             versions = [self._merge_or_postpone(change) for change in changes]
         else:
