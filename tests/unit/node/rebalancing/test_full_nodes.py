@@ -62,4 +62,4 @@ async def test_the_hit_ratio_survives_a_rolling_update_under_load() -> None:
     before = hit_ratio()
     for name in NAMES:
         await restart(name)
-    assert hit_ratio() > before - 0.03
+    assert hit_ratio() > before - 0.01
