@@ -37,7 +37,7 @@ FAULT_SECONDS = (*SHORT_SECONDS, 4, 7, 12)
 STORY_SECONDS = 10
 """No round of faults begins later."""
 FAILOVER_SECONDS = 10
-RECOVERY_SECONDS = 40
+RECOVERY_SECONDS = 25
 
 
 class Story:

@@ -1,4 +1,4 @@
-"""Sequences of network faults that are too rare in the random stories of test_consistency.py."""
+"""Sequences of events that are too rare in the random stories of test_consistency.py."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import pytest
 
 from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import TO_LOAD, Delete, Get, Operation, Set
-from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.virtual_time import run
 from tests.simulation.world import NO_NAMESPACES, World
 
@@ -117,3 +118,12 @@ def test_a_lost_ping_does_not_count_against_a_node_that_has_responded_since() ->
         assert not agreement.unreachable
 
     simulate(3, story)
+
+
+def test_a_strict_key_can_be_read_after_its_deletion_and_an_invalidation() -> None:
+    async def story(world: World) -> None:
+        await call(world, "n1", Delete("key"))
+        await world.nodes["n1"].node.invalidations.invalidate(FenceKind.PREFIX, "k", 1_000)
+        assert not (await call(world, "n1", Get("key"))).value
+
+    simulate(3, story, namespaces=Namespaces(NamespacePolicy(is_strict=True)))

@@ -93,8 +93,11 @@ class Workload:
                         )
 
     async def is_served_by(self, node: SimNode) -> bool:
-        """Whether all counters can be incremented through the node."""
-        attempts = (self._attempt(node, Increment(key), "add", 1, 2_500) for key in COUNTERS)
+        """Whether the node increments all counters, and reads a sample of the other keys."""
+        attempts = [self._attempt(node, Increment(key), "add", 1, 2_500) for key in COUNTERS]
+        attempts += [
+            self._attempt(node, Get(key), "get", None, 2_500) for key in self._random.sample(CACHED, 8)
+        ]
         return all(call.result != UNKNOWN for call, _ in await asyncio.gather(*attempts))
 
     async def _cache(self, key: str) -> None:

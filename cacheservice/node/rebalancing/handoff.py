@@ -165,6 +165,8 @@ class Handoff:
             if self.has_unowned:
                 await self._purge(current.term, verifies=False)
             return
+        if self.completed == current.handoff:
+            return
         if self.verified != current.handoff:
             if self._ownership.stale_below or self._follows_repair:
                 await self._purge(current.term, verifies=True)

@@ -710,7 +710,7 @@ class Shard:
                 # The entry here was overwritten before the newer one was invalidated.
                 self.remove(key, version)
             self.tombstones.written(key, version)
-            return 0
+            return version if packed is None else 0  # The fence stands in for a tombstone.
         tombstones = self.tombstones
         removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0
         if removed_at >= version:
