@@ -26,7 +26,7 @@ async def test_the_hit_ratio_survives_a_rolling_update_under_load() -> None:
     ring = Ring(map(RingMember, NAMES))
     cluster = await Cluster(ring, max_bytes=MAX_BYTES, handoff_bytes_per_second=MAX_BYTES).start()
     draw = zipf(KEYS, 0.99, Random(1))
-    weights = {str(rank): (rank + 1) ** -0.99 for rank in range(KEYS)}
+    weights: dict[str, float] = {str(rank): (rank + 1) ** -0.99 for rank in range(KEYS)}
 
     async def read() -> None:
         via, keys = next(iter(cluster.nodes)), [str(draw()) for _ in range(BATCH)]
