@@ -42,7 +42,7 @@ from cacheservice.node.shard.response_size import (
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 
-RETRY_MS = (10, 20, 40, 80, 160, 250, 250, 250, 250, 250)
+RETRY_MS = (10, 20, 40, 80, 160, 250)
 """Longest pauses before an operation without a reachable primary is routed again. A new term ends a pause."""
 
 
@@ -131,13 +131,12 @@ class Forwarder:
             pending = [row for row in pending if results[row] is None]
             if not pending or None not in by_node:
                 continue
-            pause = min(next(pauses, 0), gives_up_at - self._clock.now_ms())
+            pause = min(next(pauses, RETRY_MS[-1]), gives_up_at - self._clock.now_ms())
             if pause > 0 and term == self._ownership.term:
                 with WaitingFor(OWNERS):
                     await self._agreement.changed(pause)
-            # Without a quorum, waiting longer would only keep the caller from trying another node.
             is_hopeless = pause == RETRY_MS[-1] and all(
-                self._lacks_quorum(operations[row].key) for row in pending
+                self._is_hopeless(operations[row].key) for row in pending
             )
             if pause <= 0 or is_hopeless:
                 for row in pending:
@@ -146,10 +145,15 @@ class Forwarder:
             unreachable = NOWHERE
         return [result for result in results if result is not None]
 
-    def _lacks_quorum(self, key: str) -> bool:
-        ownership = self._ownership
-        return not self._agreement.has_quorum or (
-            ownership.is_minority and not ownership.holders(key).primary
+    def _is_hopeless(self, key: str) -> bool:
+        """Whether waiting would only keep the caller from another node. A stalled holder may return."""
+        ownership, agreement = self._ownership, self._agreement
+        if not agreement.has_quorum:
+            return True
+        if ownership.holders(key).primary or not ownership.term:
+            return False
+        return (
+            ownership.is_minority or ownership.configuration.is_whole or any(agreement.unreachable.values())
         )
 
     def _unavailable(self, key: str) -> Result:
