@@ -101,7 +101,7 @@ def fill_tightly(world: World, entry: Entry, most: int) -> list[str]:
 @pytest.mark.parametrize("value_bytes", [pytest.param(100, marks=pytest.mark.soak), 4_000])
 def test_nothing_is_lost_if_each_primary_has_just_enough_room(value_bytes: int) -> None:
     """Almost every second copy has to go for that, though the last ones are hard to find."""
-    entry = Entry(bytes(value_bytes), 1, 0)
+    entry = Entry(bytes(value_bytes), 1_000, 0)
 
     async def story() -> None:
         world = World(1, 3, max_bytes=8_000 * cost_in_bytes("lru")("k00000", pack(entry)))
