@@ -247,7 +247,7 @@ def check_agreement(world: World, clients: Sequence[ModelClient]) -> None:
     """After quiet: owners agree on every key and hold what is possible, and nobody else holds any."""
     for name, node in world.nodes.items():
         if len(node.node.replicator.hints):
-            raise Violation(f"{name} still has hints of {node.node.replicator.hints.nodes()}")
+            raise Violation(f"{name} still has hints of {node.node.replicator.hints.oldest(10)}")
     some = next(iter(world.nodes.values()))
     for client in clients:
         for key, possible in client.possible.items():
