@@ -12,7 +12,6 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from cacheservice.errors import DeadlineExceeded
 from cacheservice.remote_clock import MAX_DRIFT
 
 CLOCK_HEADER: Final = "cacheservice-clock-ms"
@@ -25,19 +24,6 @@ _ROUNDING_MS: Final = 2
 def clock_ms() -> int:
     """Returns the time that this process reports to its callers, in milliseconds from an arbitrary start."""
     return int(monotonic() * 1_000)
-
-
-def remaining_ms(timeout_ms: int, deadline_ms: int) -> int | None:
-    """Returns the time until the earlier of a request's two limits; None if both are 0, which means unset.
-
-    Raises DeadlineExceeded if the deadline has passed.
-    """
-    if not deadline_ms:
-        return timeout_ms or None
-    left_ms = deadline_ms - clock_ms()
-    if left_ms <= 0:
-        raise DeadlineExceeded("the request arrived after its deadline, and was not executed")
-    return min(left_ms, timeout_ms or 2**32 - 1)
 
 
 class ServerClock:

@@ -25,8 +25,9 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from cacheservice.certificates import Certificates
-from cacheservice.errors import AnswerTooLarge, CacheServiceError, InternalError, Overloaded
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, DeadlineExceeded, InternalError, Overloaded
 from cacheservice.latency import CallWaits
+from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.http2.dispatch import UNKNOWN_CALLERS as UNKNOWN_CALLERS
 from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
@@ -75,6 +76,19 @@ class Context(Identity, Protocol):
 
         Otherwise the response will not be refused for lack of memory. Destructive reads need this guarantee.
         """
+
+
+def remaining_ms(timeout_ms: int, deadline_ms: int) -> int | None:
+    """Returns the time until the earlier of a request's two limits; None if both are 0, which means unset.
+
+    Raises DeadlineExceeded if the deadline has passed.
+    """
+    if not deadline_ms:
+        return timeout_ms or None
+    left_ms = deadline_ms - clock_ms()
+    if left_ms <= 0:
+        raise DeadlineExceeded("the request arrived after its deadline, and was not executed")
+    return min(left_ms, timeout_ms or 2**32 - 1)
 
 
 def time_left_ms(context: Context) -> int | None:

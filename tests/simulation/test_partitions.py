@@ -127,3 +127,14 @@ def test_a_strict_key_can_be_read_after_its_deletion_and_an_invalidation() -> No
         assert not (await call(world, "n1", Get("key"))).value
 
     simulate(3, story, namespaces=Namespaces(NamespacePolicy(is_strict=True)))
+
+
+def test_nodes_that_become_slow_do_not_exclude_each_other() -> None:
+    async def story(world: World) -> None:
+        term = world.nodes["n1"].node.ownership.term
+        for delay_ms in (100, 200, 400, 400):
+            world.network.max_delay_ms = delay_ms
+            await asyncio.sleep(4)
+        assert world.nodes["n1"].node.ownership.term == term
+
+    simulate(3, story)

@@ -12,7 +12,7 @@ from google.rpc.status_pb2 import Status
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.limits import MAX_COMBINED
-from cacheservice.rpc.deadlines import clock_ms, remaining_ms
+from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     MaybePending,
@@ -21,6 +21,7 @@ from cacheservice.rpc.server import (
     PipelineContext,
     internal_error,
     no_room,
+    remaining_ms,
     response_too_large,
     too_late,
 )

@@ -118,6 +118,8 @@ class Agreement:
         self._excluded_since: dict[str, int] = {}
         self._ticked_at = clock.now_ms()
         self._stalled_until = -_FOR_EVER
+        self._round_trip_ms = 0
+        """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
         self._was_suspended = False
         self._has_clients = False
         self._has_retired = False
@@ -357,6 +359,8 @@ class Agreement:
         """Sends a message with the current term, and learns from the response. Returns None without one."""
         known, sent_at = self._ownership.configuration, self._clock.now_ms()
         message = message._replace(term=known.term)
+        if not (is_retry or node_id in self.unreachable):
+            timeout_ms += 4 * self._round_trip_ms
         try:
             if node_id == self._node_id:
                 status = await self.handle(node_id, message)
@@ -377,7 +381,8 @@ class Agreement:
             self.unreachable[node_id] = failure.is_refused
             return None
         self._responded_at[node_id] = max(sent_at, self._responded_at.get(node_id, 0))
-        self.unreachable.pop(node_id, None)
+        if self.unreachable.pop(node_id, None) is None and message.step is Step.PING:
+            self._round_trip_ms += (min(self._clock.now_ms() - sent_at, LEASE_MS) - self._round_trip_ms) // 8
         self._compare_settings(node_id, status)
         if status.vote.accepted.term == known.term:
             status = replace(status, vote=status.vote._replace(accepted=known))

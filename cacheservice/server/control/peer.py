@@ -8,8 +8,15 @@ from typing import Any
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.node import Node
-from cacheservice.rpc.deadlines import remaining_ms
-from cacheservice.rpc.server import Context, MaybePending, MemoryBudget, OnSlow, Pipeline, PipelineContext
+from cacheservice.rpc.server import (
+    Context,
+    MaybePending,
+    MemoryBudget,
+    OnSlow,
+    Pipeline,
+    PipelineContext,
+    remaining_ms,
+)
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import configuration, decode, replication
 from cacheservice.server.codecs import peer as peer_codec

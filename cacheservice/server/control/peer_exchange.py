@@ -26,8 +26,8 @@ from cacheservice.node.operations import Change, Result
 from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import Errors, Reads, Writes
-from cacheservice.rpc.deadlines import clock_ms, remaining_ms
-from cacheservice.rpc.server import MaybePending, internal_error
+from cacheservice.rpc.deadlines import clock_ms
+from cacheservice.rpc.server import MaybePending, internal_error, remaining_ms
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs.decode import Bounds

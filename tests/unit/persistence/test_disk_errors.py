@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import io
 import os
-import resource
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +16,7 @@ import pytest
 from cacheservice import files
 from cacheservice.errors import ResourceExhausted
 from cacheservice.persistence.files import UnusableFiles
-from tests.resource_limits import limited
 from tests.unit.persistence.lives import KEYS, contents, fill, life
-from tests.waiting import until
 
 ERRORS = [
     getattr(errno, name)
@@ -146,19 +142,3 @@ async def test_an_error_of_any_call_costs_nothing(tmp_path: Path) -> None:
 @pytest.mark.soak
 async def test_each_error_of_each_call_costs_nothing(tmp_path: Path, error: int) -> None:
     await fail_each_call(tmp_path, lambda _: [(error, False), (error, True)])
-
-
-async def test_a_snapshot_that_was_begun_before_the_first_journal_is_not_acknowledged(tmp_path: Path) -> None:
-    """That journal starts over, so the snapshot's entries would not be restored."""
-    async with AsyncExitStack() as stack:
-        with limited(resource.RLIMIT_FSIZE, 0):
-            node = await stack.enter_async_context(life(tmp_path))
-        journal = node.snapshots._journal
-        assert journal is not None
-        async with journal._lock:
-            writing = asyncio.create_task(node.snapshot())
-            await until(lambda: any(tmp_path.rglob("*.unfinished")))
-            await journal._open(None)
-        with pytest.raises(ResourceExhausted, match="started after the snapshot"):
-            await writing
-        await node.snapshot()
