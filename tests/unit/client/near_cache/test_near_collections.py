@@ -197,17 +197,16 @@ async def test_a_member_that_is_too_long_for_a_key_has_no_value(cluster: Cluster
     assert await feed.entries("post:") == [(member, None)]
 
 
-async def test_only_the_primary_allows_a_copy_and_only_if_asked(cluster: Cluster) -> None:
+async def test_the_primary_allows_a_copy_through_any_node_but_only_if_asked(cluster: Cluster) -> None:
     await (await cluster.client()).list(KEY).push(b"a")
-    for name, server in cluster.servers.items():
+    for server in cluster.servers.values():
         for for_copy in (False, True):
             read = codec.decode(pb.ListRangeRequest(key=KEY, for_copy=for_copy))
-            others = frozenset(cluster.servers) - {name}
-            [answer] = await server._node.forwarder.execute([read], timeout_ms=10_000, unreachable=others)
+            [answer] = await server._node.forwarder.execute([read], timeout_ms=10_000)
             assert isinstance(answer, CollectionRead)
             response = codec.response(answer)
             assert response.elements == [b"a"]
-            assert response.HasField("copy_terms") == (for_copy and server._node.router.is_primary(KEY))
+            assert response.HasField("copy_terms") == for_copy
 
 
 @pytest.mark.parametrize(
