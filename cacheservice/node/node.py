@@ -196,7 +196,9 @@ class Node:
 
     def left_behind(self) -> int:
         """Returns the number of entries that are not handed over yet, or that no node can take."""
-        return self.handoff.left_behind() if self.ring.members else len(self.shard.store)
+        if not self.ring.members or self.agreement.waits_to_leave():
+            return len(self.shard.store)
+        return self.handoff.left_behind()
 
     def lost_nodes(self) -> list[str]:
         """Returns the nodes that died recently, if they may have held all copies of an entry."""

@@ -153,6 +153,10 @@ class Agreement:
         self._has_retired = True
         self._ownership.lease_until = 0
 
+    def waits_to_leave(self) -> bool:
+        """Whether this node is stopping, but no handoff of its keys has begun."""
+        return self._place() is None and self._place_in(self._ownership.configuration.target) is not None
+
     async def changed(self, timeout_ms: int) -> None:
         """Waits, for a client's request, until a term begins, the lease is renewed or a proposal fails."""
         if not self.has_quorum:

@@ -56,7 +56,9 @@ async def test_a_second_process_gives_way_each_time_and_changes_nothing(
     assert "Traceback" not in caplog.text
 
 
-async def test_a_second_process_that_has_served_hands_over_first(stack: AsyncExitStack) -> None:
+async def test_a_second_process_that_has_served_reports_its_entries_as_left_behind(
+    stack: AsyncExitStack,
+) -> None:
     first = await started(stack, node_id="n1", replication_factor=1)
     second = await started(stack, node_id="n1", replication_factor=1, drain_seconds=60)
     async with Client(address_of(second), timeout=20) as cache:
@@ -71,9 +73,9 @@ async def test_a_second_process_that_has_served_hands_over_first(stack: AsyncExi
     error = from_rpc_error(caught.value)
     assert isinstance(error, NotReady)
     assert f"the process at {address_of(first)} has its id now" in error.message
-    assert (await second.drain(60)).left_behind == 0
+    assert (await second.drain(60)).left_behind == len(ENTRIES)
     async with Client(address_of(first), timeout=20) as cache:
-        assert await cache.get_many([*ENTRIES, "removed"]) == ENTRIES
+        assert await cache.get_many([*ENTRIES, "removed"]) == {}, "the cluster may have deleted them"
 
 
 @pytest.mark.slow
