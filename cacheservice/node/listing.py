@@ -54,7 +54,8 @@ class Listing:
         Raises NotReady if the term is unknown, or if this node does not hold its lease by `deadline`.
         """
         while not self._ownership.is_serving():
-            if not await self._wait(deadline):
+            may_serve_soon = self._ownership.joined or not self._ownership.term
+            if not (may_serve_soon and await self._wait(deadline)):
                 raise NotReady(f"{self._node_id} cannot reach most of the cluster; try another node")
         if term in (0, self._ownership.term):
             return self._ownership.configuration

@@ -6,6 +6,7 @@ import asyncio
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
+from itertools import cycle
 from types import FrameType
 from typing import Any
 
@@ -83,7 +84,11 @@ async def test_invalid_rows_of_a_batch(cache: Any, batch: dict[str, Any]) -> Non
 async def test_writes_that_a_peer_does_not_answer(
     server: NodeServer, cache: Any, write: Callable[[Any, str], Any]
 ) -> None:
-    def forward(node_id: str, *_: Any, **__: Any) -> asyncio.Future[None]:
+    responds, send = cycle([False, False, True]), server._node.transport.forward
+
+    def forward(node_id: str, *args: Any, **options: Any) -> Any:
+        if next(responds):
+            return send(node_id, *args, **options)
         sent = asyncio.get_running_loop().create_future()
         sent.get_loop().call_soon(sent.set_exception, PeerUnreachable(node_id, "silent", maybe_executed=True))
         return sent
