@@ -25,7 +25,7 @@ help: ## Show this list
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
-test-all: test test-rest ## Run all checks and tests (under 30 minutes on two cores; SOAK=1 for longer runs)
+test-all: test test-rest ## Run all checks and tests (about 35 minutes on two cores; SOAK=1 for longer runs)
 # In the first two stages, tests that mostly wait run beside work that keeps a core busy.
 test-rest: $(VENV)/dev .venv-proto/done .tools/done
 	@$(call stage,network $(BUILD)/made types newest); $(call stage,slow compiled); $(call stage,alone); exit $${failed:-0}

@@ -74,6 +74,7 @@ def test_describe_shows_the_fields_of_a_message(nodes: Nodes) -> None:
         "message TouchRequest {",
         "  string key = 1;",
         "  double ttl_seconds = 2;",
+        f"  .{PACKAGE}.Attempt attempt = 15;",
         "}",
     ]
 

@@ -200,8 +200,13 @@ def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
                     await asyncio.sleep(0.001)
                 assert not any(compress(await read(node), gone))
         await world.until_whole(30)
+        # The cluster went on without the late nodes, so it cannot trust the entries that only they had.
+        kept = [
+            not is_gone and not set(via.ring.owners(key, 2)) <= set(others)
+            for key, is_gone in zip(KEYS, gone, strict=True)
+        ]
         for node in world.nodes.values():
-            assert await read(node) == [None if is_gone else b"old" for is_gone in gone]
+            assert await read(node) == [b"old" if is_kept else None for is_kept in kept]
 
     simulate(seed, 4, story)
 

@@ -63,6 +63,9 @@ async def with_asyncio() -> None:
             await behind.set("a", b"1")
         assert_type(await cache.touch("a", 60), bool)
         assert_type(await cache.incr("n", 2, initial=1), int)
+        assert_type((await cache.rate_limit("r", 10, 60)).allowed, bool)
+        async with cache.lock("l", ttl=10) as lock:
+            assert_type(lock.token, int)
         assert_type(await cache.delete("a"), bool)
         assert_type(await cache.delete_many(["a"]), int)
         assert_type(await cache.invalidate_tag("b"), Invalidated)
@@ -165,6 +168,9 @@ def with_threads() -> None:
             behind.set("a", b"1")
         assert_type(cache.touch("a", 60), bool)
         assert_type(cache.incr("n"), int)
+        assert_type(cache.rate_limit("r", 10, 60).allowed, bool)
+        with cache.lock("l", ttl=10) as lock:
+            assert_type(lock.token, int)
         assert_type(cache.delete("a"), bool)
         assert_type(cache.delete_many(["a"]), int)
         assert_type(cache.invalidate_tag("b"), Invalidated)
