@@ -11,6 +11,7 @@ import pytest
 
 from cacheservice.rpc.builtin.calls import CHECK_SECONDS, Methods
 from cacheservice.rpc.timing import QueueDelayEstimator
+from tests.loop_time import let_pass
 from tests.unit.rpc.handlers import add_handlers
 from tests.unit.rpc.methods import (
     SERVICE,
@@ -27,6 +28,16 @@ from tests.unit.rpc.methods import (
 from tests.unit.server.serving import serving
 from tests.waiting import until
 
+LONG_TIMEOUT = ("grpc-timeout", "600S")
+
+
+async def pass_deadline(methods: Methods) -> None:
+    """Expires the only open call. A short real deadline could pass before its method has begun."""
+    [served] = methods._open
+    assert served.deadline is not None
+    served.deadline -= 660
+    await let_pass(CHECK_SECONDS)
+
 
 async def test_the_deadline_is_told_and_kept(
     channel: grpc.aio.Channel, servicer: Servicer, methods: Methods
@@ -35,9 +46,7 @@ async def test_the_deadline_is_told_and_kept(
     assert servicer.remaining is None
     call = one(channel, b"slow", timeout=600)
     await until(lambda: servicer.begun == 2)
-    [served] = methods._open
-    assert served.deadline is not None
-    served.deadline -= 660
+    await pass_deadline(methods)
     assert (await failure(call)).code() is grpc.StatusCode.DEADLINE_EXCEEDED
     assert servicer.remaining is not None
     assert 540 < servicer.remaining < 660
@@ -58,8 +67,10 @@ async def test_a_deadline_is_kept_without_a_word_of_the_caller(
     servicer: Servicer, methods: Methods, channel: grpc.aio.Channel
 ) -> None:
     """As of one who has gone without a trace: here the caller's own deadline is later."""
-    metadata = (("grpc-timeout", "100m"),)
-    error = await failure(one(channel, b"slow", metadata=metadata))
+    call = one(channel, b"slow", metadata=(LONG_TIMEOUT,))
+    await until(lambda: servicer.begun)
+    await pass_deadline(methods)
+    error = await failure(call)
     assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     assert servicer.cancelled == 1
     await until(lambda: not methods._open)
@@ -120,8 +131,10 @@ async def test_answers_that_wait_for_their_caller_leave_before_the_end(methods: 
 
 async def test_and_are_given_up_at_the_deadline(methods: Methods) -> None:
     async with http2_client(methods) as (client, _):
-        client.call("/test.Test/one", b"2000000", ("grpc-timeout", "200m"))
-        await until(lambda: client.received and not methods._open)
+        client.call("/test.Test/one", b"2000000", LONG_TIMEOUT)
+        await until(lambda: client.received)
+        await pass_deadline(methods)
+        await until(lambda: not methods._open)
 
 
 async def test_calls_whose_deadlines_pass_before_they_begin(methods: Methods) -> None:
@@ -133,13 +146,15 @@ async def test_calls_whose_deadlines_pass_before_they_begin(methods: Methods) ->
 
 
 async def test_a_method_past_its_deadline_is_cancelled_once(methods: Methods) -> None:
-    cleaned = asyncio.Event()
+    begun, cleaned = asyncio.Event(), asyncio.Event()
 
     async def careful(_: bytes, __: Any) -> bytes:
+        begun.set()
         try:
-            await asyncio.sleep(60)
+            await asyncio.Event().wait()
         finally:
-            await asyncio.sleep(3 * CHECK_SECONDS)
+            for _check in range(3):
+                await let_pass(CHECK_SECONDS)
             cleaned.set()
         return b""
 
@@ -147,5 +162,8 @@ async def test_a_method_past_its_deadline_is_cancelled_once(methods: Methods) ->
     add_handlers(methods, SERVICE, {"careful": handler})
     async with serving(methods) as channel:
         method: Any = channel.unary_unary(f"/{SERVICE}/careful")
-        await failure(method(b"", metadata=(("grpc-timeout", "10m"),)))
+        call = method(b"", metadata=(LONG_TIMEOUT,))
+        await begun.wait()
+        await pass_deadline(methods)
+        assert (await failure(call)).code() is grpc.StatusCode.DEADLINE_EXCEEDED
         assert cleaned.is_set()
