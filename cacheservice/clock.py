@@ -11,8 +11,10 @@ from typing import Final, Protocol
 LOGICAL_BITS = 16
 """Number of bits below the milliseconds in a version.
 
-After 65,536 writes in one millisecond, versions run ahead of the wall clock.
+If one millisecond's writes overflow them, versions run ahead of the wall clock.
 """
+_COUNTER_STARTS: Final = 32_749
+"""Number of values at which the counter may start. A prime, so that nearby terms get different ones."""
 
 MAX_AHEAD_MS = 60_000
 """Lead over the wall clock, in milliseconds, above which a version shows that some node's clock is wrong."""
@@ -95,6 +97,7 @@ class HybridLogicalClock:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._last = 0
+        self._counter_start = 0
         self.too_far_ahead = 0
         """Number of readings from other nodes that were more than MAX_AHEAD_MS ahead of the wall clock."""
 
@@ -105,14 +108,23 @@ class HybridLogicalClock:
 
     def next_many(self, count: int) -> range:
         """Returns `count` consecutive versions, all above every version generated or observed so far."""
-        first = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS)
+        first = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS | self._counter_start)
         self._last = first + count - 1
         return range(first, first + count)
 
     def next(self) -> int:
         """Returns a version above every version generated or observed so far."""
-        self._last = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS)
+        self._last = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS | self._counter_start)
         return self._last
+
+    def term_began(self, term: int, first_version: int) -> None:
+        """Moves on to the versions of a term, which are above `first_version`.
+
+        Each term starts a millisecond's counter elsewhere. Otherwise a deposed primary and its successor
+        would give their writes of one millisecond the same version, and take them for the same write.
+        """
+        self.observe(first_version)
+        self._counter_start = term % _COUNTER_STARTS
 
     def observe(self, version: int) -> bool:
         """Records a reading from another node, so that later readings here are above it.

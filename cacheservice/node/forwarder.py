@@ -15,7 +15,6 @@ from cacheservice.clock import Clock
 from cacheservice.errors import (
     AnswerTooLarge,
     DeadlineExceeded,
-    NotReady,
     WrongOwner,
     format_key,
 )
@@ -159,7 +158,7 @@ class Forwarder:
     def _unavailable(self, key: str) -> Result:
         if self._ownership.is_serving():
             return self._ownership.no_primary(key)
-        return NotReady(f"{self._node_id} cannot reach most of the cluster; try another node")
+        return self._ownership.no_lease()
 
     async def _attempt(
         self,

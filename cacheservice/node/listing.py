@@ -56,7 +56,7 @@ class Listing:
         while not self._ownership.is_serving():
             may_serve_soon = self._ownership.joined or not self._ownership.term
             if not (may_serve_soon and await self._wait(deadline)):
-                raise NotReady(f"{self._node_id} cannot reach most of the cluster; try another node")
+                raise self._ownership.no_lease()
         if term in (0, self._ownership.term):
             return self._ownership.configuration
         if term not in self._ended:

@@ -128,7 +128,7 @@ class Node:
             agreement,
             self._spare_replicas,
             lambda: self.reconciliation.is_pending,
-            replicator.hints,
+            replicator,
         )
 
         self.router = Router(clock, peers, shard, ownership, agreement, config.forward_timeout_ms)

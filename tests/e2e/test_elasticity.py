@@ -257,8 +257,6 @@ async def test_an_invalidated_tag_is_gone_everywhere_even_where_it_could_not_be_
     stopped.pause()
     done = invalidate_tag(first, "two")
     assert list(done.unreachable) == [stopped.node_id]
-    # Primaries count, and the replicas of the stopped node take over before or after their sweeps.
-    ring = Ring(RingMember(node.node_id) for node in cluster.nodes)
-    assert sum(ring.owners(key, 1) != (stopped.node_id,) for key in keys) <= done.removed <= len(keys)
+    assert done.removed == len(keys)
     stopped.resume()
     assert [read_via(node, keys) for node in (stopped, *cluster.nodes)] == [{}] * 6

@@ -149,7 +149,7 @@ async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterward
     expected |= await write(large, large_last, b"later")
     assert set(invalidate_prefix(small[0], "removed:").unreachable) == {node.node_id for node in large}
     expected = {key: value for key, value in expected.items() if key not in removed}
-    expected |= await write(large, removed[:5], b"after")
+    await write(large, removed[:5], b"after")  # The invalidation is repeated when the partition heals.
 
     nodes.network.heal()
     nodes.wait_converged()

@@ -115,8 +115,9 @@ class Story:
         await lasting
 
     async def _in_turn(self, *faults: Callable[[float], Awaitable[None]]) -> None:
-        # A volatile key is lost if one owner is declared dead while the other is still catching up.
-        later = SHORT_SECONDS if self._kind.is_exact and not self._kind.is_strict else FAULT_SECONDS
+        # A node is out until it has caught up. A second long fault can thus take both of two copies.
+        may_lose_keys = self.world.replication_factor == 2 and not self._kind.is_strict
+        later = SHORT_SECONDS if self._kind.is_exact and may_lose_keys else FAULT_SECONDS
         for durations in (FAULT_SECONDS, later, SHORT_SECONDS)[: self._random.randint(1, 3)]:
             await self._random.choice(faults)(self._random.choice(durations))
             await self._pause(1)

@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 
+from cacheservice.clock import LOGICAL_BITS
 from cacheservice.node.cluster.configuration import Message
-from cacheservice.node.operations import TO_LOAD, Delete, Get, Operation, Set
+from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.store import Entry
 from tests.simulation.virtual_time import run
 from tests.simulation.world import NO_NAMESPACES, World
 
@@ -77,12 +79,13 @@ def test_a_minority_that_grows_into_the_majority_resurrects_nothing() -> None:
     simulate(3, story)
 
 
-def test_a_deletion_in_the_minority_outlives_its_primary() -> None:
+@pytest.mark.parametrize("write", [Delete, lambda key: Set(key, b"new", ttl_ms=1)])
+def test_a_write_in_the_minority_outlives_its_primary(write: Callable[[str], Operation]) -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n3")
         await call(world, "n1", Set(key, b"old"))
         isolate(world, "n1", "n2")
-        await call(world, "n1", Delete(key))
+        await call(world, "n1", write(key))
         world.crash("n1")
         await heal(world)
         assert not (await call(world, "n3", Get(key))).value
@@ -105,6 +108,38 @@ def test_a_load_loses_against_a_write_during_it_on_the_other_side(loader: str, w
         assert (await call(world, "n3", Get(key))).value == b"new"
 
     simulate(5, story)
+
+
+@pytest.mark.parametrize(("writer", "invalidator"), [("n1", "n3"), ("n3", "n1")])
+def test_an_invalidation_covers_the_other_side_whose_clock_is_ahead(writer: str, invalidator: str) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n3")
+        await call(world, "n1", Set(key, b"untagged"))
+        isolate(world, "n1", "n2")
+        await call(world, "n1", Delete(key_of(world, "n3", "n4")))
+        await call(world, "n3", Delete(key_of(world, "n1", "n2")))
+        await asyncio.sleep(5)
+        shard = world.nodes[writer].node.shard
+        shard.term_began(0, shard.next_version() + (3_600_000 << LOGICAL_BITS))
+        await call(world, writer, Set(key, b"old", tags=("tag",)))
+        await asyncio.sleep(0.5)
+        await world.nodes[invalidator].node.invalidations.invalidate(FenceKind.TAG, "tag", 3_000)
+        await heal(world)
+        assert not (await call(world, "n3", Get(key))).value
+
+    simulate(5, story)
+
+
+def test_a_deposed_primary_loses_a_write_that_has_the_version_of_its_successors() -> None:
+    async def story(world: World) -> None:
+        key, deposed = key_of(world, "n1", "n2"), world.nodes["n1"]
+        isolate(world, "n1")
+        version = (await call(world, "n2", Set(key, b"acknowledged"))).version
+        deposed.node.shard.merge(Change.of(key, Entry(b"unacknowledged", version, deposed.clock.now_ms())))
+        await heal(world)
+        assert (await call(world, "n1", Get(key))).value == b"acknowledged"
+
+    simulate(3, story)
 
 
 def test_a_lost_ping_does_not_count_against_a_node_that_has_responded_since() -> None:

@@ -147,11 +147,9 @@ class Workload:
             return
         call = Call("set", None, True, began, now(), f"{kind.name} at {node.node_id} without {unreachable}")
         self._world.note(f"{group} {call}")
-        # The caller is told of unreachable nodes. If they are all owners of a key, nobody knows its version.
-        if len(set(unreachable)) < self._world.replication_factor:
-            for key in CACHED:
-                if key.startswith(group):
-                    self.history[key].append(call)
+        for key in CACHED:
+            if key.startswith(group):
+                self.history[key].append(call)
 
     async def _swap(self, key: str) -> None:
         if self._is_strict and self._random.random() < 0.3:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
@@ -32,22 +31,19 @@ from cacheservice.membership.messages import (
 from cacheservice.node.cluster.configuration import Configuration, Message, Status
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Change, Operation, Result, Write
-from cacheservice.node.replication.replica import Replica
-from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.operations import Operation, Result, Write
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.tasks import resolve
 from cacheservice.persistence.recovery import BackgroundRestore
 from cacheservice.ring import Ring
 from cacheservice.store import Store
 from cacheservice.store.record import fields_of
 from tests.simulation.disks import Disks
-from tests.simulation.network import Deadline, Network
+from tests.simulation.network import Network
+from tests.simulation.transport import DirectTransport
 from tests.simulation.virtual_time import PROCESS, LoopClock, Process
 
 JOIN_SECONDS = 5.0
@@ -89,7 +85,7 @@ class TracedNode(Node):
         super().term_began(before, is_unbroken=is_unbroken)
 
 
-class SimNode:
+class SimNode(DirectTransport):
     """One node: what server/ is in production, over the simulated network."""
 
     def __init__(
@@ -162,84 +158,10 @@ class SimNode:
         """Executes a client's operation, as servers do."""
         return await resolve(self.node.coordinator.execute((operation,), timeout_ms))
 
-    def forward(
+    def forward(  # type: ignore[override]  # A task, so that it ends when the node crashes.
         self, node_id: str, operations: Sequence[Operation], **options: Any
     ) -> asyncio.Task[list[Result]]:
-        return self.spawn(self._forward(node_id, list(map(copy_of, operations)), **options))
-
-    async def _forward(
-        self,
-        node_id: str,
-        operations: Sequence[Operation],
-        *,
-        hops_left: int,
-        timeout_ms: int,
-        alone: bool = False,
-    ) -> list[Result]:
-        deadline = Deadline(timeout_ms)
-
-        async def work(node: Node) -> list[Result]:
-            return await resolve(node.coordinator.route(operations, deadline.left_ms(), hops_left))
-
-        return await self._call(node_id, timeout_ms, work)
-
-    async def read(
-        self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
-    ) -> Reads | None:
-        return await self._ask(
-            node_id, timeout_ms, lambda node: node.primary.get_many(list(keys), values_only=values_only)
-        )
-
-    async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
-        deadline = Deadline(timeout_ms)
-
-        async def write(node: Node) -> Writes | None:
-            return await resolve(node.primary.set_many(rows, deadline.left_ms()))
-
-        return await self._call(node_id, timeout_ms, write)
-
-    async def replicate(
-        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
-    ) -> list[int]:
-        return await self._ask(
-            node_id,
-            timeout_ms,
-            lambda node: node.replica.apply_replicated(changes, self.node_id, term, timeout_ms),
-        )
-
-    async def held(
-        self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
-    ) -> list[int]:
-        versions = partial(
-            Replica.versions, sender=self.node_id, term=term, are_used=are_used, timeout_ms=timeout_ms
-        )
-        return await self._ask(node_id, timeout_ms, lambda node: versions(node.replica, keys))
-
-    async def hand_over(
-        self,
-        node_id: str,
-        changes: Sequence[Change],
-        *,
-        if_room: bool,
-        term: int,
-        sender_entries: int,
-        timeout_ms: int,
-    ) -> list[int]:
-        take = partial(
-            Replica.accept_handoff,
-            if_room=if_room,
-            sender=self.node_id,
-            term=term,
-            sender_entries=sender_entries,
-            timeout_ms=timeout_ms,
-        )
-        return await self._ask(node_id, timeout_ms, lambda node: take(node.replica, changes))
-
-    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
-        return await self._ask(node_id, timeout_ms, lambda node: node.shard.next_version())
-
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        return await self._call(node_id, timeout_ms, lambda node: node.invalidations.apply(fences))
+        return self.spawn(super().forward(node_id, list(map(copy_of, operations)), **options))
 
     async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
         epoch = self.node.ring_epoch()
@@ -252,24 +174,6 @@ class SimNode:
             return await node.agreement.handle(self.node_id, message)
 
         return await self._call(node_id, timeout_ms, handle)
-
-    async def pass_hints(self, node_id: str, keys: Sequence[str], *, term: int, timeout_ms: int) -> None:
-        def take_over(node: Node) -> None:
-            node.agreement.admit(self.node_id, term)
-            node.hinted_handoff.take_over(keys)
-
-        await self._ask(node_id, timeout_ms, take_over)
-
-    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
-        await self._call(
-            node_id, timeout_ms, lambda node: node.accept_offers(changes, adds=adds, timeout_ms=timeout_ms)
-        )
-
-    async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Node], MaybeDeferred[T]]) -> T:
-        async def at_once(node: Node) -> T:
-            return await resolve(work(node))
-
-        return await self._call(node_id, timeout_ms, at_once)
 
     @property
     def ring(self) -> Ring:

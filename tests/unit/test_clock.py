@@ -43,6 +43,15 @@ def test_versions_follow_those_observed_however_far_they_are_ahead(ahead_ms: int
     assert versions.too_far_ahead == (ahead_ms > MAX_AHEAD_MS)
 
 
+def test_the_primaries_of_successive_terms_give_different_versions_in_one_millisecond() -> None:
+    clock, versions = ManualClock(), set[int]()
+    for term in range(50):
+        primary = HybridLogicalClock(clock)
+        primary.term_began(term << 20, 0)
+        versions.update(primary.next_many(100))
+    assert len(versions) == 50 * 100
+
+
 def test_manual_time_does_not_go_back() -> None:
     with pytest.raises(ValueError, match="does not go back"):
         ManualClock().advance(-1)

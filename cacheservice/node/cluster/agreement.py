@@ -270,7 +270,7 @@ class Agreement:
         excluded = sorted(configuration.seats.keys() - configuration.members)
         self._excluded_since = {node_id: self._excluded_since.get(node_id, now) for node_id in excluded}
         self.has_quorum = True
-        self._shard.observe(configuration.first_version)
+        self._shard.term_began(configuration.term, configuration.first_version)
         self.terms += 1
         ownership.adopt(configuration, joined)
         if joined and all(each.term == configuration.term for each in configuration.placements.values()):

@@ -154,6 +154,10 @@ class Configuration:
         seat = self.seats.get(node_id)
         return seat.joined if seat is not None and seat.process == process else 0
 
+    def keeps_members_of(self, before: Configuration) -> bool:
+        """Whether all members of an earlier configuration are members now, and none has restarted."""
+        return all(self.joined(each, before.seats[each].process) for each in before.members)
+
     def awaited(self) -> list[str]:
         """Returns the nodes for whose entries or votes durable or strict keys are refused."""
         present = {(node_id, seat.disk) for node_id, seat in self.seats.items() if seat.joined}

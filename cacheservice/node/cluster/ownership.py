@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CacheServiceError, NoOwnerReachable, TooFewMembers, format_key
+from cacheservice.errors import CacheServiceError, NoOwnerReachable, NotReady, TooFewMembers, format_key
 from cacheservice.node.cluster.configuration import MIN_STRICT_COPIES, Configuration, copies_in
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.shard.namespaces import Guarantee
@@ -231,6 +231,10 @@ class Ownership:
                 is_orphan = holders.primary == self._node_id and not holders.in_sync
                 if is_orphan and 0 < self._shard.version(key) < self.stale_below:
                     self._shard.discard(key)
+
+    def no_lease(self) -> NotReady:
+        """Returns the error for a request that this node cannot serve or route while it has no lease."""
+        return NotReady(f"{self._node_id} cannot reach most of the cluster; try another node")
 
     def no_primary(self, key: str) -> NoOwnerReachable:
         """Returns the error for a key whose primary is unknown or unreachable."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from cacheservice.clock import Clock
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.agreement import Agreement
-from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.configuration import Configuration, Placement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -76,6 +76,8 @@ class Invalidations:
         """The latest fences from other nodes; see `term_began`."""
         self._acknowledged: dict[str, tuple[object, int]] = {}
         """By node: its membership generation, and the number of the last fence in `_own` that it has."""
+        self._forked: dict[tuple[FenceKind, str], Placement] = {}
+        """The fences that were made here without a majority, each with the placement at that time."""
 
     def record(self, fence: Fence) -> None:
         """Records a fence that was made or restored here, so that the other nodes get it, too."""
@@ -85,11 +87,23 @@ class Invalidations:
 
     def term_began(self, before: Configuration) -> None:
         """Passes on the recent fences if a member is gone, which may have sent its own to only some nodes."""
-        current = self._ownership.configuration
-        if not all(current.joined(each, before.seats[each].process) for each in before.members):
+        if not self._ownership.configuration.keeps_members_of(before):
             for fence in filter(self._shard.fences.holds, self._received):
                 self.record(fence)
             self._received.clear()
+        if self._ownership.joined:
+            self._repeat_forked()
+
+    def _repeat_forked(self) -> None:
+        """Repeats the losing side's invalidations after a partition, above the winning side's versions."""
+        current = self._ownership.configuration
+        for (kind, pattern), placed in list(self._forked.items()):
+            if has_lost := placed.diverged_at(current.volatile):
+                fence = Fence(kind, pattern, current.first_version)
+                self.record(fence)
+                self._remove(fence)
+            if has_lost or not current.volatile.is_minority:
+                del self._forked[kind, pattern]
 
     async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
         """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
@@ -98,31 +112,38 @@ class Invalidations:
         within `timeout_ms`.
         """
         deadline = self._clock.now_ms() + timeout_ms
-        others = self._generations()
+        others = list(self._generations())
         version_timeout_ms = min(self._version_timeout_ms, max(1, timeout_ms // 3))
         versions = await asyncio.gather(
             *(self._peer_version(node_id, version_timeout_ms) for node_id in others)
         )
+        unreachable = [node_id for node_id, version in zip(others, versions, strict=True) if version is None]
+        await self._until_excluded(unreachable, deadline - timeout_ms // 10)
         fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, versions)]))
+        # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
+        if any(placed.term != self._ownership.term for placed in self._placements(fence).values()):
+            raise NoOwnerReachable("not invalidated: some journaled or strict keys are unavailable")
         self.record(fence)
         durable = self._wait_durable(fence, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
+        others = [node_id for node_id in self._generations() if node_id not in unreachable]
         local, *remote = await asyncio.gather(
             self._remove(fence),
             *(self._send(node_id, send_timeout_ms) for node_id in others),
         )
-        unreachable = [
-            node_id
-            for node_id, version, count in zip(others, versions, remote, strict=True)
-            if version is None or count is None
-        ]
+        failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
         self._prune()
-        await self._until_excluded(unreachable, deadline - timeout_ms // 10)
-        unreachable += [node_id for node_id in self.recently_dead() if node_id not in unreachable]
+        await self._until_excluded(failed, deadline - timeout_ms // 10)
+        current, placements = self._ownership.configuration, self._placements(fence)
+        if any(map(current.refuses_keys, placements)):
+            # Their versions are unknown, and a disk could bring them back after the fence has expired.
+            raise NoOwnerReachable("not invalidated everywhere: some keys are unavailable")
+        if placements.keys() == {Guarantee.VOLATILE} and current.volatile.is_minority:
+            self._forked[kind, pattern] = current.volatile
+        unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
         if durable is not None:
             await durable.future
             unreachable += [self._node_id] if durable.result() else []
-        self._check_disks(fence)
         return InvalidationResult((local or 0) + sum(filter(None, remote)), tuple(unreachable))
 
     async def _until_excluded(self, node_ids: Sequence[str], deadline: int) -> None:
@@ -195,18 +216,13 @@ class Invalidations:
         self._prune()
         self.recently_dead()
 
-    def _check_disks(self, fence: Fence) -> None:
-        """Raises NoOwnerReachable if an absent disk could bring entries back after the fence expires."""
-        current = self._ownership.configuration
+    def _placements(self, fence: Fence) -> dict[Guarantee, Placement]:
+        """Returns the placements of the keys that the fence may cover."""
         prefix = fence.pattern if fence.kind is FenceKind.PREFIX else ""
         namespaces = self._shard.namespaces
         covered = {namespaces.of(prefix).guarantee} if ":" in prefix else namespaces.guarantees
-        for guarantee, placed in current.placements.items():
-            is_covered = guarantee in covered and guarantee is not Guarantee.VOLATILE
-            if is_covered and (placed.term != current.term or placed.awaited(current.seats)):
-                raise NoOwnerReachable(
-                    "not invalidated everywhere: some journaled or strict keys are unavailable"
-                )
+        placements = self._ownership.configuration.placements
+        return {guarantee: placed for guarantee, placed in placements.items() if guarantee in covered}
 
     async def _peer_version(self, node_id: str, timeout_ms: int) -> int | None:
         try:
@@ -242,6 +258,8 @@ class Invalidations:
 
     def _prune(self) -> None:
         """Forgets fences that all other nodes have, and nodes that have gone."""
+        if len(self._forked) > len(self._shard.fences):  # `Reconciliation.has_gap` covers forgotten fences.
+            self._forked.clear()
         generations = self._generations()
         self._acknowledged = {
             node_id: state for node_id, state in self._acknowledged.items() if node_id in generations

@@ -138,10 +138,7 @@ class Reconciliation:
             self._knows_keys = False
             self._replicator.forked.clear()
         elif was_minority:
-            # Only the primary of a write records its key.
-            self._knows_keys &= all(
-                current.joined(each, before.seats[each].process) for each in before.members
-            )
+            self._knows_keys &= current.keeps_members_of(before)
         elif not self._diverged_at:
             self._knows_keys = True
 
@@ -218,7 +215,10 @@ class Reconciliation:
                     shard.leases.settle(key, shard.next_version())
                     changes.append(shard.state_of(key))
                 continue
-            is_deleted = theirs.absent or shard.fences.above(key, theirs.tags) >= offer.version
+            now, written = self._clock.now_ms(), offer.version
+            if guarantee is Guarantee.VOLATILE:  # The other side's clock may be ahead of this side's fences.
+                written = min(written, (self._clock.wall_ms() - now + _valid_at(theirs)) << LOGICAL_BITS)
+            is_deleted = theirs.absent or shard.fences.above(key, theirs.tags) >= written
             theirs.version = version = shard.next_version()
             try:
                 stored = None if is_deleted else shard.put(key, version, pack(theirs))
@@ -226,7 +226,6 @@ class Reconciliation:
                 stored = None
             if stored is None:
                 shard.remove(key, version)
-            now = self._clock.now_ms()
             shard.completions.lose(key, version, now)
             changes.append(Change(key, version, stored, completions=shard.completions.unchanged(key, now)))
         return changes

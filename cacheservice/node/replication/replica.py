@@ -12,6 +12,7 @@ from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
+from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard.journal import NOT_DURABLE, Journal
 from cacheservice.node.shard.shard import Shard
 
@@ -33,7 +34,7 @@ class Replica:
         agreement: Agreement,
         spare_replicas: SpareReplicas,
         has_offers: Callable[[], bool],
-        hints: Hints,
+        replicator: Replicator,
     ) -> None:
         """`has_offers` returns `Reconciliation.is_pending`."""
         self.borrowed = Hints()
@@ -44,7 +45,7 @@ class Replica:
         self._agreement = agreement
         self._spare_replicas = spare_replicas
         self._has_offers = has_offers
-        self._hints = hints
+        self._replicator = replicator
 
     def apply_replicated(
         self, changes: Sequence[Change], sender: str, term: int, timeout_ms: int
@@ -65,6 +66,8 @@ class Replica:
                 size = 2 * bytes_in(changes)
                 for key in keys:
                     self._spare_replicas.make_room(key, size)
+        if ownership.is_minority:
+            self._replicator.record_forked(changes)
         if not ownership.is_stable and self._has_offers():
             versions = [self._merge_or_postpone(change) for change in changes]
         else:
@@ -85,19 +88,19 @@ class Replica:
         key, ownership = change.key, self._ownership
         is_old = change.kind != WRITE or change.version < ownership.first_version
         if is_old and not (ownership.is_strict(key) or self._node_id in ownership.holders(key).in_sync):
-            self._hints.add(key)
+            self._replicator.hints.add(key)
             return change.version
         self._discard_unacknowledged((change,))
         return self._shard.merge(change)
 
     def _discard_unacknowledged(self, changes: Sequence[Change]) -> None:
-        """Lets the primary's state replace an unacknowledged higher version of an earlier term."""
+        """Lets the primary's state replace an unacknowledged write of an earlier term."""
         first_version = self._ownership.first_version
         for change in changes:
             if change.version >= first_version or change.kind == CHECK:
                 continue
             held = self._shard.version(change.key)
-            is_same = held == change.version and self._shard.holds(change.key)
+            is_same = held == change.version and self._shard.holds_value_of(change)
             if (
                 change.version <= held < first_version
                 and not is_same

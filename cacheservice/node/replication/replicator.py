@@ -18,7 +18,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import CHECK, Change, bytes_in
+from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -76,7 +76,7 @@ class Replicator:
         self.hints = Hints()
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = Hints(MAX_FORKED_BYTES)
-        """Keys of the writes that were acknowledged without a majority."""
+        """Keys that this node has written without a majority, as their primary or as a replica."""
         self.stranded = Hints()
         """Keys of asynchronous writes that this node acknowledged while it was being excluded."""
         self.bytes_in_flight = 0
@@ -113,6 +113,17 @@ class Replicator:
         self._start(write)
         self._check_at(min(write.late_at, write.deadline), now)
         return write.done
+
+    def record_forked(self, changes: Sequence[Change]) -> None:
+        """Remembers a replica's writes without a majority, in case their primary stops before the heal.
+
+        Journaled keys are left to the primary: a replica that has dropped its copy would offer a deletion.
+        """
+        now = self._clock.now_ms()
+        for change in changes:
+            is_new = change.kind == WRITE and change.version >= self._ownership.first_version
+            if is_new and not self._shard.namespaces.awaits_disk(change.key):
+                self.forked.add(change.key, now)
 
     def requests_to(self, node_ids: Collection[str]) -> list[asyncio.Future[list[int]]]:
         """Returns the requests to these nodes that are in flight."""

@@ -817,9 +817,9 @@ class Shard:
             self.tombstones.written(key, version)
             self.completions.lose(key, version, self._clock.now_ms())
 
-    def observe(self, version: int) -> None:
-        """Makes all versions that are assigned here from now on higher than `version`."""
-        self._versions.observe(version)
+    def term_began(self, term: int, first_version: int) -> None:
+        """Makes all versions that are assigned here from now on higher than the term's `first_version`."""
+        self._versions.term_began(term, first_version)
 
     @property
     def latest_version(self) -> int:
@@ -889,6 +889,13 @@ class Shard:
     def holds(self, key: str, min_version: int = 0) -> bool:
         """Whether this node holds an entry with at least that version."""
         return self._stored_version(key) >= max(1, min_version)
+
+    def holds_value_of(self, change: Change) -> bool:
+        """Whether the key's entry here has the same value as the change. False if either has no entry."""
+        ours, theirs = self.store.peek(change.key, self._clock.now_ms()), change.packed
+        if ours is None or theirs is None:
+            return False
+        return value_of(self.compression.decompress(ours)) == value_of(theirs)
 
     def knows(self, key: str) -> bool:
         """Whether this node holds an entry or a tombstone for the key."""

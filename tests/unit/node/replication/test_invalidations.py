@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
-from cacheservice.errors import NotReady
+from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.replication import invalidations as invalidations_module
 from cacheservice.node.replication.invalidations import InvalidationResult
@@ -91,7 +91,7 @@ async def test_whoever_gives_no_answer_is_named_and_told_later(cluster: Cluster)
     there = {key for key in KEYS if "n4" in cluster.holders(key)}
     done = await invalidate(cluster, "n1", FenceKind.TAG, "t")
     assert done.unreachable == ("n4",)
-    assert done.removed == sum(RING.owners(key, 1) != ("n4",) for key in KEYS)
+    assert done.removed == len(KEYS)
     assert held(cluster) == there
     await asyncio.sleep(1)
     assert held(cluster) == there
@@ -103,20 +103,24 @@ async def test_whoever_gives_no_answer_is_named_and_told_later(cluster: Cluster)
     assert fences_sent(cluster) == []
 
 
-async def test_whoever_heard_and_did_not_respond_is_told_again(cluster: Cluster) -> None:
+async def test_a_node_whose_responses_were_lost_is_told_later(cluster: Cluster) -> None:
     cluster.mute.add("n4")
     assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
-    assert held(cluster) == set()
     cluster.mute.clear()
     cluster.requests.clear()
     await asyncio.sleep(1)
     assert {target for _, target, _ in fences_sent(cluster)} == {"n4"}
+    assert held(cluster) == set()
 
 
 async def test_each_is_told_what_it_lacks_and_no_more(cluster: Cluster) -> None:
-    for tag, gone in (("one", set()), ("two", {"n3"}), ("three", {"n3", "n4"}), ("four", {"n3", "n4"})):
-        cluster.cut_off = gone
-        await invalidate(cluster, "n1", FenceKind.TAG, tag)
+    await invalidate(cluster, "n1", FenceKind.TAG, "one")
+    cluster.cut_off = {"n3"}
+    await invalidate(cluster, "n1", FenceKind.TAG, "two")
+    cluster.cut_off = {"n3", "n4"}
+    for tag in ("three", "four"):
+        with pytest.raises(NoOwnerReachable, match="not invalidated everywhere"):
+            await invalidate(cluster, "n1", FenceKind.TAG, tag)
     cluster.cut_off = set()
     cluster.requests.clear()
     await asyncio.sleep(1)
