@@ -79,6 +79,23 @@ def test_a_minority_that_grows_into_the_majority_resurrects_nothing() -> None:
     simulate(3, story)
 
 
+def test_a_minority_that_grows_into_a_majority_and_loses_resurrects_nothing() -> None:
+    async def story(world: World) -> None:
+        key, winner = key_of(world, "n1", "n2"), world.nodes["n2"].node
+        await call(world, "n1", Set(key, b"old"))
+        isolate(world, "n2", "n3")
+        await call(world, "n1", Set(key, b"new", ttl_ms=1))
+        world.start("n4")
+        await asyncio.sleep(10)
+        for _ in range(10):
+            winner.agreement.end_term(winner.ownership.term, "n3")
+            await asyncio.sleep(0.1)
+        await heal(world)
+        assert not (await call(world, "n2", Get(key))).value
+
+    simulate(3, story)
+
+
 @pytest.mark.parametrize("write", [Delete, lambda key: Set(key, b"new", ttl_ms=1)])
 def test_a_write_in_the_minority_outlives_its_primary(write: Callable[[str], Operation]) -> None:
     async def story(world: World) -> None:

@@ -98,11 +98,10 @@ class Placement:
         return awaited
 
     def has_missed(self, other: Placement) -> bool:
-        """Whether `other` had a majority after this placement forked from it. Such writes are not tracked."""
-        return (
-            self.forks[0] == other.forks[0]
-            and self.forks[-1] not in other.forks
-            and other.majority_term > self.forked_after
+        """Whether `other` had a majority after the two placements forked. Such writes are not tracked."""
+        return self.forks[0] == other.forks[0] and (
+            (self.forks[-1] not in other.forks and other.majority_term > self.forked_after)
+            or (other.diverged_at(self) > 0 and other.majority_term > other.forked_after)
         )
 
     def diverged_at(self, winner: Placement) -> int:
