@@ -523,7 +523,10 @@ class Agreement:
             for each in participants
         ):
             return False
-        proposal = successor(replace(survey, statuses={**survey.statuses, **promises}), participants, ballot)
+        promised = replace(survey, statuses={**survey.statuses, **promises})
+        if promised.latest().term != survey.latest().term and choose_participants(promised) != participants:
+            return False  # A rival was faster, and may have excluded one of these participants.
+        proposal = successor(promised, participants, ballot)
         if proposal is None:
             return False
         accepts = await self._broadcast(participants, Message(0, Step.ACCEPT, proposal=proposal))
