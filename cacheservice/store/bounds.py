@@ -37,6 +37,9 @@ RETRY_MS = 100
 EXPIRATIONS_PER_STEP = 40
 SEGMENTS_PER_STEP = 512
 """Maximum number of segments without expired entries that one call of `Store.maintain` checks."""
+MAX_LENT = 0.75
+"""Fraction of their memory that partitions which evict may have to lend to those which do not."""
+
 HEADROOM = 0.25
 """Fraction of a store without eviction that is reserved for entries from other nodes. It lets three nodes
 take over the entries of a fourth."""

@@ -15,7 +15,7 @@ from cacheservice.store.store import FoundEntry, RemovedEntry, Store
 class PartitionedStore:
     """One Store for each configured namespace, and one for all other keys, with the interface of Store.
 
-    The namespace of a key is the part before its first ":". Partitions do not lend memory to each other, so
+    The namespace of a key is the part before its first ":". Each partition has its own limit, so
     no namespace can evict another one's entries (as the pools of CacheLib: Berg et al., OSDI 2020).
     """
 

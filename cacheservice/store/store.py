@@ -75,6 +75,8 @@ class Store:
         self.policy = policy
         self.evicts = True
         """Whether entries are evicted to make room. If not, writes beyond the limit raise NamespaceFull."""
+        self.credit = 0
+        """Bytes that a store without eviction may use beyond its limit, borrowed from other partitions."""
         self.stats = StoreStats()
         self.parts: Mapping[str, Store] = {"": self}
         """Stores by namespace, as in PartitionedStore. Here there is one, for all namespaces."""
@@ -197,7 +199,7 @@ class Store:
         replaced = segment.table.packed(slot) if slot else None
         growth = cost if replaced is None else cost - self._cost(key, replaced)
         if not self.evicts:
-            self._check_growth(key, growth, self.limit)
+            self._check_growth(key, growth, self.limit + self.credit)
         elif self.bytes + growth > self.limit:
             # Replacing keeps the entry's place in the policy, so that a new value counts as a use and not as
             # a new entry. So the old value stays in the table during the evictions.

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from cacheservice.node.cluster.agreement import PROPOSER_BITS
+from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
@@ -116,5 +118,41 @@ def test_an_invalidation_outlives_the_node_that_made_it() -> None:
         world.crash("n3")
         await asyncio.sleep(1)
         assert not (await call(world, "n1", Get(key))).value
+
+    simulate(3, story)
+
+
+def test_strict_keys_can_be_read_while_a_new_owner_has_no_room(caplog: pytest.LogCaptureFixture) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n2", "n3")
+        await call(world, "n1", Set(key, b"value"))
+        full = world.nodes["n4"].node.shard.store.parts[""]
+        full.limit = 0
+        drain = asyncio.create_task(world.drain(world.nodes["n3"], 100))
+        await until(lambda: "n4 has no room" in caplog.text)
+        assert (await call(world, "n1", Get(key))).value == b"value"
+        assert not drain.done()
+        full.limit = full.max_bytes
+        await drain
+        assert key in set(full)
+
+    simulate(4, story, STRICT)
+
+
+def test_the_slower_end_of_a_cut_link_does_not_exclude_the_faster(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(world: World) -> None:
+        slow, fast = world.nodes["n2"], world.nodes["n1"]
+        key, propose = key_of(world, "n1", "n2"), slow.node.agreement._propose
+
+        async def propose_late(survey: Survey, participants: frozenset[str], ballot: int) -> bool:
+            monkeypatch.undo()
+            await until(lambda: not fast.node.ownership.configuration.is_whole)
+            return await propose(survey, participants, ballot + (1 << PROPOSER_BITS))
+
+        monkeypatch.setattr(slow.node.agreement, "_propose", propose_late)
+        world.network.part([slow.address], [fast.address])
+        slow.node.agreement.suspect("n1")
+        await asyncio.sleep(3)
+        assert fast.node.ownership.may_serve([key])
 
     simulate(3, story)

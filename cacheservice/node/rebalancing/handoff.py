@@ -8,9 +8,10 @@ the entries that it no longer owns.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 from cacheservice.node.cluster.configuration import Configuration
@@ -23,6 +24,8 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 
+_log = logging.getLogger(__name__)
+
 KEYS_PER_STEP = 512
 KEYS_PER_ROUND = 8_192
 """Maximum number of entries in a round of the handoff, after which it records its progress."""
@@ -32,6 +35,8 @@ QUARTERS = 4
 HOT_QUARTERS = 2
 """Number of quarters, from the hottest, whose entries may evict colder ones from a full new owner."""
 RETRY_SECONDS = 0.25
+FULL_RETRY_SECONDS = 5
+"""Pause after a new owner had no room for entries that must not be lost."""
 PAUSE_SECONDS = 0.4
 """Pause before entries are sent, so that nodes that join or leave together cause one handoff."""
 
@@ -63,6 +68,10 @@ _PASSES = (
 
 class _Interrupted(Exception):
     """The term has ended. The work resumes at its last position, unless another handoff has begun."""
+
+
+class _NoRoom(Exception):
+    """The node that the argument names has refused journaled or strict entries."""
 
 
 class Handoff:
@@ -153,6 +162,16 @@ class Handoff:
                 await self._work(self._ownership.configuration)
             except _Interrupted:
                 continue
+            except _NoRoom as full:
+                _log.warning(
+                    "the handoff waits, because %s has no room for journaled or strict entries: "
+                    "add nodes, delete entries, or raise max_memory",
+                    full,
+                )
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(FULL_RETRY_SECONDS):
+                        await self._wake.wait()
+                self.wake()
             except PeerUnreachable:
                 await asyncio.sleep(RETRY_SECONDS)
                 self.wake()
@@ -266,7 +285,7 @@ class Handoff:
             await asyncio.sleep(0)
 
     async def _send(self, term: int, by_node: ByNode, pass_: _Pass) -> None:
-        """Sends each node its changes. Raises PeerUnreachable if one is silent or refuses a durable key."""
+        """Sends each node its changes. Raises PeerUnreachable if one is silent, _NoRoom if one is full."""
         has_entries = self._ownership.configuration.volatile.disks
         sends = []
         for node_id, changes in by_node.items():
@@ -283,9 +302,7 @@ class Handoff:
             if is_final and any(
                 self._shard.namespaces.of(key).guarantee is not Guarantee.VOLATILE for key in outcome
             ):
-                raise PeerUnreachable(
-                    node_id, "has no room for durable or strict entries", maybe_executed=False
-                )
+                raise _NoRoom(node_id)
             refusals.update(outcome)
         if pass_ is _LAST_PASS:
             self.refused += sum(

@@ -208,7 +208,7 @@ class Replicator:
             elif change.patch is not None or change.kind == CHECK:
                 again.append(row)
             elif self._ownership.is_strict(change.key):
-                self._fail(write, row, TooFewReplicas(f"{node_id} could not store {format_key(change.key)}"))
+                self._refused_strict(write, row, node_id)
             else:
                 # The replica has dropped its older entry, as if it had evicted the new one.
                 self.failures += 1
@@ -216,6 +216,18 @@ class Replicator:
             self._send(write, node_id, again, [self._shard.state_of(write.changes[row].key) for row in again])
         elif not write.requests:
             self._finish(write)
+
+    def _refused_strict(self, write: _Write, row: int, node_id: str) -> None:
+        """Fails a strict change for which a replica has no room, unless it need only confirm the term.
+
+        That holds for reads if the replica is not in sync. The hint keeps it from counting as in sync.
+        """
+        key, delta = write.changes[row].key, write.original[row].delta
+        if delta is not None and delta.kind == CHECK and node_id not in self._ownership.holders(key).in_sync:
+            self.hints.add(key)
+        else:
+            reason = f"{node_id} has no room for {format_key(key)}: delete entries, or raise max_memory"
+            self._fail(write, row, TooFewReplicas(reason))
 
     def _fail(self, write: _Write, row: int, error: CacheServiceError) -> None:
         key = write.changes[row].key

@@ -109,6 +109,7 @@ from cacheservice.store import (
     version_of,
     versions_of,
 )
+from cacheservice.store.bounds import MAX_LENT
 
 MAX_COLLECTION_BYTES: Final = 1024 * 1024
 """Default maximum size of a collection, in bytes."""
@@ -157,6 +158,11 @@ class Shard:
         for name, policy in [("", namespaces.default), *namespaces.by_name.items()]:
             if policy.is_strict:
                 self._part(f"{name}:").evicts = False
+        # Strict entries need all their copies, also on fewer nodes than they were written to.
+        strict = [part for part in store.parts.values() if not part.evicts]
+        lendable = MAX_LENT * sum([part.max_bytes for part in store.parts.values() if part.evicts])
+        for part in strict:
+            part.credit = int(lendable / len(strict))
         self.load_limits = LoadLimits(namespaces)
         self._has_no_expiry_policy = namespaces.has_no_expiry_policy
         self._max_early_refresh = namespaces.max_early_refresh

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
 from cacheservice.store import PartitionedStore, Store
+from cacheservice.store.bounds import MAX_LENT
 
 _log = logging.getLogger(__name__)
 
@@ -120,7 +121,7 @@ class MemoryLimiter:
 
     The allocator cannot always reuse the holes that evicted entries leave, especially after the typical size
     of values has changed. The larger the excess, the less memory entries may use, until the holes are gone.
-    Strict namespaces keep their limit.
+    Strict namespaces keep their limit, and the others make up for any `Store.credit` that they use.
     """
 
     def __init__(self, store: Store | PartitionedStore) -> None:
@@ -158,9 +159,11 @@ class MemoryLimiter:
         else:
             self._logged_quarter = max(self._logged_quarter, int(self.share * 4))
             self.share = min(1.0, self.share + (0.01 if excess < -0.02 else 0.003))
-        for part in self._parts:
-            if part.evicts:
-                part.limit = int(part.max_bytes * self.share)
+        lenders = [part for part in self._parts if part.evicts]
+        borrowed = sum(max(0, part.bytes - part.max_bytes) for part in self._parts if not part.evicts)
+        lent = min(MAX_LENT, borrowed / max(1, sum(part.max_bytes for part in lenders)))
+        for part in lenders:
+            part.limit = int(part.max_bytes * self.share * (1 - lent))
         if self.share < 1 and written - self._compacted > self._max_bytes / 10:
             self._compacted = written
             self._compaction = chain.from_iterable(part.compact() for part in self._parts)

@@ -51,9 +51,11 @@ def test_only_growth_is_refused() -> None:
         assert shard.apply(allowed)[1]
 
 
-def test_a_replica_keeps_the_old_entry_once_its_headroom_is_used() -> None:
+def test_a_replica_keeps_the_old_entry_once_its_credit_is_used() -> None:
     shard = full_shard(ManualClock())
-    assert merge(shard, "s:1", 1_500)
+    assert merge(shard, "s:1", 9_000)
+    MemoryLimiter(shard.store).check(lambda: 0)
+    assert shard.store.parts[""].limit + shard.store.parts["s"].bytes == pytest.approx(20_000, abs=1)
     assert merge(shard, "s:0", 1_500) == merge(shard, "s:0", 20_000) == 0
     assert shard.get(Get("s:0")).value == VALUE
 
