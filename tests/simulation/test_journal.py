@@ -266,7 +266,10 @@ def test_nothing_is_lost_whichever_nodes_stop_or_crash_in_any_order(seed: int) -
     run(stops_and_crashes(seed))
 
 
-def test_keys_are_refused_until_their_nodes_are_forgotten(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("return_empty", [False, True])
+def test_keys_are_refused_until_their_nodes_are_forgotten(
+    caplog: pytest.LogCaptureFixture, return_empty: bool
+) -> None:
     async def scenario() -> None:
         counters = Counters(0, 3)
         world, survivor = counters.world, counters.world.nodes["n1"]
@@ -276,6 +279,9 @@ def test_keys_are_refused_until_their_nodes_are_forgotten(caplog: pytest.LogCapt
             held = [b"1" if survivor.node.shard.holds(key) else None for key in COUNTERS]
             world.crash("n2")
             world.crash("n3")
+            for name in ("n2", "n3") if return_empty else ():  # The old volumes may only be mounted wrongly.
+                world.disks.lose(name)
+                world.start(name)
             await world.until_whole(60)
             assert await counters.increment() == 0
             assert "cacheservice forget n2 n3" in caplog.text

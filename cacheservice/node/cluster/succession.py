@@ -274,11 +274,11 @@ class _Succession:
         return frozenset(voter for voter in voters if not self._is_disk_gone(guarantee, *voter))
 
     def _is_disk_gone(self, guarantee: Guarantee, node_id: str, disk: int) -> bool:
-        """Whether a disk will never return. For strict entries, only an operator can say so."""
+        """Whether a disk will never return. For journaled and strict entries, only an operator can say so."""
         status = self._survey.statuses.get(node_id)
         if status is not None and status.disk == disk:
             return False
-        return node_id in self._survey.forgotten or (status is not None and guarantee is not Guarantee.STRICT)
+        return node_id in self._survey.forgotten or (status is not None and guarantee is Guarantee.VOLATILE)
 
     def _may_have_missed_terms(self, placed: Placement) -> bool:
         """Whether the participants stood still while other members, now gone, may have gone on writing."""
