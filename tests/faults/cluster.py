@@ -65,7 +65,10 @@ class Cluster:
         process = self._processes[host]
         if process.poll() is not None:
             raise RuntimeError(f"n{host} has exited with status {process.returncode}")
-        (os.kill if number == signal.SIGTERM else os.killpg)(process.pid, number)
+        if number == signal.SIGTERM:
+            process.terminate()
+        else:
+            _signal_with_workers(process.pid, number)
 
     async def stop(self, number: signal.Signals, *hosts: int) -> None:
         for host in hosts:
@@ -80,8 +83,8 @@ class Cluster:
 
     def close(self) -> None:
         for process in self._processes.values():
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            if process.poll() is None:
+                _signal_with_workers(process.pid, signal.SIGKILL)
             process.wait()
         self.network.close()
 
@@ -106,6 +109,14 @@ class Cluster:
         with closing(writer):
             writer.write(b"GET /readyz HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
             return b" 200" in await reader.readline()
+
+
+def _signal_with_workers(pid: int, number: signal.Signals) -> None:
+    """Workers are not in their parent's process group, and would drain if it alone were killed."""
+    workers = subprocess.run(("pgrep", "--parent", str(pid)), capture_output=True, check=False).stdout.split()
+    for each in (*map(int, workers), pid):
+        with suppress(ProcessLookupError):
+            os.kill(each, number)
 
 
 def _clock_variables(offset: int) -> dict[str, str]:
