@@ -358,8 +358,8 @@ class Restorer:
             _log.warning("left out %d entries of %s: %s", count, found, reason)
         if oversized := self.stats.left_out.oversized:
             _log.warning(
-                "%d restored values are larger than max_value_bytes: other nodes may refuse their copies, "
-                "and they cannot be read if they exceed max_message_bytes",
+                "%d restored values are larger than max_value_bytes: "
+                "they cannot be read or replicated if they exceed max_message_bytes",
                 oversized,
             )
 

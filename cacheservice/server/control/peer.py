@@ -53,7 +53,6 @@ class PeerServicer:
         self._cluster_scan = cluster_scan
         self._node = node
         self._gossip = gossip
-        self._bounds = bounds
         handlers = {
             "agree": self._agree,
             "invalidate": self._invalidate,
@@ -96,7 +95,7 @@ class PeerServicer:
         # Ages decide between two writes, so an offer must not become younger by arriving late.
         left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
         sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)
-        changes = replication.from_proto(offer.copies, sent_at, self._bounds)
+        changes = replication.from_proto(offer.copies, sent_at, self.requests.replica_bounds)
         await self._node.accept_offers(list(filter(None, changes)), adds=offer.adds, timeout_ms=left_ms)
         return _Response()
 

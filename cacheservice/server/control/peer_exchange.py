@@ -75,6 +75,8 @@ class PeerExchange:
         self._cluster_id = settings.cluster_id
         self._node_id = settings.node_id
         self._bounds = bounds
+        self.replica_bounds = Bounds(int(settings.max_message_bytes), bounds.replication_factor)
+        """Limits for replicated entries. Their primaries have applied their own max_value_bytes."""
         self._max_response_bytes = int(settings.max_message_bytes)
         self._default_timeout_ms = gateway.default_timeout_ms
         self._takes_compressed = node.shard.compression.is_on
@@ -84,7 +86,7 @@ class PeerExchange:
     def decompressor(self) -> ReplicaDecompressor:
         """Returns the decompression state for a new stream, to be passed to `begin`."""
         max_bytes = self._max_response_bytes + PEER_SLACK
-        return ReplicaDecompressor(self._dictionaries, self._bounds.max_value_bytes, max_bytes)
+        return ReplicaDecompressor(self._dictionaries, self.replica_bounds.max_value_bytes, max_bytes)
 
     def begin(
         self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
@@ -257,7 +259,7 @@ class PeerExchange:
     ) -> list[Change | None]:
         """Decodes the replicated entries of a request, with None for an entry that violates a limit."""
         decode.batch_size("copies", range(replication.size_of(sent)))
-        changes = replication.from_proto(sent, self._clock.now_ms(), self._bounds)
+        changes = replication.from_proto(sent, self._clock.now_ms(), self.replica_bounds)
         if request.HasField("compressed"):
             decompressor.decompress(changes, request.compressed)
         return changes

@@ -16,15 +16,23 @@ def key_of(cluster: LocalCluster, *owners: str) -> str:
     return next(key for key in map(str, range(1_000)) if ring.owners(key, len(owners)) == owners)
 
 
+async def test_a_replica_keeps_a_value_above_its_own_limit_for_clients() -> None:
+    async with LocalCluster() as cluster, Client(cluster.addresses, timeout=60) as cache:
+        await cluster.add("n2", max_value_bytes=1_000)
+        await cluster.wait_converged()
+        await cache.set(key := key_of(cluster, "n1"), bytes(2_000))
+        await until(lambda: cluster.servers["n2"]._node.shard.holds(key))
+
+
 @pytest.mark.parametrize("tags", [(), ("tag",)])
 async def test_a_replica_that_rejects_an_entry_drops_the_older_one(tags: tuple[str, ...]) -> None:
     async with LocalCluster() as cluster, Client(cluster.addresses, timeout=60) as cache:
-        await cluster.add("n2", max_value_bytes=1_024)
+        await cluster.add("n2", max_value_bytes=1_024, max_message_bytes=1 << 20)
         await cluster.wait_converged()
         key, replica = key_of(cluster, "n1"), cluster.servers["n2"]._node.shard
         await cache.set(key, b"old")
         assert replica.holds(key)
-        await cache.set(key, bytes(2_000), tags=tags)
+        await cache.set(key, bytes(1 + (1 << 20)), tags=tags)
         assert not replica.holds(key)
 
 
