@@ -13,7 +13,7 @@ from cacheservice.errors import NotOnDisk
 from cacheservice.node.operations import Increment, IncrementResult, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
-from tests.simulation.marks import in_simulation
+from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
 from tests.simulation.test_snapshots import read
 from tests.simulation.virtual_time import run
@@ -266,6 +266,41 @@ def test_nothing_is_lost_whichever_nodes_stop_or_crash_in_any_order(seed: int) -
     run(stops_and_crashes(seed))
 
 
+async def random_walk(seed: int) -> None:
+    """Nodes stop, crash and start one at a time, so that any subset of them may run for long."""
+    random = Random(seed)
+    counters = Counters(seed, random.choice((2, 3, 3, 4, 4, 5)))
+    world, names = counters.world, list(counters.world.nodes)
+    try:
+        await world.until_whole(30)
+        served = await counters.increment()
+        for name in random.choices(names, k=12):
+            if name not in world.nodes:
+                world.start(name)
+            elif world.nodes[name].is_open and random.random() < 0.3:
+                await world.drain(world.nodes[name], seconds=5)
+            else:
+                world.crash(name)
+            await asyncio.sleep(random.choice((0.02, 1, 12, 12 if len(world.nodes) > 2 else 70)))
+            await counters.increment()
+        for name in names:
+            if name not in world.nodes:
+                world.start(name)
+        await world.until_whole(120)
+        assert await counters.increment() == served
+        assert not world.bugs
+    except BaseException:
+        print("\n".join(world.trace))
+        raise
+    finally:
+        world.stop()
+
+
+@pytest.mark.parametrize("seed", in_simulation(range(SEEDS // 4)))
+def test_nothing_is_lost_whichever_nodes_run(seed: int) -> None:
+    run(random_walk(seed))
+
+
 @pytest.mark.parametrize("return_empty", [False, True])
 def test_keys_are_refused_until_their_nodes_are_forgotten(
     caplog: pytest.LogCaptureFixture, return_empty: bool
@@ -288,6 +323,29 @@ def test_keys_are_refused_until_their_nodes_are_forgotten(
             assert await survivor.node.agreement.forget(["n2", "n3"])
             await world.until_whole(30)
             assert await read(survivor, COUNTERS) == held
+        finally:
+            world.stop()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("count", [2, pytest.param(4, marks=pytest.mark.slow)])
+def test_an_outdated_half_that_restarts_first_waits_for_the_other(count: int) -> None:
+    async def scenario() -> None:
+        counters = Counters(0, count)
+        world, names = counters.world, list(counters.world.nodes)
+        outdated, current = names[: count // 2], names[count // 2 :]
+        try:
+            for half in (outdated, current):
+                await world.until_whole(60)
+                assert await counters.increment()
+                for name in half:
+                    world.crash(name)
+            for half in (outdated, current):
+                for name in half:
+                    world.start(name)
+                await world.until_whole(120)
+                assert bool(await counters.increment()) == (half is current)
         finally:
             world.stop()
 

@@ -260,8 +260,13 @@ class _Succession:
             if votes > rivals or not rivals:
                 return _Quorum.SURVIVORS
             return _Quorum.HALF if votes == rivals and is_informed else _Quorum.NONE
-        # Any later majority overlaps with a half, and learns of its writes. Two restarted halves would not.
-        is_running_half = 2 * votes == len(counted) and is_informed and not (rivals or self._is_cold)
+        # Any later majority overlaps with a half, and learns of its writes. But two halves do not overlap, so
+        # one of these nodes must have been a member ever since the placement last had its quorum.
+        has_witness = any(
+            0 < self._last.seats[each].joined <= placed.term and not self._present[each].is_leaving
+            for each in self._running & placed.members
+        )
+        is_running_half = 2 * votes == len(counted) and is_informed and has_witness and not rivals
         continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
         may_go_on = guarantee is Guarantee.DURABLE and (is_running_half or continues)
         return _Quorum.SURVIVORS if may_go_on else _Quorum.NONE
