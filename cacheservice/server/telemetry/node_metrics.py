@@ -376,7 +376,7 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.handoff.pending",
             "",
-            "1 while other nodes may lack entries that this one holds and they own, otherwise 0.",
+            "1 while a handoff is in progress, or a node is excluded or catching up, otherwise 0.",
             int(not node.is_settled),
         )
         series.counter(
@@ -394,7 +394,7 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.hint.pending",
             "{write}",
-            "Writes that replicas missed and have yet to receive.",
+            "Keys whose latest state a replica may have missed, and has yet to receive.",
             len(replicator.hints),
         )
         series.counter(
@@ -412,7 +412,7 @@ class NodeMetrics:
         series.counter(
             "cacheservice.replication.failures",
             "{write}",
-            "Writes that a replica did not confirm in time.",
+            "Writes that a replica missed, refused or did not confirm in time.",
             replicator.failures,
         )
         series.counter(
@@ -424,7 +424,7 @@ class NodeMetrics:
         series.counter(
             "cacheservice.forward.failovers",
             "{operation}",
-            "Forwarded operations that failed over to the next owner because one did not respond.",
+            "Forwarded operations that got no response.",
             node.stats.failovers,
         )
         series.counter(
