@@ -37,7 +37,7 @@ class Clock(Protocol):
         ...
 
     def wall_ms(self) -> int:
-        """Returns the time since 1970 according to this machine.
+        """Returns the milliseconds since 1970 according to this machine.
 
         It may jump; use it for versions, and for times that outlive the process.
         """
@@ -99,11 +99,11 @@ class HybridLogicalClock:
         self._last = 0
         self._counter_start = 0
         self.too_far_ahead = 0
-        """Number of readings from other nodes that were more than MAX_AHEAD_MS ahead of the wall clock."""
+        """Number of versions from other nodes that were more than MAX_AHEAD_MS ahead of the wall clock."""
 
     @property
     def latest(self) -> int:
-        """The highest reading that was made or observed; 0 if there is none."""
+        """The highest version that was generated or observed; 0 if there is none."""
         return self._last
 
     def next_many(self, count: int) -> range:
@@ -127,7 +127,7 @@ class HybridLogicalClock:
         self._counter_start = term % _COUNTER_STARTS
 
     def observe(self, version: int) -> bool:
-        """Records a reading from another node, so that later readings here are above it.
+        """Records a version from another node, so that later versions here are above it.
 
         Returns False if it is more than MAX_FOLLOWED_MS ahead; such a version must not be stored.
         """

@@ -24,12 +24,12 @@
     │   ├── CollectionTooLarge  the write would make the collection larger than it may be
     │   └── AnswerTooLarge      the values of a batch exceed one message; request this key again
     ├── Unavailable
-    │   ├── NoOwnerReachable    no node that holds the key could be reached
-    │   ├── WrongOwner          the nodes' rings differ, and the hop limit is used up
+    │   ├── NoOwnerReachable    no up-to-date owner of the key could be reached
+    │   ├── WrongOwner          nodes disagree on the primary, and the hop limit is used up
     │   ├── TooFewReplicas      fewer nodes than min_replicas store the entry
     │   ├── TooFewMembers       the ring has fewer nodes than min_members, so writes are refused
     │   ├── OutcomeUnknown      the operation may have been executed, but there was no response
-    │   └── NotReady            the node is starting, stopping or catching up; another one can serve
+    │   └── NotReady            the node is starting, stopping or cut off; another one can serve
     ├── DeadlineExceeded        the timeout has passed
     ├── LoadFailed              another caller failed to load the value; retry after retry_after_ms
     ├── Unimplemented           part of the API that this version does not support yet
@@ -245,7 +245,7 @@ class Unavailable(CacheServiceError):
 
 
 class NoOwnerReachable(Unavailable):
-    """Neither the key's primary nor any of its replicas could be reached."""
+    """No up-to-date owner of the key could be reached, or its namespace lacks the majority that it needs."""
 
     reason = "NO_OWNER_REACHABLE"
 
@@ -275,7 +275,7 @@ class OutcomeUnknown(Unavailable):
 
 
 class NotReady(Unavailable):
-    """The node is starting, stopping or catching up. Another node may be able to serve the request."""
+    """The node is starting, stopping or cut off, or a replica did not confirm. Another node may succeed."""
 
     reason = "NOT_READY"
 

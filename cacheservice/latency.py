@@ -39,7 +39,7 @@ class CallWaits:
         self._waited: list[float] = []
         """Seconds waited so far, by reason."""
         self._since = 0.0
-        """When a wait last began or ended."""
+        """When a wait last began or ended, in seconds."""
 
     def begin(self, reason: int) -> None:
         """Records the start of a wait. `reason` is an index into REASONS."""

@@ -1,4 +1,4 @@
-"""Commands that inspect and manage the nodes of a cluster: members, ring, drain and snapshot."""
+"""Commands that inspect and manage the nodes of a cluster: members, ring, drain, forget and snapshot."""
 
 from __future__ import annotations
 

@@ -97,7 +97,7 @@ class BackgroundWriter(io.TextIOBase):
         self._changed = Condition()
         self._waiting: deque[bytes] = deque()
         self._size = 0
-        """Bytes that wait or are being written."""
+        """Bytes of log output that are buffered or being written."""
         self._lost = 0
         Thread(target=self._write_all, name="stderr", daemon=True).start()
 
@@ -119,7 +119,7 @@ class BackgroundWriter(io.TextIOBase):
         return len(text)
 
     def finish(self) -> None:
-        """Returns when everything has been written, or after EXIT_SECONDS."""
+        """Waits until all buffered log output is written, for at most EXIT_SECONDS."""
         with self._changed:
             self._changed.wait_for(lambda: not self._size, EXIT_SECONDS)
 

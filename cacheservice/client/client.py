@@ -135,7 +135,8 @@ class Client(Generic[Value]):
 
     Keys are str of 1 to 1,024 bytes in UTF-8. Values are bytes, or whatever `codec` encodes. All methods
     raise the errors of cacheservice.errors, and TypeError for arguments of a wrong type. If a node does not
-    respond, reads and unconditional writes are retried on other nodes.
+    respond, operations on keys are retried on other nodes; increments, conditional writes and writes of
+    collections take effect only once.
 
     - `targets`: HOST:PORT of one or several nodes. The client learns the others from them.
     - `routing`: "direct" sends each key to its owner, so all nodes must be reachable from here; "proxy" uses
@@ -950,7 +951,7 @@ class Client(Generic[Value]):
         return Scan(self.scan_page, prefix, values, self._values)
 
     async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
-        """Requests a single page; `scan` calls this repeatedly."""
+        """Requests one page of a scan of the cluster's entries; `scan` calls this repeatedly."""
         with self._telemetry.span("scan"):
             return await self._call(
                 lambda node, timeout: node.cache.Scan(request, timeout=timeout), idempotent=True

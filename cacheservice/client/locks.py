@@ -38,7 +38,7 @@ from cacheservice.v1 import cache_pb2 as pb
 _log = logging.getLogger(__name__)
 
 DEFAULT_TTL_SECONDS = 30.0
-"""Leaves 20 seconds for a renewal, which outlasts a failover."""
+"""Default time to live of a lock. It leaves 20 seconds for a renewal, which outlasts a failover."""
 MIN_TTL_SECONDS = 0.1
 MAX_DRIFT = 0.02
 """Fraction of the time to live that a holder gives up, because a node's clock may run faster than its own."""
@@ -120,7 +120,7 @@ class Claim:
             _log.debug("could not renew the lock %s: %r", format_key(self._key), error)
 
     async def release(self, cache: LockCalls) -> None:
-        """Deletes the entry if it is this claim's. If the cluster fails, the entry is left to expire."""
+        """Deletes the lock's entry if this caller holds it. If the cluster fails, it is left to expire."""
         if not (self._version or self._unanswered_writes):
             return
         try:
@@ -136,7 +136,7 @@ class Claim:
             _log.log(level, "the lock %s may stay until it expires: %s", format_key(self._key), error)
 
     async def _write(self, cache: LockCalls) -> bool:
-        """Creates or renews the entry. Returns False if it is not this claim's.
+        """Creates or renews the lock's entry. Returns False if this caller does not hold the lock.
 
         Only an acknowledged write extends the lock, and it counts from before it was sent.
         """

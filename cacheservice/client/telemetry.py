@@ -43,7 +43,7 @@ class Span:
         """Records the number of distinct keys of a multi-key call."""
 
     def set_hit_count(self, hits: int) -> None:
-        """Records how many keys of a multi-key read have a value. The other keys count as misses."""
+        """Records on the span that `hits` keys of a multi-key read were found, and that the rest missed."""
 
 
 _NO_SPAN: Final = Span()
@@ -59,7 +59,7 @@ class ClientTelemetry:
         self._recorder: _Recorder | None = None
 
     def enable(self, instruments: Telemetry) -> None:
-        """Starts recording. May be called from any thread."""
+        """Starts recording spans and metrics. May be called from any thread."""
         self._recorder = _Recorder(instruments, self._target)
         self.is_enabled = True
 
@@ -79,7 +79,7 @@ class ClientTelemetry:
         return LoaderTimer(self._recorder)
 
     def count(self, outcome: Outcome) -> None:
-        """Counts a read that has no span."""
+        """Adds one key with this outcome to the metric of reads, without creating a span."""
         if self._recorder is not None:
             self._recorder.reads[outcome].add(1)
 
@@ -231,7 +231,7 @@ class LoaderTimer:
 
     def __init__(self, recorder: _Recorder | None) -> None:
         self.is_absent = False
-        """To be set if the loader returned None."""
+        """Whether the loader returned None. The code that calls the loader sets this."""
         self._recorder = recorder
         self._started_at = perf_counter()
 

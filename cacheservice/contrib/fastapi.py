@@ -77,7 +77,7 @@ class ResponseCache:
     """
 
     middleware = Installer
-    """Pass it to the `add_middleware` of the outermost application, before or after other middleware."""
+    """The cache's middleware, for `add_middleware` of the outermost application, in any position."""
 
     def __init__(
         self,

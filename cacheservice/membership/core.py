@@ -134,7 +134,7 @@ class Membership:
         return self._view.get(node_id)
 
     def next_timer(self) -> int:
-        """Returns when the next Timer event is due."""
+        """Returns when the next Timer event is due, in monotonic milliseconds."""
         return self._due() + self._paused_ms
 
     def handle(self, event: Event, now: int) -> list[Output]:

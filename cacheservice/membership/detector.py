@@ -75,7 +75,7 @@ class Detector:
         self._next_probe = now + rng.randrange(config.probe_interval_ms)
 
     def due(self) -> int:
-        """Returns when `tick` must be called next."""
+        """Returns when `tick` must be called next, in monotonic milliseconds."""
         due = self._next_probe
         for probe in self._probes.values():
             due = min(due, probe.due)

@@ -21,7 +21,7 @@ class Phase(IntEnum):
     JOINING = 1
     """Takes part in gossip, but owns no keys yet."""
     WARMING = 2
-    """Owns keys, but may lack entries: it has not received them yet, or missed writes while it was away."""
+    """Is in the ring, but forwards requests to the present primaries until it has received its entries."""
     SERVING = 3
     LEAVING = 4
     """Hands off its entries to other nodes, and still serves requests."""

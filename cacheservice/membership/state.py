@@ -32,7 +32,7 @@ class GossipState:
         self.rumours = RumourQueue()
         self.rumours.add(Rumour(local), urgent=True)
         self.changed_at = now
-        """Time of the last change to the view."""
+        """Time of the last change to the list of members, in monotonic milliseconds."""
         self.is_superseded = False
         """Whether this process has given its node id up to another one."""
         self.rival: Member | None = None
@@ -176,7 +176,7 @@ class GossipState:
         )
 
     def _deadline(self, suspicion: Suspicion) -> int:
-        """Returns when the suspicion ends.
+        """Returns when a suspected member is declared dead, in monotonic milliseconds.
 
         An unhealthy node waits up to the maximum, unless another node's suspicion has already timed out. If
         no other node has confirmed the suspicion, the time counts only from when this node was last accused

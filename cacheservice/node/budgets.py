@@ -59,7 +59,7 @@ class Budget:
         self.limit = limit
         self.total = 0
         self.held: dict[str, int] = {}
-        """Bytes by account; only of accounts that hold some."""
+        """Bytes in use by account. Accounts that use none are left out."""
         self._on_refusal = on_refusal
 
     def room(self, account: str) -> int:

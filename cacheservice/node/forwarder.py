@@ -145,7 +145,10 @@ class Forwarder:
         return [result for result in results if result is not None]
 
     def _is_hopeless(self, key: str) -> bool:
-        """Whether waiting would only keep the caller from another node. A stalled holder may return."""
+        """Whether to fail a request for the key now, since this node is unlikely to find a primary soon.
+
+        The caller can then try another node. A stalled owner may return, and is worth waiting for.
+        """
         ownership, agreement = self._ownership, self._agreement
         if not agreement.has_quorum:
             return True

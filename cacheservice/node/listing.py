@@ -14,7 +14,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Limits, Page, Sweeps
 
 MAX_TERMS = 64
-"""Number of later terms after which a scan must be started again."""
+"""Number of changes of the cluster's configuration after which a scan must be started again."""
 
 
 class Listing:
@@ -97,7 +97,7 @@ class Listing:
         return page, is_complete
 
     async def _wait(self, deadline: int) -> bool:
-        """Waits for a new term or lease. Returns False if the deadline had passed already."""
+        """Waits until the cluster's configuration changes or is confirmed. Returns False after `deadline`."""
         left_ms = deadline - self._clock.now_ms()
         if left_ms > 0:
             await self._agreement.changed(left_ms)

@@ -179,7 +179,7 @@ class Node:
         return self.ownership.joined > 0 and not (current.is_moving or current.is_lagging)
 
     def awaited(self) -> list[str]:
-        """Returns the nodes that may still hold entries that this one owns but lacks."""
+        """Returns the nodes to name as awaited while the cluster is not settled; empty once it is."""
         others = {*self.ownership.configuration.seats, *self.peers.view.membership_generations} - {
             self.node_id
         }
@@ -206,7 +206,7 @@ class Node:
         return dead if len(dead) >= self.ring.replication_factor else []
 
     def set_view(self, view: ClusterView) -> None:
-        """Takes note of the members that gossip knows now."""
+        """Passes a change of the gossip membership on to routing, load limits and the agreement."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
         self.peers.view = view
         self.router.ring_changed(view.ring)

@@ -36,7 +36,7 @@ class LeaseState:
     """A key's lease as its primary sends it to the replicas."""
 
     version: int
-    """A version from the time of sending, which orders the states of a key."""
+    """The primary's logical clock when it sent this state. Of two states of a lease, the higher counts."""
     tokens: tuple[bytes, ...] = ()
     """The holder's token, then the expired ones that may still store a value. Empty if there is no lease."""
     left_ms: int = 0
@@ -102,9 +102,9 @@ class Write(Record):
     request_id: int = 0
     """Identifies the write across its attempts, so that it is executed at most once; 0 for none."""
     retry_window_ms: int = 0
-    """If an earlier attempt may have been executed: the time from the first one to this one's deadline."""
+    """In a retry that may be a duplicate: milliseconds from the first attempt to this attempt's deadline."""
     first_sent_at: int | None = None
-    """In that case, the time of the first attempt on this node's clock, or earlier. Set while routing."""
+    """In a retry: when the first attempt was sent, or earlier, in milliseconds of this node's clock."""
 
 
 class Set(Write):
@@ -181,7 +181,7 @@ class RateLimit(Write):
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Gives up a lease."""
+    """Gives up the right to load a key's value, so that another caller can load it."""
 
     key: str
     lease_token: bytes
@@ -304,7 +304,7 @@ class GetResult(Record):
         self.served_by = served_by
         self.hops = hops
         self.from_replica = from_replica
-        """Whether the node that served the read is not the primary of the key."""
+        """Whether the read was served by another node than the key's first one on the ring."""
         self.lease = lease
         self.load_failure = load_failure
         self.hot_ms = hot_ms
@@ -346,7 +346,7 @@ class IncrementResult(Record):
     def __init__(self, value: int, version: int) -> None:
         self.value = value
         self.version = version
-        """0 if `if_present` found no counter."""
+        """The counter's new version; 0 if `if_present` found no counter."""
 
 
 class RateLimitResult(Record):
@@ -358,7 +358,7 @@ class RateLimitResult(Record):
         self.retry_after_ms = retry_after_ms
         self.reset_after_ms = reset_after_ms
         self.version = version
-        """0 if nothing was written."""
+        """The new version of the rate limit's entry; 0 if nothing was written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,9 +456,9 @@ class Change:
         lease: LeaseState | None = None,
     ) -> None:
         self.lease = lease
-        """If None, the change ends any lease that was granted before its version."""
+        """The key's load lease on the primary. None ends any lease granted before this change's version."""
         self.completions = completions
-        """The completion records that go with this state; see shard/completions.py."""
+        """Encoded results of the key's recent writes, which make retries safe; see completions.py."""
         self.kind = kind
         self.key = key
         self.version = version
@@ -529,7 +529,7 @@ def bytes_in(changes: Sequence[Change]) -> int:
 def is_idempotent(operation: Operation) -> bool:
     """Whether the operation is idempotent: executing it twice has the same effect as once.
 
-    Other operations must not be tried on a second node if the first one may have executed them.
+    If an attempt of any other operation may have been executed, it can be retried only with a request id.
     """
     match operation:
         case Increment() | RateLimit():

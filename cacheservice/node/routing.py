@@ -111,7 +111,7 @@ class Router:
         )
 
     def attempt_timeout_ms(self, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
-        """Returns how long to wait for one owner. An idempotent request keeps time to try the next one."""
+        """Returns the milliseconds to wait for one attempt. An idempotent request keeps time for a retry."""
         return attempt_ms(left_ms, self._forward_timeout_ms, sent_bytes, idempotent=idempotent)
 
     def may_retry(self, operation: Operation) -> bool:

@@ -92,7 +92,7 @@ class SnapshotBlock(NamedTuple):
     """A batch of rows of one kind from a snapshot or journal."""
 
     kind: str
-    """One of KINDS."""
+    """The kind of the block's rows, such as entries or tombstones; one of KINDS."""
     warmth: int
     """Restore priority of a block of entries, lowest first: JOURNALED, then recent entries from hot to cold,
     then (from OLDER on) older entries from hot to cold."""
@@ -243,7 +243,7 @@ def fence_row(fence: Fence) -> SnapshotRow:
 
 
 def fence_from(row: SnapshotRow) -> Fence:
-    """Decodes a row that `fence_row` encoded."""
+    """Decodes a snapshot or journal row into a tag or prefix invalidation."""
     pattern, data = row
     kind, version = _FENCE.unpack(data)
     return Fence(FenceKind(kind), pattern, version)

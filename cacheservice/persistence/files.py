@@ -180,7 +180,7 @@ class Inventory:
             self._restorable.add(path)
 
     def has_other_layout(self, path: Path) -> bool:
-        """Whether the file has a receipt from a process with different memory settings."""
+        """Whether this node wrote the file while it had different memory settings."""
         return path in self._receipts and not self._receipts[path].name.endswith(self._layout)
 
     def verified(self, path: Path) -> None:
@@ -539,7 +539,7 @@ class DataFolder:
             )
 
     def set_durable(self, durable: dict[str, bool], taken: SnapshotTime) -> None:
-        """Records `Manifest.durable` at startup. A namespace that was not durable before leaves a gap."""
+        """Records which namespaces are durable. If one was not before, marks the journal as incomplete."""
         before = self.manifest.content.durable or durable
         is_new = any(
             durable.get(name, durable[""]) > before.get(name, before[""]) for name in durable | before
@@ -698,7 +698,7 @@ class DataFolder:
                 raise
 
     def _snapshots(self) -> list[Path]:
-        """Returns the snapshots that have a receipt, oldest first."""
+        """Returns the snapshots that this node wrote and may delete, oldest first."""
         return self.inventory.removable(SNAPSHOT)
 
     def _next_name(self, taken: SnapshotTime) -> str:

@@ -1,4 +1,4 @@
-"""The manifest of a data folder: its identity, the node's vote, and the files that the vote vouches for."""
+"""The manifest of a data folder: its id, the node's vote on the configuration, and the files to restore."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Manifest(BaseModel):
     cluster_id: str
     node_id: str
     disk: int = Field(default_factory=lambda: 1 + secrets.randbits(60))
-    """See `Seat.disk`."""
+    """Random id of the data folder, by which other nodes tell a restart from a replaced volume."""
     vote: bytes = b""
     """A serialized `cacheservice.v1.Vote`."""
     files: tuple[str, ...] = ()

@@ -84,7 +84,7 @@ class Stage(Enum):
 
 
 class Recovery:
-    """Follows the `Stage` for a starting node. Call `poll`, restore the files, then call `finish`."""
+    """Decides when a starting node may serve. Call `poll`, restore the files, then call `finish`."""
 
     def __init__(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> None:
         self.stage = Stage.GATHERING

@@ -113,7 +113,7 @@ class Snapshots:
         self._voting = ThreadPoolExecutor(1, "votes")
         self._is_vote_saved = True
         self._handoff = 0
-        """The last `Configuration.handoff` that this node has seen completed."""
+        """The id (`Configuration.handoff`) of the last rebalancing that this node has seen completed."""
         self._after_handoff: asyncio.TimerHandle | None = None
         self._is_complete = False
         """Whether the node has held all entries that it owns, so that a snapshot may replace earlier ones."""
@@ -238,7 +238,7 @@ class Snapshots:
     def vote_storage(
         self, encode: Callable[[Vote], bytes], decode: Callable[[bytes], Vote]
     ) -> VoteStorage | None:
-        """Returns the storage for the node's votes; None without data_dir."""
+        """Returns the storage for the node's votes on the cluster's configuration; None without data_dir."""
         if self._folder is None:
             return None
         manifest = self._folder.manifest

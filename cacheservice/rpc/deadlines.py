@@ -17,7 +17,7 @@ from cacheservice.remote_clock import MAX_DRIFT
 CLOCK_HEADER: Final = "cacheservice-clock-ms"
 """The response header with the first reading of the server's clock."""
 _MIN_GAIN_MS: Final = 5
-"""A reading is ignored unless it improves the estimate by this much."""
+"""Minimum improvement, in milliseconds, for which the estimate of the server's clock is updated."""
 _ROUNDING_MS: Final = 2
 
 
@@ -35,10 +35,10 @@ class ServerClock:
         """The server's clock minus the event loop's, as of `_measured_ms`."""
         self._measured_ms = 0.0
         self.is_known: asyncio.Future[None] = self._loop.create_future()
-        """Done once the first reading is in effect."""
+        """A future that is done once the server's clock has been estimated for the first time."""
 
     def observe(self, reading_ms: int) -> None:
-        """Takes a reading that has just been received. Ignores 0, from a server that reports none."""
+        """Updates the estimate with a time that the server has just reported. Ignores 0, for no report."""
         if reading_ms and reading_ms > self._at_least(self._loop.time() * 1_000) + _MIN_GAIN_MS:
             # uvloop caches its time, which may be from before the reading. It is current in a timer.
             self._loop.call_later(0.001, self._record, reading_ms)

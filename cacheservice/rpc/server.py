@@ -69,7 +69,7 @@ class Context(Identity, Protocol):
         """Ends the call with an error status, by raising Aborted."""
 
     def seconds_since_arrival(self) -> float:
-        """Returns how long ago the request of a unary call arrived."""
+        """Returns how many seconds ago the request of a unary call arrived."""
 
     def reserve_response(self, size: int) -> None:
         """Raises Overloaded if the server's memory budget, if any, has no room for `size` bytes.
@@ -227,14 +227,14 @@ class ServerOptions(NamedTuple):
 
     max_message_bytes: int
     certificates: Certificates | None = None
-    """None for plaintext. Each new connection uses the current contents of the files."""
+    """The TLS certificates; None for plaintext. Each new connection uses the files' current contents."""
     client_certificates: ssl.VerifyMode = ssl.CERT_NONE
     check: CallCheck | None = None
     """Runs at the start of each call, before a request is read."""
     priority_services: tuple[str, ...] = ()
     """Full names of the services whose calls never wait behind other calls."""
     accounts: CallerAccounts | None = None
-    """Is charged for the open calls beyond the first few of each connection."""
+    """The per-caller memory accounts for open calls, beyond the first few of each connection."""
 
 
 class Server(Protocol):

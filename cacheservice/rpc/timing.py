@@ -36,7 +36,7 @@ class QueueDelayEstimator:
         self._now = now
         self._later = later
         self._due = 0.0
-        """When the timer is due. No timer runs while nothing is read."""
+        """When the timer is due, in monotonic seconds. No timer runs while nothing is read."""
         self._due_before = 0.0
         """When the previous timer should have run."""
         self._ran = 0.0

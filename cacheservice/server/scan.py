@@ -29,7 +29,7 @@ class _Cursor:
     """Where the next page begins. Its text form is the page token."""
 
     term: int
-    """The term in which the scan started; 0 before its first page."""
+    """The number of the cluster's configuration at the scan's start; 0 before its first page."""
     node_id: str = ""
     token: str = ""
     """The page token within `node_id`; empty to start at its first entry."""

@@ -72,9 +72,9 @@ class Entry(Record):
         self.value = value
         self.version = version
         self.created = created
-        """When the value was written; negative if that was before this machine's clock started."""
+        """When the value was written, in ms of `Clock.now_ms`; negative if before that clock's origin."""
         self.expires = expires
-        """When the entry stops being fresh; 0 if it never expires."""
+        """When the entry stops being fresh, in ms of `Clock.now_ms`; 0 if it never expires."""
         self.stale_ms = stale_ms
         """How long after `expires` the entry is still served as stale."""
         self.load_ms = load_ms

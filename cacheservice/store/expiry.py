@@ -12,7 +12,7 @@ from cacheservice.store.slots import FIRST_SLOT, capacity_for
 
 TICK_MS: Final = 1_000
 LAST_TICK: Final = (1 << 31) - 1
-"""68 years after the clock's origin. An entry that expires later is removed only when it is read."""
+"""The last second that the index can hold, 68 years on. Later entries are removed only when read."""
 
 
 class ExpiryIndex:
@@ -26,7 +26,7 @@ class ExpiryIndex:
 
     def __init__(self) -> None:
         self._ticks = vec[i32]()
-        """Tick by slot. The array only extends to the last slot whose entry expires."""
+        """The second of expiry, by slot. The array only extends to the last slot whose entry expires."""
         self._soonest = LAST_TICK
 
     def record(self, slot: int, packed: bytes) -> None:

@@ -32,7 +32,7 @@ DEADLINE_SECONDS = 90.0
 """Limit of every wait in this module. On a busy machine, a node can take half a minute to start."""
 _READY_LINE = re.compile(rb"ready node=\S+ address=(\S+) ")
 _PORTS = range(20_000, 32_000)
-"""Below the ephemeral ports, one of which an outgoing connection could take before a node binds it."""
+"""Ports for test nodes: below the ephemeral range, where an outgoing connection could take one first."""
 _PORT_BLOCK = 100
 _reserved_ports: list[int] = []
 

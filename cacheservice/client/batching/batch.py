@@ -98,7 +98,7 @@ class Batch(ABC):
         self.holds_slot = False
         """Whether the batch counts towards the in-flight limits. Slow batches stop counting."""
         self.request_id = 0
-        """Chosen when a batch of writes is first sent. Each row's id is this plus its offset."""
+        """Base of the rows' request ids, chosen when a write batch is first sent. Rows add their offsets."""
         self.offsets: list[int] = []
         """The positions of the rows in the batch that was first sent; empty if this is that batch."""
         self.first_sent_at = 0.0
@@ -385,7 +385,7 @@ class Versioned(NamedTuple):
     value: bytes
     version: int
     ttl_ms: int
-    """Remaining time to live; 0 if the entry never expires."""
+    """Remaining time to live in milliseconds; 0 if the entry never expires."""
     ring_epoch: int
     """Epoch of the ring of the node that responded."""
     is_cacheable: bool

@@ -83,7 +83,7 @@ class Race:
     ) -> None:
         self._receiver = receiver
         self._rows = rows
-        """The rows of `receiver` that this race is about."""
+        """The positions of this part's rows in the original batch of `receiver`."""
         self._settled = settled
         self._failed = failed
 

@@ -64,7 +64,7 @@ class Dispatcher(Protocol):
         ...
 
     def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
-        """Returns the part of a batch that may be sent now, if any, and takes care of the rest."""
+        """Returns the rows of a batch that may be sent now, if any; drops, fails or postpones the others."""
 
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
 
@@ -80,7 +80,7 @@ class Dispatcher(Protocol):
         """Called when a batch has timed out, to check whether the connections are alive."""
 
     def hedge(self, stream: NodeStream, batch: Batch) -> None:
-        """Called when the batch has been in flight for longer than most."""
+        """Sends a batch of reads to a second node too, because the first one is unusually slow."""
 
     def release_lease(self, key: str, token: bytes) -> None:
         """Releases a lease that no caller in this process needs any more."""
@@ -146,7 +146,7 @@ class NodeStream:
         self._pending.set_future_factory(partial(TracedFuture, self._loop))
 
     def set_single_node(self, *, is_single_node: bool) -> None:
-        """Sets whether this is the only node."""
+        """Sets whether the cluster has only this stream's node, which changes how batches are sized."""
         self._pending.is_single_node = is_single_node
 
     @property
@@ -387,7 +387,7 @@ class NodeStream:
 
     @property
     def _has_room(self) -> bool:
-        """Whether another combined batch may be sent."""
+        """Whether the in-flight limits allow another batch of single-key operations."""
         busy = self._busy
         if self._pending.is_single_node:
             return busy[Slot.READS] + busy[Slot.CHANGES] < SINGLE_NODE_WINDOW

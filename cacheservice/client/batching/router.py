@@ -95,7 +95,7 @@ class Router:
         """Whether batches carry the trace context of their operations."""
 
     def trace(self) -> None:
-        """Sets `is_traced` for all later operations. Any thread may call this."""
+        """Makes later batches carry their operations' trace context. Any thread may call this."""
         self.is_traced = True
         for stream in list(self._streams.values()):
             stream.trace()
@@ -226,7 +226,7 @@ class Router:
         return self._deadlines(self._loop.time() + self._timeout, frozenset())
 
     def place(self, placement: Placement) -> None:
-        """Routes by `placement` from now on."""
+        """Routes later operations by a new ring and its members' addresses."""
         if self._is_closed:
             return
         self._placement = placement
@@ -435,7 +435,7 @@ class Router:
         return next((other for other in others if other.is_usable), None)
 
     def seconds_left(self, deadlines: Deadlines) -> float:
-        """Time until the callers' deadline; negative once it has passed."""
+        """Returns the seconds until the callers' deadline; negative once it has passed."""
         return deadlines[0] - self._loop.time()
 
     def close(self) -> Awaitable[object]:

@@ -238,7 +238,7 @@ def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed
 
 
 def is_inconclusive(error: CacheServiceError) -> bool:
-    """Whether this error of a retry leaves open what became of the earlier attempts."""
+    """Whether an earlier attempt of a write may have been executed, although its retry got this error."""
     return (
         isinstance(error, Unavailable | DeadlineExceeded | Overloaded) and type(error) is not TooFewReplicas
     )

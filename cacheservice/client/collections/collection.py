@@ -45,7 +45,7 @@ class Pop:
 
     request: pb.ListPopRequest
     response: asyncio.Task[Any] | None = None
-    """None until the request is sent."""
+    """The pending response to the pop; None until the request is sent."""
     sequence: int = 0
     """Position among the pops that the client has sent."""
     is_undone: bool = False
@@ -121,7 +121,7 @@ class Members(Generic[Member]):
         self.kind = kind
 
     def text(self, member: Member) -> str:
-        """Raises TypeError if the member is of another type. A bool is no int here: int("True") fails."""
+        """Converts a member to text. Raises TypeError for another type, even a bool in place of an int."""
         kind = self.kind
         if type(member) is not kind and (isinstance(member, bool) or not isinstance(member, kind)):
             hint = "" if kind is not str else "; with `member=int`, or another type, a set takes others"
@@ -132,7 +132,7 @@ class Members(Generic[Member]):
         return [self.text(member) for member in members]
 
     def read(self, texts: Iterable[str]) -> list[Member]:
-        """Raises UndecodableValue if a member was written as another type."""
+        """Converts texts to members. Raises UndecodableValue if a member was written as another type."""
         kind: Any = self.kind
         if kind is str:
             return cast("list[Member]", list(texts))
@@ -154,7 +154,7 @@ class CollectionWrite:
     """The result of a write to a collection. It is true if the write was applied."""
 
     done: bool
-    """False only if `if_version` or `if_present` was not met."""
+    """Whether the write was applied: False only if `if_version` or `if_present` was not met."""
     version: int
     """The collection's version now; 0 if it does not exist, because it is empty."""
     size: int

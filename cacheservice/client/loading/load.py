@@ -36,7 +36,7 @@ class LoadResult(NamedTuple):
     """Result of a load in this process that did not fail."""
 
     value: bytes | None
-    """None if there is no such value."""
+    """The loaded value; None if the origin has none."""
     is_outdated: bool
     """Whether the key changed during the load, so that waiting callers must read it again."""
 
@@ -74,7 +74,7 @@ class Load:
     """Whether a node had stored the value when the load ended."""
 
     def seconds(self, clock: Callable[[], float] = time.perf_counter) -> float:
-        """Returns the duration of the load so far.
+        """Returns the duration of the load so far, in seconds.
 
         The default argument binds the real clock, in case the application's tests patch it later.
         """

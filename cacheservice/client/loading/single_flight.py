@@ -79,7 +79,7 @@ class _Wait:
     callers: int = 0
     """Number of callers that wait for the task."""
     is_wanted: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set while there are callers."""
+    """Set while a caller in this process waits for the other process's load."""
     is_claimed: bool = False
     """Whether one of the callers has taken the lease that the task received."""
     latest: LeasedRead | None = None
@@ -98,7 +98,7 @@ class SingleFlight:
         self.in_flight: WeakValueDictionary[str, Load] = WeakValueDictionary()
         self._waits: dict[str, _Wait] = {}
         self._throttled_until = 0.0
-        """Until when nodes are assumed to throttle loads, by the monotonic clock."""
+        """Until when nodes are assumed to throttle loads, in seconds of the monotonic clock."""
         self._renewing: asyncio.Task[None] | None = None
         self._errors = LastErrors()
 

@@ -69,9 +69,9 @@ class Ticket(NamedTuple):
 
 class _Copy(NamedTuple):
     value: bytes | None
-    """None for a collection, so that reads of plain values miss it."""
+    """The cached value; None for a collection, so that reads of plain values miss it."""
     until: float
-    """When the copy expires."""
+    """When the cached copy expires, in seconds of the near cache's clock."""
     version: int
     size: int
     responses: dict[bytes, bytes] | None = None
@@ -134,7 +134,7 @@ class NearCacheStore:
         return response
 
     def begin(self) -> Ticket | None:
-        """Returns a ticket for `offer`, to be taken before a read is sent; None if nothing is kept now."""
+        """Returns the near cache's state before a read, for `offer`; None while nothing may be cached."""
         now = self._now()
         return Ticket(self._generation, self._changes, now) if now < self.live_until else None
 
@@ -182,7 +182,7 @@ class NearCacheStore:
             self.clear()
 
     def forget(self, key: str) -> None:
-        """Drops the copy, if there is one. Reads in flight may still be kept."""
+        """Drops the key's cached value, if any. Results of reads in flight may still be cached."""
         self._copies.pop(key, None)
 
     def clear(self) -> None:

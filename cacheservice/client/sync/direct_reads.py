@@ -91,7 +91,7 @@ class DirectReader:
         self._fallback_until = 0.0
         self._last_at = 0.0
         self._is_watched = False
-        """Whether `_check_idle` will be called."""
+        """Whether a check for idle connections is scheduled."""
         self._is_closed = False
         """Whether direct reads are disabled for good."""
 

@@ -31,12 +31,12 @@ _connected: set[Connected] = set()
 
 
 def opened(connected: Connected) -> None:
-    """Registers an object with open connections. The caller must hold the gate."""
+    """Registers a client whose connections must be closed before a fork. The caller must hold `gate`."""
     _connected.add(connected)
 
 
 def close(connected: Connected) -> None:
-    """Stops the object and unregisters it. The caller must hold the gate."""
+    """Closes a client's connections, so that a fork need not. The caller must hold `gate`."""
     _connected.discard(connected)
     connected.stop()
 
@@ -72,7 +72,7 @@ def warn_if_uwsgi_will_fork() -> None:
 
 
 def _close_all() -> None:
-    """Stops all registered objects."""
+    """Closes the connections of all blocking clients in this process."""
     while _connected:
         _connected.pop().stop()
 

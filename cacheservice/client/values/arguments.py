@@ -47,7 +47,7 @@ def checked_seconds(name: str, duration: Duration) -> float:
 
 
 def checked_wait(wait: Duration) -> float | None:
-    """Returns the time in seconds, or None for no limit."""
+    """Validates the option `wait`, and returns it in seconds; None for no limit."""
     return None if wait is None else checked_seconds("wait", wait)
 
 

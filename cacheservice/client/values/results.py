@@ -29,18 +29,21 @@ class Lookup(Generic[Value]):
 
     outcome: Outcome
     value: Value | None
-    """None if the outcome is MISS or ABSENT."""
+    """The decoded value; None if the outcome is MISS or ABSENT."""
     version: int
     ttl: float
-    """Remaining time to live; 0 if the entry never expires."""
+    """Remaining time to live in seconds; 0 if the entry never expires."""
     age: float
-    """Time since the value was written."""
+    """Seconds since the value was written."""
     served_by: str
     """Id of the node that served the read from its store."""
     hops: int
     """Number of nodes that forwarded the request."""
     from_replica: bool
-    """Whether a replica served the read instead of the primary. The latest writes may then be missing."""
+    """Whether the read was served by another node than the key's first one on the ring.
+
+    That happens after a failover, during a handoff, and with "nearest", which may miss the latest writes.
+    """
     size: int = 0
     """Size of the value as it was sent to the node, in bytes."""
     held_size: int = 0
@@ -73,7 +76,7 @@ class RateLimitResult(NamedTuple):
 
     allowed: bool
     remaining: int
-    """Number of tokens left."""
+    """Number of tokens left in the rate limit's bucket. A request takes one by default."""
     retry_after: float
     """Seconds until the same request is allowed, unless others take tokens first; 0 if it was allowed."""
     reset_after: float
@@ -115,18 +118,18 @@ class EntryInfo(Generic[Value]):
     """Size of the value as it was sent to the node, in bytes."""
     version: int
     ttl: float
-    """Remaining time to live; 0 if the entry never expires, or is already stale."""
+    """Remaining time to live in seconds; 0 if the entry never expires, or is already stale."""
     age: float
-    """Time since the value was written."""
+    """Seconds since the value was written."""
     stale: float
-    """How long after its expiry the entry is served as stale."""
+    """Seconds after its expiry for which the entry is still served as stale."""
     load: float
-    """How long it took to load the value, as reported by its writer."""
+    """Seconds that it took to load the value, as reported by its writer."""
     tags: tuple[str, ...]
     absent: bool
     """Whether the entry records that the origin has no such value."""
     value: Value | None
-    """None without `values`, if the entry is absent or a collection, and if it cannot be decoded."""
+    """The decoded value; None without `scan(values=True)`, or if absent, a collection or undecodable."""
     collection: str = ""
     """sorted_set, hash, list or set if the entry is such a collection."""
     held_size: int = 0

@@ -135,7 +135,7 @@ class Exchange:
             self.bypass("the route reads the request's body")
 
     def bypass(self, reason: str) -> None:
-        """Keeps this request from being looked up."""
+        """Makes this HTTP request bypass the response cache."""
         self._bypass = self._bypass or reason
 
     async def respond(

@@ -147,7 +147,7 @@ class _Value(_Observed):
 
 
 class _Header(tuple[Any, ...]):
-    """A _Name and its _Value. It records when either is taken out."""
+    """A request header as a (name, value) pair, which records when the application accesses either."""
 
     __slots__ = ()
 

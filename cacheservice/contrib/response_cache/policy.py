@@ -62,7 +62,7 @@ class RequestSnapshot:
     target: tuple[object, ...]
     """Scheme, host, path and query."""
     headers: list[tuple[bytes, bytes]]
-    """Includes the client's host, as CLIENT, and the server's port, as SERVER."""
+    """The request headers, plus the client's host as CLIENT and the server's port as SERVER."""
     certificates: object
     """The client's TLS certificates, if the server passes them on."""
 

@@ -236,7 +236,7 @@ class Exchange:
 
 
 def _time_left(request: pb.ExchangeRequest) -> int | None:
-    """Returns the batch's timeout as of now. Call it after decoding, during which the process may stall."""
+    """Returns the milliseconds left for a batch, or None. Call it after decoding, which may stall."""
     return remaining_ms(request.timeout_ms, request.deadline_ms)
 
 

@@ -127,7 +127,7 @@ def merged(cuts: list[Cut]) -> list[Cut]:
 
 
 def alters(cuts: list[Cut]) -> bool:
-    """Whether the cuts remove or insert any row."""
+    """Whether a collection's row replacements remove or insert any row."""
     return any(start < stop or added for start, stop, added in cuts)
 
 

@@ -26,7 +26,7 @@ _MAX_TTL_MS: Final = 2**47
 _NEVER_PACKED: Final = b"\xff" * TIME_BYTES
 
 ExpiringValue: TypeAlias = tuple[bytes, int]
-"""The value of a field, and when it expires."""
+"""The value of a hash field, and its expiry time in milliseconds since 1970."""
 
 
 class PackedHash:

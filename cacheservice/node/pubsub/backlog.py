@@ -18,7 +18,7 @@ class MessagePosition(NamedTuple):
     """A position in a topic's sequence of messages."""
 
     epoch: int
-    """Identifies the numbering. Each node that numbers a topic's messages has one of its own."""
+    """Identifies a series of sequence numbers. Each node that publishes for a topic starts its own."""
     sequence: int
     """Number of the last message."""
 

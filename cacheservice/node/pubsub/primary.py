@@ -25,7 +25,7 @@ from cacheservice.node.pubsub.transport import Interest, TopicTransport
 MAX_TOPICS = 10_000
 """Number of topics whose numbering is remembered although nobody has subscribed to them."""
 SESSION_MS = 10_000
-"""A session that is not renewed for this long ends."""
+"""Milliseconds after which another node's subscriptions here end, unless that node renews them."""
 MAX_DELIVERIES = 100
 """Maximum deliveries per request, because the receiver fans them out in one event loop iteration."""
 DELIVERY_MS = 5_000
@@ -98,10 +98,13 @@ class TopicPrimary:
         self._has_unreported = asyncio.Event()
         self._spawn = spawn
         self.published = 0
-        """Number of messages numbered so far."""
+        """Number of published messages to which this node has assigned a sequence number."""
 
     def start(self) -> None:
-        """Ends old sessions and starts the background task. Call it first, and whenever the tasks restart."""
+        """Drops all nodes' subscriptions here, and starts reporting failover publishes to topic primaries.
+
+        Call this method before any other, and again whenever `Topics.run` restarts.
+        """
         for session in list(self._sessions.values()):
             self._end(session)
         self._spawn(self._run_hand_back())
@@ -178,7 +181,7 @@ class TopicPrimary:
             self._mark_unreported(topic)
 
     def ring_changed(self) -> None:
-        """Ends the sessions with topics that this node does not own any longer."""
+        """Ends the subscription sessions that include a topic that this node no longer owns."""
         for session in list(self._sessions.values()):
             if not all(map(self._owns, session.interests)):
                 self._end(session)

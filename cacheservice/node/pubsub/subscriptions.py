@@ -123,7 +123,7 @@ class Subscriptions:
         """Number of subscribers."""
 
     def start(self) -> None:
-        """Subscribes to all topics anew. Call it before the first `add`, and whenever the tasks restart."""
+        """Resubscribes to each topic with local subscribers. Call it whenever `Topics.run` starts."""
         self._links.clear()
         for feed in self._feeds.values():
             feed.link = None
@@ -226,7 +226,7 @@ class Subscriptions:
         return self._last_session
 
     async def _run_session(self, link: Link) -> None:
-        """Keeps the session at the owner open as long as this node needs it."""
+        """Renews this node's subscriptions at one topic owner, for as long as there are any."""
         is_new = True
         while link.feeds or link.changed:
             if is_new:

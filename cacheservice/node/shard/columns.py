@@ -52,7 +52,7 @@ class Reads(Record):
         """GetOutcome of each key."""
         self.values = values
         self.versions = versions
-        """None, like `ttl_ms`, if only the values were requested."""
+        """The version of each key's entry; None, like `ttl_ms`, if only the values were requested."""
         self.ttl_ms = ttl_ms
         self.errors: Errors = {} if errors is None else errors
         self.from_replica = from_replica

@@ -96,11 +96,11 @@ class _History:
         self.account = account
         self.records: dict[int, _Record] = {}
         self.last = 0
-        """The serial number of the last record, which is unique like a version."""
+        """The serial number of the key's latest completion record. It is unique, like a version."""
         self.updated = _NEVER
         self.base = 0
         self.gap_until = _NEVER
-        """Records up to this time, and up to the serial number `base`, may be missing."""
+        """The key's completion records may be missing up to this time (ms), and up to serial `base`."""
 
 
 class Completions:
@@ -108,8 +108,9 @@ class Completions:
 
     def __init__(self, now: int, budgets: Budgets, max_bytes: int = MAX_COMPLETION_BYTES) -> None:
         self.replayed = 0
+        """Number of retries that got the recorded result of an earlier attempt."""
         self.refused = 0
-        """Numbers of retries that got a recorded result, and that were too old to tell."""
+        """Number of retries that were refused, because the result of their first attempt may be lost."""
         self.histories: dict[str, _History] = {}
         self._started = now
         self._first_version = 0
@@ -117,9 +118,12 @@ class Completions:
         self._budget = budgets.add("completion records", max_bytes)
         self._accounts: dict[str, _Account] = {}
         self._lost_until = _NEVER
-        """Records of any key may be missing up to this time."""
+        """Completion records of any key may be missing up to this time, in monotonic milliseconds."""
         self._evicted_until: dict[str, int] = {}
-        """The same by key prefix, so that one application's load does not fail another's retries."""
+        """By application's key prefix, the time (ms) up to which completion records were evicted.
+
+        So one application's load does not fail another's retries.
+        """
 
     def result(self, key: str, request_id: int) -> bytes | None:
         """Returns the recorded result of a request, if any."""
@@ -128,7 +132,7 @@ class Completions:
         return None if record is None else record.result
 
     def complete_since(self, key: str, now: int) -> int:
-        """Returns the time after which every write of the key that had to be recorded has its record here."""
+        """Returns the time, in monotonic ms, after which no completion record of the key is missing here."""
         history = self.histories.get(key)
         return max(self._horizon(key, now), _NEVER if history is None else history.gap_until)
 
@@ -137,16 +141,16 @@ class Completions:
         return max([now - RETENTION_MS, self._started, self._lost_until, *evicted])
 
     def lost_ms(self, now: int) -> int:
-        """Returns for how much of the retention period, from its start, records were lost or evicted."""
+        """Returns how many milliseconds at the start of the retention period may lack completion records."""
         return max(0, max([self._lost_until, *self._evicted_until.values()]) - now + RETENTION_MS)
 
     def term_began(self, first_version: int, lost_ms: int, now: int) -> None:
-        """Adopts the highest `lost_ms` of the members, whose keys may move here."""
+        """Adopts the largest gap in completion records of any member, because its keys may move here."""
         self._first_version = first_version
         self._lost_until = max(self._lost_until, now - RETENTION_MS + min(lost_ms, RETENTION_MS))
 
     def restoring(self) -> None:
-        """Notes that entries come from disk, where there are no records."""
+        """Marks earlier completion records as lost, because entries restored from disk come without them."""
         self._lost_until = max(self._lost_until, self._started)
 
     def add(self, key: str, request_id: int, result: bytes, version: int, now: int) -> bytes:
@@ -160,14 +164,14 @@ class Completions:
         return header + result
 
     def unchanged(self, key: str, now: int) -> bytes:
-        """Returns the update for a write that has no record."""
+        """Returns the message that tells replicas that a write has added no completion record."""
         history = self.histories.get(key)
         if history is None:
             return b""
         return _pack_header(_UPDATE, history.last, history.last, _age(history.updated, now), 0)
 
     def copy(self, key: str, now: int) -> bytes:
-        """Returns a copy of the key's records."""
+        """Encodes the key's completion records for a replica, the newest up to MAX_COPY_BYTES."""
         history, since = self.histories.get(key), self.complete_since(key, now)
         parts: list[bytes] = []
         room = MAX_COPY_BYTES
@@ -210,7 +214,7 @@ class Completions:
         self._charge_if_due(history.account, now)
 
     def backfill(self, key: str, sent: bytes, now: int) -> None:
-        """Closes a gap with a copy that later writes have overtaken. Ignores updates."""
+        """Adds a key's missing completion records from a full copy that arrived after later writes."""
         history = self.histories.get(key)
         if history is None or len(sent) < _HEADER_BYTES:
             return
@@ -220,20 +224,20 @@ class Completions:
             self._charge_if_due(history.account, now)
 
     def discard(self, key: str, now: int) -> None:
-        """Drops the records of a key whose state was dropped, or replaced by one of unknown descent."""
+        """Drops a key's completion records, because its entry was dropped or may lack the recorded writes."""
         history = self.histories.get(key)
         if history is not None and history.last:
             self._reset(history, history.updated, now)
 
     def lose(self, key: str, version: int, now: int) -> None:
-        """Notes that the key's state now includes writes whose records this node never had."""
+        """Marks a key's completion records as incomplete: its entry includes writes not recorded here."""
         history = self._history(key)
         self._reset(history, now, now)
         history.last = history.base = version
         self._charge_if_due(history.account, now)
 
     def expire(self, now: int) -> None:
-        """Frees some of the records that are past their retention."""
+        """Removes a bounded number of expired completion records."""
         for account in self._accounts.values():
             for _ in range(1_000):
                 if not account.records or account.records[0].time > now - RETENTION_MS:
@@ -282,7 +286,10 @@ class Completions:
         account.uncharged = 0
 
     def _charge_if_due(self, account: _Account, now: int) -> None:
-        """Charges in steps of a thousandth of the budget, and evicts from the largest account beyond it."""
+        """Charges an application for its completion records, in steps of a thousandth of their budget.
+
+        Beyond the budget, the application with the most bytes loses records.
+        """
         budget = self._budget
         if account.uncharged < budget.limit >> 10:
             return

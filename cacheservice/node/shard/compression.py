@@ -157,7 +157,7 @@ class Compression:
         self._needs_sweep = False
         """Whether a new sweep must start once the current one has ended."""
         self._paused = 0
-        """Number of `maintain` calls since the last sweep."""
+        """Number of `maintain` calls since the last search for unused dictionaries."""
 
     @property
     def dictionaries(self) -> int:

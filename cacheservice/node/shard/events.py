@@ -53,7 +53,7 @@ class Notification(NamedTuple):
     """Time on the sending node; all its earlier events were reported in earlier messages."""
     ring_epoch: int
     event: ChangeEvent | Lost | None
-    """None for a heartbeat."""
+    """The change or the gap to report; None for a heartbeat."""
 
 
 class BacklogAccount:
@@ -205,7 +205,7 @@ class Events:
         return self._notification(None)
 
     def missed_writes(self) -> None:
-        """Reports a gap, because this node was excluded: the values that it has served may be outdated."""
+        """Tells watchers that events were lost, because other nodes have taken writes without this one."""
         gap = self._notification(Lost(0))
         for backlogs in self._watchers.values():
             for backlog in backlogs:

@@ -64,7 +64,7 @@ class Journal:
         self.failure = ""
         """The current disk error; empty while the journal can be written."""
         self.is_gap_recorded = False
-        """Whether the node's next process will know of that error, and not count as up to date."""
+        """Whether the disk marks the journal as incomplete, so that it is not trusted after a restart."""
         self.sync_requested = asyncio.Event()
         """Set while a caller waits for the pending records to become durable."""
         self._node_id = node_id

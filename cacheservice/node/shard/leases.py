@@ -86,7 +86,7 @@ class _ActiveLease:
 
     @property
     def since(self) -> int:
-        """The version of the oldest token. The key has not been written or removed since."""
+        """The version at which the oldest valid lease token was granted. The key is unchanged since."""
         return version_in(self.earlier[-1] if self.earlier else self.token)
 
 
@@ -215,7 +215,7 @@ class Leases:
         return sent is not None and len(sent.tokens) > 0 and not self.is_held_with(key, sent.tokens[0])
 
     def follow(self, key: str, state: LeaseState | None, version: int) -> None:
-        """Applies the lease of a replicated change. `version` is the key's version with that change."""
+        """Copies a key's load lease from its primary. `version` is the key's version after the change."""
         held = self._held.get(key)
         if state is not None and state.tokens:
             token, until = state.tokens[0], self._clock.now_ms() + state.left_ms
@@ -325,7 +325,7 @@ class LoadLimit:
         self._rate = rate
         self._pause_ms = 0.0
         self._last = _LONG_AGO
-        """Scheduled time of the last load, which may have begun up to SLACK_MS earlier."""
+        """Scheduled time of the last load in ms, which may have begun up to SLACK_MS earlier."""
         self.set_share(1)
 
     def set_share(self, share: float) -> None:

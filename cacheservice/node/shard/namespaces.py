@@ -23,9 +23,9 @@ class Guarantee(IntEnum):
     """What happens to a namespace's keys when many nodes are unreachable; see docs/consistency.md."""
 
     VOLATILE = 0
-    """The remaining nodes go on. Keys whose holders are dead begin anew."""
+    """The reachable nodes keep serving. A key whose up-to-date owners are all dead becomes a miss."""
     DURABLE = 1
-    """Keys whose holders are away are refused, because their disks may return."""
+    """A key is refused while all its up-to-date owners are unreachable, because their disks may return."""
     STRICT = 2
     """Like DURABLE, but only a majority ever serves, and reads are confirmed by the replicas."""
 

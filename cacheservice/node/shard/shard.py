@@ -380,7 +380,7 @@ class Shard:
         return result, change
 
     def _with_completions(self, changes: list[Change]) -> list[Change]:
-        """Marks the changes as descending from their keys' latest completion records."""
+        """Adds to each change a reference to its key's latest completion record, so replicas notice gaps."""
         if histories := self.completions.histories:
             for change in changes:
                 if change.key in histories:
@@ -693,7 +693,7 @@ class Shard:
             self.leases.follow(change.key, change.lease, self.version(change.key))
 
     def _merge_completions(self, change: Change, held: int, now: int) -> None:
-        """Keeps a key's records in step with its state. `held` is the result of merging the change."""
+        """Applies the completion records of a replicated change. `held` is the key's version afterwards."""
         if held > change.version:
             self.completions.backfill(change.key, change.completions, now)
         elif held == change.version:
@@ -783,13 +783,13 @@ class Shard:
         return self._with_completions([change])[0]
 
     def full_state_of(self, key: str) -> Change:
-        """Returns `state_of(key)` with all its completion records, for a node that has missed writes."""
+        """Returns a key's entry or absence, lease and completion records, for a node that missed writes."""
         change = self.state_of(key)
         change.completions = self.completions.copy(key, self._clock.now_ms())
         return change
 
     def confirmation(self, key: str) -> Change:
-        """Returns `state_of(key)` in a form that sends the value only to replicas that lack it."""
+        """Returns a change that has replicas confirm the key's state; the value follows if they lack it."""
         change = self.state_of(key)
         if change.size:
             change.delta = Change(
@@ -842,7 +842,7 @@ class Shard:
         return self._versions.too_far_ahead
 
     def fence(self, fence: Fence) -> bool:
-        """Rejects entries that the fence covers from now on; returns False if it has no effect.
+        """Records a tag or prefix invalidation, to reject older entries; returns False if it is not new.
 
         Entries that are already here must be removed by the caller.
         """

@@ -71,7 +71,7 @@ class Sweeps:
         self._counts_at = 0
 
     async def remove(self, fence: Fence, counts: Callable[[str], bool]) -> int:
-        """Removes the entries that the fence invalidates; returns how many satisfy `counts(key)`.
+        """Removes the entries of a tag or prefix invalidation; returns how many satisfy `counts(key)`.
 
         By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """

@@ -44,11 +44,11 @@ class Tombstones:
         )
         """Version and time of each removal."""
         self._expires_at = 0
-        """No tombstone expires before this time."""
+        """No tombstone expires before this time, in monotonic milliseconds."""
         self._dropped_until = -(1 << 60)
-        """The time of the latest deletion whose tombstone was dropped."""
+        """The time of the latest deletion whose tombstone was dropped, in monotonic milliseconds."""
         self.is_retaining = False
-        """True between `retain` and `release`."""
+        """Whether a snapshot is being restored, so that all writes and deletions must be remembered."""
         self._retained: dict[str, int] = {}
         """By key: the version up to which entries are out of date."""
         self._retained_bytes = 0
@@ -159,7 +159,7 @@ class Fences:
 
     def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
         self.forgotten = 0
-        """Highest version of the fences that were dropped; see `forgotten_for`."""
+        """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
         self._forgotten: dict[tuple[FenceKind, str], int] = {}
         """Highest version of the dropped fences, by kind and by their application's key prefix."""
         self._budgets = budgets or Budgets()
@@ -178,7 +178,7 @@ class Fences:
         """
 
     def add(self, fence: Fence) -> bool:
-        """Records a fence; returns False if it, or a higher one for the same pattern, is known already."""
+        """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
         self._expire()
         name = (fence.kind, fence.pattern)
         known = self._found.get(name)
@@ -225,7 +225,7 @@ class Fences:
         return highest
 
     def holds(self, fence: Fence) -> bool:
-        """Whether the fence is remembered and has not been replaced by a higher one."""
+        """Whether an invalidation is still remembered, and is the latest one of its tag or prefix."""
         self._expire()
         found = self._found.get((fence.kind, fence.pattern))
         return found is not None and found[0] == fence.version

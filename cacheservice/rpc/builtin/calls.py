@@ -91,7 +91,7 @@ class ServedCall:
         """Monotonic time at which the request of a unary call was complete."""
         self._queue = queue
         self.deadline = None if stream.timeout is None else arrivals.arrival_time() + stream.timeout
-        """Time of the monotonic clock at which the call is cancelled; None without a deadline."""
+        """When the call is cancelled, in seconds of the monotonic clock; None without a deadline."""
         self.requests: list[bytes] = []
         """Received requests that the servicer has not read yet."""
         self._large: LargeRequest | None = None
@@ -102,7 +102,7 @@ class ServedCall:
         self._reason: CallStatus | None = None
         """Status for the caller if the method is cancelled."""
         self._progress: asyncio.Future[None] | None = None
-        """The future that `progress` returned last."""
+        """The future that completes when a request arrives or the stream becomes writable."""
         self._task: asyncio.Task[None] | None = None
         self._pending: asyncio.Future[Any] | None = None
         """The future of the PendingResponse, if the servicer returned one."""

@@ -88,7 +88,7 @@ class FairQueue:
         """Number of queued calls that their callers cancelled, by connection."""
         self._counted_since = 0.0
         self._turn_started = now()
-        """Start time of the current turn of the event loop."""
+        """Start time of the current event loop iteration, in seconds."""
         self._cost = INITIAL_COST
         """Moving average of the event loop's seconds per started call, including unrelated work."""
         self._begun = float(CALLS_PER_TURN)
@@ -96,7 +96,7 @@ class FairQueue:
         """Decaying sum of the duration of event loop iterations; `_begun` sums the calls they started."""
         self._is_held = False
         self._reads_first = False
-        """Whether the next turn begins no calls; see PAUSE_SECONDS."""
+        """Whether the next event loop iteration only reads sockets, and starts no call; see PAUSE_SECONDS."""
 
     def hold(self) -> None:
         """Lets all calls wait until `release`."""

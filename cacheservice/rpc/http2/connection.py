@@ -627,7 +627,7 @@ _TOO_LATE: Final = CallStatus(DEADLINE_EXCEEDED, "the request was not complete w
 
 
 class StallState(NamedTuple):
-    """A stream still waits for `size` of the bytes that were pending `ticks` ticks ago."""
+    """A stream's backlog: `size` bytes are left of the amount that was pending `ticks` checks ago."""
 
     size: int
     ticks: int
@@ -642,7 +642,7 @@ class StallDetector:
 
     def __init__(self) -> None:
         self.paused_ticks = 0
-        """Ticks since the socket last accepted data."""
+        """Number of periodic checks, five to ten seconds apart, since the socket last accepted data."""
         self._states: dict[int, StallState] = {}
 
     def end_stalled(self, connection: Connection, *, is_scarce: bool) -> None:

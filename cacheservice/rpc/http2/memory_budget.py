@@ -89,7 +89,7 @@ class MemoryBudget:
         It is not part of `used`, so that large messages and small calls cannot lock each other out.
         """
         self.shares: dict[str, CallerShare] = {}
-        """By account. Half the limit is guaranteed to the accounts in equal parts, whatever others hold."""
+        """Memory use by application. Half the limit is guaranteed to the applications in equal parts."""
         self.scheduler = Scheduler(soon)
         self.soon = soon
         self._waiting: dict[ConnectionBudget, None] = {}

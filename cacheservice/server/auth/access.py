@@ -94,7 +94,7 @@ class TokenBucket:
         self._at = time.monotonic()
 
     def take(self, caller: str, count: int) -> None:
-        """Raises Overloaded if the caller has made too many requests already."""
+        """Counts `count` operations towards the rate limit. Raises Overloaded if it is already exceeded."""
         now = time.monotonic()
         self._left = min(self._limit, self._left + (now - self._at) * self._limit)
         self._at = now

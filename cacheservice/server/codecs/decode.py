@@ -50,7 +50,7 @@ MAX_LISTED_KEYS = 1_000
 DEFAULT_LISTED_KEYS = 20
 
 _REQUEST_ID_MASK: Final = (1 << 62) - 1
-"""Compiled code handles numbers of this size without allocating them."""
+"""The bits of a request id that count. Compiled code handles such numbers without allocating them."""
 _MAX_UTF8_BYTES: Final = 4
 _READ_PREFERENCES = frozenset(pb.ReadPreference.values())
 

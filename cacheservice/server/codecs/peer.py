@@ -115,7 +115,7 @@ def fill_request_ids(forward: peer_pb2.ForwardRequest, operations: list[Operatio
 
 
 def identify_forwarded(batch: decode.Decoded, forward: peer_pb2.ForwardRequest) -> None:
-    """Gives the decoded operations their request ids."""
+    """Copies the request ids of a forwarded batch to its decoded operations, to make retries safe."""
     ids, windows = forward.request_ids, forward.retry_windows_ms
     if not ids:
         return

@@ -126,7 +126,7 @@ class PeerExchange:
     ) -> bytes | None:
         """Refuses a request whose timeout has passed in the queue, after `waited` seconds.
 
-        Otherwise deducts the wait from the timeout. Replicated writes are stored however late they are.
+        Otherwise deducts the wait from the timeout. Replicated writes have no deadline within their term.
         """
         waited_ms = int(waited * 1_000)
         if not waited_ms or request.WhichOneof("request") not in _EXPIRING:
@@ -166,7 +166,7 @@ class PeerExchange:
         return self._respond(request, result, _columns_response)
 
     def _begin_forward(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
-        """Executes forwarded operations. They are forwarded once more if this node's ring differs."""
+        """Executes forwarded operations. They are forwarded once more if another node is the primary."""
         forward = request.forward
         header, operations = forward.header, forward.operations
         self.check(header)

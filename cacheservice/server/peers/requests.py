@@ -106,7 +106,7 @@ class PeerRequest:
         self.failed = failed
         self.has_changes = has_changes
         self.deadline = 0.0
-        """When the request times out, by the event loop's clock."""
+        """When the request times out, in seconds of the event loop's clock."""
 
     def succeed(self, rows: list[Any]) -> None:
         if not self.future.done():
@@ -400,7 +400,10 @@ class RequestBatcher:
 
 
 def _may_share_deadline(first: PeerRequest, other: PeerRequest) -> bool:
-    """Whether the deadlines are close, because a message expires with its earliest one. Changes never do."""
+    """Whether two requests may share a message, which expires at the earlier of their deadlines.
+
+    Replicated writes always may, because they do not expire.
+    """
     return first.has_changes or abs(first.deadline - other.deadline) * 1_000 <= first.timeout_ms / 4
 
 

@@ -52,7 +52,7 @@ BEHIND_SECONDS: Final = 5.0
 """Lag above which the mirror's state is "behind" instead of "following"."""
 
 _STREAM, _STATUS, _IMPORT, _CHANGES = "stream", "status", "import", "changes"
-"""The activities that use the server. Each can have a problem of its own."""
+"""The mirror's tasks that call Redis. The last error is kept separately for each."""
 _PAUSES: Final = 0.1, 2.0
 _LAG_INTERVAL_SECONDS: Final = 0.1
 _POLL_SECONDS: Final = 0.02

@@ -135,7 +135,7 @@ class _Worker:
         return Ready(not_filled, message)
 
     async def _write(self, runner: RequestRunner, part: dict[str, int]) -> str:
-        """Writes the entries, with retries; returns the last error, or an empty string if it worked."""
+        """Writes part of the initial entries, with retries; returns the last error, or "" on success."""
         problem = ""
         for _ in range(_FILL_TRIES):
             try:
