@@ -165,7 +165,7 @@ class StatsResponse(_message.Message):
     tombstones: _builtins.int
     """Tombstones of removed entries that are held."""
     hints: _builtins.int
-    """Hints held for replicas that missed writes (hinted handoff)."""
+    """Keys whose latest state a replica may have missed (hinted handoff)."""
     handed_off: _builtins.int
     """Entries given to other nodes because the ring changed, and hot ones to replicas that had evicted them."""
     let_go: _builtins.int

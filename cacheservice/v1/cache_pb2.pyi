@@ -15,7 +15,7 @@ Conventions that hold for every rpc of this file:
     FAILED_PRECONDITION, reason WRONG_KIND; all else works as with values.
   - Errors carry google.rpc.ErrorInfo {reason, domain "cacheservice", metadata}. INVALID_ARGUMENT
     names the field and its bound, in a batch also the element's index, from 0. RESOURCE_EXHAUSTED (overloaded, or a value that the store
-    could never hold), UNAVAILABLE (no owner could be reached, or too few replicas) and
+    could never hold), UNAVAILABLE (no up-to-date owner, no majority, or too few replicas) and
     DEADLINE_EXCEEDED are the others that a correct caller can meet.
   - A request longer than the setting max_message_bytes ends with RESOURCE_EXHAUSTED from gRPC itself,
     without ErrorInfo; do not retry it. Responses may exceed the 4 MiB that many gRPC clients
@@ -70,8 +70,8 @@ class _ReadPreferenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadPr
     """The key's primary; a replica only once it has taken the primary's place."""
     READ_PREFERENCE_NEAREST: _ReadPreference.ValueType  # 2
     """The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
-    missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes, and changes made
-    while the replica was unreachable, may not be visible yet.
+    missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes may not be visible
+    yet. Keys of strict namespaces are read as with OWNER.
     """
 
 class ReadPreference(_ReadPreference, metaclass=_ReadPreferenceEnumTypeWrapper):
@@ -83,8 +83,8 @@ READ_PREFERENCE_OWNER: ReadPreference.ValueType  # 1
 """The key's primary; a replica only once it has taken the primary's place."""
 READ_PREFERENCE_NEAREST: ReadPreference.ValueType  # 2
 """The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
-missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes, and changes made
-while the replica was unreachable, may not be visible yet.
+missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes may not be visible
+yet. Keys of strict namespaces are read as with OWNER.
 """
 Global___ReadPreference: _TypeAlias = ReadPreference  # noqa: Y015
 
@@ -418,7 +418,9 @@ class GetResponse(_message.Message):
     hops: _builtins.int
     """How often the request was forwarded; 0 if the called node served it."""
     from_replica: _builtins.bool
-    """True: a replica served the read, by preference or after a failover. Very recent writes may be missing."""
+    """True: the read was not served by the key's first node on the ring, because of READ_PREFERENCE_NEAREST, a
+    failover or a handoff. With NEAREST, very recent writes may be missing.
+    """
     held_bytes: _builtins.int
     """Not 0: the value's compressed size in the serving node's memory, in bytes. Always 0 for a caller that may not
     read all keys.
@@ -1583,8 +1585,8 @@ class ExchangeRequest(_message.Message):
     batch_id: _builtins.int
     """Chosen by the caller, unique among its batches in flight on this stream."""
     timeout_ms: _builtins.int
-    """Milliseconds until the caller gives up on the batch; 0 means the server's default. Keys without an
-    response by then have DEADLINE_EXCEEDED.
+    """Milliseconds until the caller gives up on the batch; 0 means the server's default. Keys without a response by
+    then have DEADLINE_EXCEEDED.
     """
     deadline_ms: _builtins.int
     """When the caller gives up, on the node's clock; 0 for unset. A batch of writes or operations that arrives later

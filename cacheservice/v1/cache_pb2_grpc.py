@@ -234,14 +234,15 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def InvalidateTag(self, request, context):
-        """Removes every entry that was written with the tag, on all nodes. Idempotent.
+        """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
+        confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InvalidatePrefix(self, request, context):
-        """Removes every entry whose key starts with the prefix, on all nodes. Idempotent.
+        """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -15,7 +15,7 @@ Conventions that hold for every rpc of this file:
     FAILED_PRECONDITION, reason WRONG_KIND; all else works as with values.
   - Errors carry google.rpc.ErrorInfo {reason, domain "cacheservice", metadata}. INVALID_ARGUMENT
     names the field and its bound, in a batch also the element's index, from 0. RESOURCE_EXHAUSTED (overloaded, or a value that the store
-    could never hold), UNAVAILABLE (no owner could be reached, or too few replicas) and
+    could never hold), UNAVAILABLE (no up-to-date owner, no majority, or too few replicas) and
     DEADLINE_EXCEEDED are the others that a correct caller can meet.
   - A request longer than the setting max_message_bytes ends with RESOURCE_EXHAUSTED from gRPC itself,
     without ErrorInfo; do not retry it. Responses may exceed the 4 MiB that many gRPC clients
@@ -125,9 +125,11 @@ class CacheServiceStub:
     quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
     """
     InvalidateTag: _grpc.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]
-    """Removes every entry that was written with the tag, on all nodes. Idempotent."""
+    """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
+    confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
+    """
     InvalidatePrefix: _grpc.UnaryUnaryMultiCallable[_cache_pb2.InvalidatePrefixRequest, _cache_pb2.InvalidatePrefixResponse]
-    """Removes every entry whose key starts with the prefix, on all nodes. Idempotent."""
+    """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
     Scan: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ScanRequest, _cache_pb2.ScanResponse]
     """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
     the pages are read may or may not appear; all others appear exactly once.
@@ -193,9 +195,11 @@ class CacheServiceAsyncStub(CacheServiceStub):
     quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
     """
     InvalidateTag: _aio.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]  # type: ignore[assignment]
-    """Removes every entry that was written with the tag, on all nodes. Idempotent."""
+    """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
+    confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
+    """
     InvalidatePrefix: _aio.UnaryUnaryMultiCallable[_cache_pb2.InvalidatePrefixRequest, _cache_pb2.InvalidatePrefixResponse]  # type: ignore[assignment]
-    """Removes every entry whose key starts with the prefix, on all nodes. Idempotent."""
+    """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
     Scan: _aio.UnaryUnaryMultiCallable[_cache_pb2.ScanRequest, _cache_pb2.ScanResponse]  # type: ignore[assignment]
     """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
     the pages are read may or may not appear; all others appear exactly once.
@@ -342,7 +346,9 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.InvalidateTagRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.InvalidateTagResponse, _abc.Awaitable[_cache_pb2.InvalidateTagResponse]]:
-        """Removes every entry that was written with the tag, on all nodes. Idempotent."""
+        """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
+        confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
+        """
 
     @_abc_1.abstractmethod
     def InvalidatePrefix(
@@ -350,7 +356,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.InvalidatePrefixRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.InvalidatePrefixResponse, _abc.Awaitable[_cache_pb2.InvalidatePrefixResponse]]:
-        """Removes every entry whose key starts with the prefix, on all nodes. Idempotent."""
+        """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
 
     @_abc_1.abstractmethod
     def Scan(

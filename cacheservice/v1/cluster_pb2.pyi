@@ -30,7 +30,7 @@ class _MemberStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberSta
     MEMBER_STATE_ALIVE: _MemberState.ValueType  # 1
     """Responds to probes, and serves requests."""
     MEMBER_STATE_SUSPECT: _MemberState.ValueType  # 2
-    """Failed a probe, and can still refute the suspicion. Stays in the ring, but is tried last."""
+    """Failed a probe, and can still refute the suspicion. Stays in the ring, but clients try it last."""
     MEMBER_STATE_LEAVING: _MemberState.ValueType  # 3
     """Hands off its entries, and still serves requests. No longer in the ring."""
     MEMBER_STATE_LEFT: _MemberState.ValueType  # 4
@@ -50,7 +50,7 @@ MEMBER_STATE_UNSPECIFIED: MemberState.ValueType  # 0
 MEMBER_STATE_ALIVE: MemberState.ValueType  # 1
 """Responds to probes, and serves requests."""
 MEMBER_STATE_SUSPECT: MemberState.ValueType  # 2
-"""Failed a probe, and can still refute the suspicion. Stays in the ring, but is tried last."""
+"""Failed a probe, and can still refute the suspicion. Stays in the ring, but clients try it last."""
 MEMBER_STATE_LEAVING: MemberState.ValueType  # 3
 """Hands off its entries, and still serves requests. No longer in the ring."""
 MEMBER_STATE_LEFT: MemberState.ValueType  # 4
@@ -74,9 +74,7 @@ class _MemberPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberPha
     MEMBER_PHASE_JOINING: _MemberPhase.ValueType  # 1
     """It takes part in gossip, and holds no keys yet."""
     MEMBER_PHASE_WARMING: _MemberPhase.ValueType  # 2
-    """It owns keys and serves requests, but the handoff to it is incomplete: it asks other nodes before it reports a
-    miss.
-    """
+    """It owns keys and serves requests, but the handoff to it is incomplete: it forwards requests to the present primaries."""
     MEMBER_PHASE_SERVING: _MemberPhase.ValueType  # 3
     """It serves."""
     MEMBER_PHASE_LEAVING: _MemberPhase.ValueType  # 4
@@ -90,9 +88,7 @@ MEMBER_PHASE_UNSPECIFIED: MemberPhase.ValueType  # 0
 MEMBER_PHASE_JOINING: MemberPhase.ValueType  # 1
 """It takes part in gossip, and holds no keys yet."""
 MEMBER_PHASE_WARMING: MemberPhase.ValueType  # 2
-"""It owns keys and serves requests, but the handoff to it is incomplete: it asks other nodes before it reports a
-miss.
-"""
+"""It owns keys and serves requests, but the handoff to it is incomplete: it forwards requests to the present primaries."""
 MEMBER_PHASE_SERVING: MemberPhase.ValueType  # 3
 """It serves."""
 MEMBER_PHASE_LEAVING: MemberPhase.ValueType  # 4

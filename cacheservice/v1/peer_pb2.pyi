@@ -66,7 +66,7 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def replicate(self) -> Global___ReplicateRequest:
-        """Replicates the sender's writes. Idempotent: the higher version wins."""
+        """Replicates the sender's writes. Idempotent: within a term, the higher version wins."""
 
     @_builtins.property
     def held(self) -> Global___HeldRequest:
@@ -74,7 +74,7 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def hand_over(self) -> Global___HandOverRequest:
-        """Hands entries off to their new owner after a ring change. Idempotent: the higher version wins."""
+        """Hands entries off to their new owner after a ring change. Idempotent, as `replicate` is."""
 
     @_builtins.property
     def reading(self) -> Global___ReadingRequest:
@@ -523,7 +523,7 @@ Global___ForwardResponse: _TypeAlias = ForwardResponse  # noqa: Y015
 
 @_typing.final
 class OwnedRequest(_message.Message):
-    """A batch whose keys all belong to the receiver, according to the sender's ring."""
+    """A batch of keys whose primary is the receiver, according to the sender's configuration."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
