@@ -38,7 +38,7 @@ from cacheservice.errors import (
 )
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
-from tests.unit.server.serving import address_of, started
+from tests.unit.server.serving import address_of, settled, started
 
 CALLERS = 20
 
@@ -53,8 +53,7 @@ async def clients(request: pytest.FixtureRequest) -> AsyncIterator[Clients]:
     async with AsyncExitStack() as stack:
         one = await started(stack, node_id="n1")
         first = address_of(one)
-        await started(stack, node_id="n2", seeds=(first,))
-        await one.until_ready()
+        await settled(one, await started(stack, node_id="n2", seeds=(first,)))
         yield Clients(request.param, stack, first)
 
 

@@ -13,7 +13,7 @@ from cacheservice.address import split_address
 from cacheservice.client import Client
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
-from tests.unit.server.serving import address_of, started
+from tests.unit.server.serving import address_of, settled, started
 
 
 class Relay:
@@ -83,8 +83,9 @@ async def lossy(request: pytest.FixtureRequest) -> AsyncIterator[Lossy]:
     async with AsyncExitStack() as stack:
         one = await started(stack, node_id="n1")
         first = address_of(one)
-        second = address_of(await started(stack, node_id="n2", seeds=(first,)))
-        await one.until_ready()
+        two = await started(stack, node_id="n2", seeds=(first,))
+        second = address_of(two)
+        await settled(one, two)
         relays, targets = [], []
         for node in (first, second):
             relay = Relay(node)

@@ -15,7 +15,7 @@ from cacheservice.client import Client, Outcome, SyncClient
 from cacheservice.client.client import MAX_ON_STREAM
 from cacheservice.errors import CounterOverflow, InvalidArgument, NotACounter
 from tests.steady_time import SteadyTime
-from tests.unit.server.serving import address_of, started
+from tests.unit.server.serving import address_of, settled, started
 
 CALLERS = 50
 
@@ -45,8 +45,7 @@ async def call(request: pytest.FixtureRequest, kind: str, threads: ThreadPoolExe
     async with AsyncExitStack() as stack:
         one = await started(stack, node_id="n1")
         first = address_of(one)
-        await started(stack, node_id="n2", seeds=(first,))
-        await one.until_ready()
+        await settled(one, await started(stack, node_id="n2", seeds=(first,)))
         if kind == "Client":
             cache = await stack.enter_async_context(Client(first, routing=request.param, timeout=20))
             yield lambda name, *arguments, **options: getattr(cache, name)(*arguments, **options)

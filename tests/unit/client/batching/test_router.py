@@ -86,7 +86,7 @@ async def test_callers_that_give_up_disturb_no_others(play: Play, connect: Conne
 
 async def test_a_closed_client_says_so(play: Play) -> None:
     _, address = await play(hits)
-    cache = Client(address)
+    cache = Client(address, timeout=20)
     assert await cache.get("a") == b"a"
     await cache.close()
     for call in (cache.get("a"), cache.get_many(["a"]), cache.set("a", b""), cache.delete("a")):

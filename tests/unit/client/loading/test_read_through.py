@@ -16,6 +16,7 @@ from cacheservice.client import Client, SyncClient
 from cacheservice.errors import DeadlineExceeded, InvalidArgument, LoadFailed, Unavailable
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import DIRECT, PROXY, Way, in_ways
 from tests.unit.client.origin import (
     Connect,
@@ -104,7 +105,16 @@ async def test_what_is_invalidated_during_its_load_is_not_cached(connect: Connec
     assert await other.get("a") == b"new"
 
 
-async def test_a_loaders_error_reaches_its_waiters_and_leaves_nothing_stuck(connect: Connect) -> None:
+@pytest.fixture
+def long_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets nodes remember a key's first failed load for 3 s, not for a quarter of a second."""
+    monkeypatch.setattr("cacheservice.node.shard.leases.FIRST_PAUSE_MS", 3_000)
+
+
+@pytest.mark.usefixtures("long_pause")
+async def test_a_loaders_error_reaches_its_waiters_and_leaves_nothing_stuck(
+    connect: Connect, steady_time: SteadyTime
+) -> None:
     origin = Origin(a=b"1")
     cache, other = await connect(), await connect()
     origin.error = OSError("the database is down")
@@ -120,6 +130,7 @@ async def test_a_loaders_error_reaches_its_waiters_and_leaves_nothing_stuck(conn
         await elsewhere
     assert len(origin.calls) == 1
     origin.error = None
+    steady_time.advance(3)
     async with asyncio.timeout(10):
         while True:
             try:
@@ -129,6 +140,7 @@ async def test_a_loaders_error_reaches_its_waiters_and_leaves_nothing_stuck(conn
                 await asyncio.sleep(0.01)
 
 
+@pytest.mark.usefixtures("long_pause")
 async def test_when_a_load_fails_the_old_value_is_good_enough(
     cache: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
