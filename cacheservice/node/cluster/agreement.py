@@ -43,7 +43,7 @@ SAVE_MS = 1_000
 """Time that the disk has to store a vote."""
 PROPOSER_BITS = 20
 """Number of low bits of a term that tell proposers apart. The other bits count the terms."""
-_FOR_EVER = 1 << 61
+_INFINITE_MS = 1 << 61
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class Agreement:
         self._timeout_ms = timeout_ms
         self._vote = Vote() if storage is None else storage.vote
         self._is_vote_saved = True
-        self._promised_at = -_FOR_EVER
+        self._promised_at = -_INFINITE_MS
         self._proposer = ""
         self._participants: frozenset[str] = frozenset()
         """The participants of the promised term. Only their writes are still stored."""
@@ -117,7 +117,7 @@ class Agreement:
         self._ended_term = -1
         self._excluded_since: dict[str, int] = {}
         self._ticked_at = clock.now_ms()
-        self._stalled_until = -_FOR_EVER
+        self._stalled_until = -_INFINITE_MS
         self._round_trip_ms = 0
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
         self._was_suspended = False
@@ -138,7 +138,7 @@ class Agreement:
             self._needs_review.set()
 
     def end_term(self, term: int, node_id: str) -> None:
-        """Reports that changes sent to a node in `term` got no response. A new term fences them off."""
+        """Asks for a new term, so that a node refuses unanswered changes of `term` if they arrive late."""
         if term == self._ownership.term:
             self._ended_term = term
             self.suspect(node_id)
@@ -276,7 +276,7 @@ class Agreement:
         if joined and all(each.term == configuration.term for each in configuration.placements.values()):
             self.has_journal_gap = False  # The configuration has recorded it.
         ownership.lease_until = 0
-        self._renew_lease(_FOR_EVER if len(configuration.members) == 1 else self._promised_at)
+        self._renew_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
         _log_change(before, configuration)
         self._replication.term_began(before, is_unbroken=is_unbroken)
         self._notify()

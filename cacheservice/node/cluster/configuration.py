@@ -98,7 +98,10 @@ class Placement:
         return awaited
 
     def has_missed(self, other: Placement) -> bool:
-        """Whether `other` had a majority after the two placements forked. Such writes are not tracked."""
+        """Whether `other` had a majority after the two placements forked.
+
+        Only a minority records the keys that it writes, so any entry of this placement may then be outdated.
+        """
         return self.forks[0] == other.forks[0] and (
             (self.forks[-1] not in other.forks and other.majority_term > self.forked_after)
             or (other.diverged_at(self) > 0 and other.majority_term > other.forked_after)
@@ -128,7 +131,7 @@ class Configuration:
     handoff: int = 0
     """The term in which the latest handoff began."""
     is_moving: bool = False
-    """Whether that handoff is still in progress."""
+    """Whether the latest handoff is still in progress."""
     is_lagging: bool = False
     """Whether a node is excluded, or has returned and waits for its hints."""
     completions_lost_ms: int = 0
@@ -219,13 +222,13 @@ class Progress(NamedTuple):
     """How far a node is with bringing other nodes up to date."""
 
     is_caught_up: bool = False
-    """Whether it has no hints, undelivered invalidations or unfinished writes."""
+    """Whether the node has no hints, undelivered invalidations or unfinished writes."""
     handed_off: int = 0
-    """The `Configuration.handoff` whose work it has completed."""
+    """The `Configuration.handoff` whose work the node has completed."""
     dropped_hints: bool = False
-    """Whether it had more hints than fit, so that a full comparison is needed."""
+    """Whether the node had more hints than fit, so that a full comparison is needed."""
     dropped_forked_keys: bool = False
-    """Whether it wrote more keys without a majority than it can remember."""
+    """Whether the node wrote more keys without a majority than it can remember."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,27 +241,27 @@ class Status:
     """The place in the ring that the node asks for; None while it starts or leaves."""
     is_leaving: bool = False
     guarantees: frozenset[Guarantee] = frozenset()
-    """The guarantees of its namespaces."""
+    """The guarantees of the node's namespaces."""
     vote: Vote = field(default_factory=Vote)
     """If the sender's term is the accepted one, that configuration has no field but `term`."""
     is_vote_saved: bool = True
-    """False if its disk failed to store the vote, which then counts only for volatile entries."""
+    """False if the node's disk failed to store the vote, which then counts only for volatile entries."""
     version: int = 0
-    """Above all versions that it has seen."""
+    """A version above all that the node has seen."""
     entries: int = 0
     unreachable: frozenset[str] = frozenset()
-    """The nodes that did not respond to its last message."""
+    """The nodes that did not respond to this node's last message."""
     was_suspended: bool = False
-    """Whether its process has stood still, and no member has confirmed its term since."""
+    """Whether the node's process has stood still, and no member has confirmed its term since."""
     restored: int = 0
-    """How recent the volatile entries are that it restored at its start (higher is later); 0 for none."""
+    """How recent the node's restored volatile entries are (higher is later); 0 for none."""
     has_journal_gap: bool = False
-    """Whether the journal that it replayed at its start may lack acknowledged writes."""
+    """Whether the journal that the node replayed at its start may lack acknowledged writes."""
     progress: Progress = field(default_factory=Progress)
     completions_lost_ms: int = 0
-    """See `Completions.lost_ms`."""
+    """Milliseconds for which the node may still lack the result of a retried write; 0 if it has all."""
     guarantees_digest: int = 0
-    """See `Namespaces.guarantees_digest`."""
+    """A hash of each namespace's guarantee, by which nodes notice that their settings differ."""
 
 
 class Step(IntEnum):

@@ -121,7 +121,7 @@ class Ownership:
         self.joined = 0
         """The term since which this node has been a member; 0 if it is none."""
         self.lease_until = 0
-        """The time until which this node may serve without hearing from another member; 0 between terms."""
+        """The `Clock.now_ms` until which this node may serve without a heartbeat; 0 between terms."""
         self.stale_below = 0
         """Entries below this version may have missed writes, unless this node is in sync for their keys."""
         self.is_stable = False
@@ -129,7 +129,7 @@ class Ownership:
         self.is_minority = False
         """Whether the members lack a majority, so that other nodes may be writing the same keys."""
         self.is_contested = False
-        """See `Placement.is_contested`."""
+        """Whether the members are exactly half of the live voters, so that the other half may serve too."""
         self.needs_replication = False
         """False if a write concerns no node but its primary."""
         self._node_id = peers.node_id

@@ -1,4 +1,4 @@
-"""The other nodes: which of them hold a key, and which to avoid."""
+"""The nodes that gossip knows, the ring that they form, and the timeouts of requests to them."""
 
 from __future__ import annotations
 

@@ -380,7 +380,7 @@ class _Succession:
         )
 
     def _with_progress(self, next_: Configuration) -> Configuration:
-        """Applies rules 3 and 4, if all members report the work of the last term as done."""
+        """Counts lagging and new owners as in sync, once all members have sent their hints or entries."""
         reports = self._present.values()
         if not all(
             each.vote.accepted.term == self._last.term
