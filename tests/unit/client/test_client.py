@@ -200,6 +200,7 @@ async def test_calls_of_their_own_learn_the_other_nodes_too(start: Start, connec
     assert (await cache.lookup("c")).value == b"1"
 
 
+@pytest.mark.slow
 async def test_keys_of_two_nodes_are_reached_through_one(start: Start, connect: Connect) -> None:
     address = await start(node_id="n1")
     await start(node_id="n2", seeds=(address,))

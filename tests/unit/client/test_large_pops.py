@@ -84,6 +84,7 @@ async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_re
         assert (await stub.ListPop(typed.ListPopRequest(key="queue"))).elements == [b"job"]
 
 
+@pytest.mark.slow
 async def test_many_small_pops_through_another_node_are_executed_in_one_batch_and_in_order() -> None:
     async with AsyncExitStack() as stack:
         first, second = await two_settled(stack, replication_factor=1)
@@ -181,6 +182,7 @@ async def test_cancelled_pops_leave_the_list_in_order(at_front: bool, cancel_ord
         assert await queue.range() == [b"a", b"b", b"c", b"d"]
 
 
+@pytest.mark.slow
 async def test_long_errors_leave_room_for_popped_elements() -> None:
     async with AsyncExitStack() as stack:
         server = await started(stack)

@@ -26,6 +26,7 @@ async def following(subscription: Subscription[Any], count: int) -> list[Any]:
     return items
 
 
+@pytest.mark.slow
 async def test_messages_of_any_value_reach_all_subscribers(stack: AsyncExitStack, connect: Connect) -> None:
     addresses = [address_of(server) for server in await cluster(stack, 3)]
     caches: list[Client[Any]] = [await connect(address, codec=JsonCodec()) for address in addresses]
@@ -37,6 +38,7 @@ async def test_messages_of_any_value_reach_all_subscribers(stack: AsyncExitStack
             assert await following(subscription, 3) == [{"number": number} for number in range(3)]
 
 
+@pytest.mark.slow
 async def test_a_subscription_survives_its_node_and_reports_only_real_gaps(
     stack: AsyncExitStack, connect: Connect
 ) -> None:

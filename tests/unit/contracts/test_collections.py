@@ -183,6 +183,7 @@ async def test_writes_have_conditions_and_times(make: Callable[..., Any]) -> Non
         assert (await make("list", "jobs").push("a", request_id=b"job-7")).size == 1
 
 
+@pytest.mark.slow
 async def test_they_are_invalidated_by_prefix(make: Callable[..., Any]) -> None:
     for prefix in ("gone:", "kept:"):
         await make("sorted_set", f"{prefix}sorted_set").add({"a": 1})
@@ -330,6 +331,7 @@ async def test_all_get_an_answer_if_a_write_voids_the_load(stack: AsyncExitStack
     assert await groups[0].members() == {*old, "new"}
 
 
+@pytest.mark.slow
 async def test_a_loader_that_fails_leaves_the_key_to_others(
     make: Callable[..., Any], clients: Clients
 ) -> None:
@@ -383,6 +385,7 @@ async def test_loaders_that_wait_for_each_other_end(
     assert list(map(type, errors)) == [DeadlineExceeded, DeadlineExceeded]
 
 
+@pytest.mark.slow
 async def test_without_a_cache_the_loader_is_asked(clients: Clients) -> None:
     make = await clients.open("127.0.0.1:1", timeout=0.5)
     for _ in range(5):

@@ -47,6 +47,7 @@ def test_keys_can_be_read_by_people(node: str) -> None:
         assert [entry.key for entry in client.scan("django:readable:")] == ["django:readable:1:user:7"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 def test_long_and_odd_keys_do_not_meet(node: str) -> None:
     cache = cache_at(node, "long")
@@ -91,6 +92,7 @@ def test_durations_and_numbers_of_any_size(node: str) -> None:
         cache.set("number", 1, text)
 
 
+@pytest.mark.slow
 def test_increments_of_many_threads_all_count(node: str) -> None:
     cache = cache_at(node, "counters")
     cache.set("visits", 0)
@@ -323,6 +325,7 @@ def test_a_value_that_is_too_large_takes_the_old_one_away(
     assert "value must be" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_site_stays_up_without_a_cache(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     cache = CacheServiceCache(NOBODY, {"OPTIONS": {"timeout": 0.2}})
@@ -344,6 +347,7 @@ def test_the_site_stays_up_without_a_cache(caplog: pytest.LogCaptureFixture) -> 
     assert warnings
 
 
+@pytest.mark.slow
 def test_errors_are_raised_on_request() -> None:
     cache = CacheServiceCache(NOBODY, {"OPTIONS": {"timeout": 0.2, "raise_errors": True}})
     for _ in range(5):

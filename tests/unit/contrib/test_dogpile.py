@@ -57,6 +57,7 @@ def test_a_lock_that_nobody_can_get_is_not_waited_for(node: str) -> None:
     assert region.get_or_create("a", lambda: "made") == "made"
 
 
+@pytest.mark.slow
 def test_the_application_goes_on_without_a_cache() -> None:
     region = region_at(NOBODY, timeout=0.2)
     for _ in range(10):

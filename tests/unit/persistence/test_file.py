@@ -122,6 +122,7 @@ def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
     }
 
 
+@pytest.mark.slow
 def test_a_file_cut_off_anywhere_is_not_read(tmp_path: Path) -> None:
     whole = written(tmp_path / "whole", SMALL).read_bytes()
     part = tmp_path / "part"
@@ -131,6 +132,7 @@ def test_a_file_cut_off_anywhere_is_not_read(tmp_path: Path) -> None:
             read(part)
 
 
+@pytest.mark.slow
 def test_a_file_with_any_byte_changed_is_not_read(tmp_path: Path) -> None:
     whole = written(tmp_path / "whole", SMALL).read_bytes()
     other, random = tmp_path / "other", Random(1)

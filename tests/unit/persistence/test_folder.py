@@ -59,6 +59,7 @@ def latest(folder: DataFolder) -> int | None:
     return found.footer.wall_ms
 
 
+@pytest.mark.slow
 def test_the_latest_are_kept_even_if_the_clock_goes_back(tmp_path: Path) -> None:
     folder = folder_at(tmp_path)
     for wall_ms in (5, 6, 7, 3):
@@ -85,6 +86,7 @@ def test_a_folder_that_may_not_be_read_is_an_error() -> None:
             path.chmod(0o755)
 
 
+@pytest.mark.slow
 def test_snapshots_stay_within_their_share_and_the_last_one_stays(tmp_path: Path) -> None:
     size = write(folder_at(tmp_path), 1).stat().st_size
     volume = os.statvfs(tmp_path)

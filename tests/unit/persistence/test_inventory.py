@@ -368,6 +368,7 @@ async def test_a_copy_of_the_current_snapshot_that_was_put_back_stays(folder: Pa
     assert path.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{}, {"journal": "none"}, {"journal": "none", "restore_timeout_seconds": 0, "snapshot_seconds": 0}],
@@ -399,6 +400,7 @@ async def test_files_stay_if_the_clock_is_too_far_behind_to_restore_them(
     assert all(path.exists() for path in paths)
 
 
+@pytest.mark.slow
 async def test_restarts_of_a_full_cache_accumulate_no_files(tmp_path: Path) -> None:
     """A journal also has the entries that were evicted, so it never fits."""
     counts = []

@@ -65,6 +65,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
+@pytest.mark.slow
 async def test_what_was_acknowledged_is_on_the_disk(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder)
@@ -79,6 +80,7 @@ async def test_what_was_acknowledged_is_on_the_disk(folder: Path) -> None:
     assert found == {**expected, "cart:0": b"2", "cart:count": b"6"}
 
 
+@pytest.mark.slow
 async def test_an_invalidation_counts_however_many_came_after_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +95,7 @@ async def test_an_invalidation_counts_however_many_came_after_it(
         assert await left_by(folder) == {}
 
 
+@pytest.mark.slow
 async def test_within_a_second_all_is_on_the_disk_without_anybody_waiting(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder, journal="second")
@@ -103,6 +106,7 @@ async def test_within_a_second_all_is_on_the_disk_without_anybody_waiting(folder
         assert await left_by(folder) == {KEYS[0]: b"1"}
 
 
+@pytest.mark.slow
 async def test_other_namespaces_come_back_as_they_were_at_the_last_snapshot(folder: Path) -> None:
     settings: dict[str, Any] = {"journal": "none", "namespaces": CARTS_ONLY}
     async with AsyncExitStack() as stack:
@@ -114,6 +118,7 @@ async def test_other_namespaces_come_back_as_they_were_at_the_last_snapshot(fold
     assert found == {"cart:1": b"2", "cart:2": b"2", "page:1": b"1"}
 
 
+@pytest.mark.slow
 async def test_snapshots_replace_what_was_written_before_them(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         server, client = await serving(stack, folder, snapshots_kept=2)
@@ -138,6 +143,7 @@ async def test_a_journal_that_has_grown_is_replaced_by_a_snapshot_at_once(folder
         await until(lambda: bool(snapshots_in(folder)))
 
 
+@pytest.mark.slow
 async def test_journals_of_earlier_processes_count_as_grown(folder: Path) -> None:
     """Otherwise a node that crashes again and again, before a snapshot is due, fills the volume."""
     copies = [folder.with_name(str(number)) for number in range(3)]
@@ -154,6 +160,7 @@ async def test_journals_of_earlier_processes_count_as_grown(folder: Path) -> Non
                 await until(partial(snapshots_in, copy))
 
 
+@pytest.mark.slow
 async def test_all_restarts_since_the_last_snapshot_count(folder: Path) -> None:
     """Each process begins a journal of its own, and is killed before its first snapshot."""
     copies = [folder.with_name(str(number)) for number in range(4)]
@@ -165,6 +172,7 @@ async def test_all_restarts_since_the_last_snapshot_count(folder: Path) -> None:
     assert await left_by(copies[-1]) == {f"cart:{number}": b"v" for number in range(3)}
 
 
+@pytest.mark.slow
 async def test_a_crash_soon_after_a_long_outage_costs_nothing(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,6 +189,7 @@ async def test_a_crash_soon_after_a_long_outage_costs_nothing(
         assert await left_by(folder, keys, **settings) == dict.fromkeys(keys, b"1")
 
 
+@pytest.mark.slow
 async def test_whoever_has_mistyped_the_cluster_only_has_to_correct_it(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         server, client = await serving(stack, folder)
@@ -223,6 +232,7 @@ async def test_a_node_that_stops_while_a_file_is_begun_does_not_leave_it_open(
     gc.collect()
 
 
+@pytest.mark.slow
 async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder: Path) -> None:
     namespaces = {**CARTS_ONLY, "seen": {"journal": "second"}}
     async with AsyncExitStack() as stack:
@@ -250,6 +260,7 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
     assert found == {"cart:1": b"2", "cart:3": b"3", "seen:1": b"2"}
 
 
+@pytest.mark.slow
 async def test_a_node_whose_journal_has_a_gap_reports_it_until_it_has_a_snapshot(folder: Path) -> None:
     def has_gap() -> bool:
         return DataFolder(folder / "n1", settings.cluster_id, "n1", 2, 1).has_gap()
@@ -266,6 +277,7 @@ async def test_a_node_whose_journal_has_a_gap_reports_it_until_it_has_a_snapshot
     assert not has_gap()
 
 
+@pytest.mark.slow
 async def test_a_snapshot_counts_although_the_disk_was_full_when_the_node_started(folder: Path) -> None:
     async def is_written() -> bool:
         try:

@@ -46,6 +46,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_an_acknowledged_write_of_a_journal_is_left(disk: Disk, has_snapshot: bool) -> None:
     async with AsyncExitStack() as stack:
@@ -58,6 +59,7 @@ async def test_an_acknowledged_write_of_a_journal_is_left(disk: Disk, has_snapsh
     assert await left_by(left) == {**dict.fromkeys(KEYS, b"1"), KEYS[0]: b"2"}
 
 
+@pytest.mark.slow
 async def test_an_acknowledged_snapshot_is_left(disk: Disk) -> None:
     async with AsyncExitStack() as stack:
         server, client = await serving(stack, disk.folder, journal="none")

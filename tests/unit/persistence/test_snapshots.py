@@ -183,6 +183,7 @@ async def test_the_keys_that_were_read_most_come_from_a_snapshot_that_is_not_res
     assert await use(tmp_path, look) == {}
 
 
+@pytest.mark.slow
 async def test_times_to_live_go_on_while_the_node_is_away(tmp_path: Path) -> None:
     async def fill_for_a_while(_: NodeServer, client: Client) -> None:
         await client.set_many({KEYS[0]: b"brief"}, ttl=0.5)
@@ -246,6 +247,7 @@ async def test_without_a_schedule_the_snapshot_of_the_last_stop_counts_once(tmp_
     assert await use(tmp_path, snapshot_seconds=0) == VALUES
 
 
+@pytest.mark.slow
 async def test_a_snapshot_has_what_was_written_before_it_was_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -330,6 +332,7 @@ async def test_a_change_of_the_cluster_does_not_cost_a_stopping_node_its_last_sn
     assert await use(tmp_path) == VALUES
 
 
+@pytest.mark.slow
 async def test_a_volume_that_hangs_does_not_keep_a_node_from_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -129,6 +129,7 @@ async def test_answers_that_wait_for_their_caller_leave_before_the_end(methods: 
         await closing
 
 
+@pytest.mark.slow
 async def test_and_are_given_up_at_the_deadline(methods: Methods) -> None:
     async with http2_client(methods) as (client, _):
         client.call("/test.Test/one", b"2000000", LONG_TIMEOUT)

@@ -165,6 +165,7 @@ async def test_a_server_that_never_started_frees_its_port(server: Server) -> Non
     socket.create_server(("127.0.0.1", port)).close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ignore_stalls")
 @pytest.mark.parametrize("kinds", [("builtin", "grpcio"), ("grpcio", "builtin")], ids="-".join)
 async def test_nodes_of_both_kinds_forward_and_hand_off(

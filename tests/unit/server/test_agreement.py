@@ -53,6 +53,7 @@ async def test_nodes_warn_once_of_other_guarantees(caplog: pytest.LogCaptureFixt
     assert caplog.text.count("differs from this node") == 2
 
 
+@pytest.mark.slow
 async def test_the_client_gets_past_nodes_that_refuse_and_then_avoids_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -113,6 +113,7 @@ async def test_other_nodes_are_served_while_clients_wait(stack: AsyncExitStack) 
     assert queue._is_held
 
 
+@pytest.mark.slow
 async def test_a_node_stops_without_an_error_to_who_is_there(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -147,6 +148,7 @@ async def test_a_node_stops_without_an_error_to_who_is_there(
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.slow
 async def test_it_stops_while_somebody_shakes_hands(tmp_path: Path, stack: AsyncExitStack) -> None:
     tls = Authority().issue(tmp_path / "tls")
     server = NodeServer(Settings(listen="127.0.0.1:0", drain_seconds=0, **settings_of(tls)))  # type: ignore[arg-type]

@@ -78,6 +78,7 @@ async def test_a_call_that_comes_too_early_is_answered_once_the_node_has_joined(
         assert (await reading).outcome == GET_OUTCOME_MISS
 
 
+@pytest.mark.slow
 async def test_who_is_ready_has_what_it_owns(stack: AsyncExitStack) -> None:
     first = await started(stack, node_id="n1")
     async with Client(address_of(first), timeout=20) as cache:

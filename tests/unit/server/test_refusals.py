@@ -73,6 +73,7 @@ async def refused(server: NodeServer) -> str:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_who_has_another_cluster_id_waits_and_says_what_to_do(
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -164,6 +165,7 @@ def test_refusals_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [bool(heard.by([address])) for address in ("n1", "n2", "n3")] == [True, False, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ordinal", "seeds", "words"), [(0, [NOBODY], NOBODY), (2, [], "DNS lists none")])
 async def test_a_pod_waits_for_another_replica(
     stack: AsyncExitStack, ordinal: int, seeds: list[str], words: str

@@ -140,6 +140,7 @@ async def test_nodes_are_found_by_names_that_their_certificates_have(
         await replicated(cache, 2)
 
 
+@pytest.mark.slow
 async def test_who_is_found_at_a_seed_is_to_have_its_name(
     start: Start, authority: Authority, tmp_path: Path
 ) -> None:

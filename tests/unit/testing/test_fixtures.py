@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 TESTS = """
 import pytest
 
@@ -36,6 +38,7 @@ def test_settings(cacheservice_cluster):
 """
 
 
+@pytest.mark.slow
 def test_each_test_gets_an_empty_cache(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["cacheservice.testing.fixtures"]')
     (tmp_path / "test_application.py").write_text(TESTS)

@@ -196,6 +196,7 @@ def leasing(_: pb.ExchangeRequest) -> pb.ExchangeResponse:
     return response
 
 
+@pytest.mark.slow
 async def test_a_lease_that_comes_when_another_node_has_responded_is_released(
     play: Play, connect: Connect
 ) -> None:
@@ -379,6 +380,7 @@ async def until_answered(cache: Client) -> None:
                 return
 
 
+@pytest.mark.slow
 async def test_a_connection_that_swallows_everything_is_replaced(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

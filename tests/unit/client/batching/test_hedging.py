@@ -121,6 +121,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hedging_module, "MIN_DELAY_SECONDS", 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("many", [False, True], ids=["get", "get_many"])
 async def test_a_slow_read_is_served_by_another_node(
@@ -147,6 +148,7 @@ async def test_a_slow_read_is_served_by_another_node(
     assert request.get.read_preference == pb.READ_PREFERENCE_NEAREST
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 async def test_the_slow_response_counts_when_the_other_node_has_none(
     play: Play,
@@ -174,6 +176,7 @@ def _answer_to(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
     return response
 
 
+@pytest.mark.slow
 async def test_without_a_choice_nothing_is_hedged(play: Play, connect: Connect) -> None:
     slow, slow_address = await play(hits)
     other, other_address = await play(hits)

@@ -84,6 +84,7 @@ async def test_callers_of_the_same_keys_do_not_wait_for_each_other(address: str,
     assert max(at_once) < 5
 
 
+@pytest.mark.slow
 async def test_nodes_that_are_busy_with_all_who_wait_are_not_bypassed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -119,6 +120,7 @@ def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(single_flight, "NESTED_WAIT_SECONDS", 60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", [0.3, None])
 async def test_whoever_gets_no_turn_does_not_load(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, wait: float | None
@@ -137,6 +139,7 @@ async def test_whoever_gets_no_turn_does_not_load(
     assert origin.calls == [["one:first"]]
 
 
+@pytest.mark.slow
 async def test_a_loader_that_gets_no_turn_does_not_load_either(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ async def address(start: Start) -> str:
     return await start(namespaces={"short": NamespaceSettings(lease_seconds=LEASE_SECONDS)})
 
 
+@pytest.mark.slow
 async def test_a_loader_keeps_its_lease_however_long_it_takes(address: str, connect: Connect) -> None:
     origin, others = Origin(**{"short:a": b"1", "short:b": b"2"}), Origin()
     cache, other = await connect(address), await connect(address)

@@ -249,6 +249,7 @@ async def test_a_wait_times_out(connect: Connect) -> None:
     assert await first == b"1"
 
 
+@pytest.mark.slow
 async def test_a_node_at_which_too_many_wait_is_not_asked_again_and_again(stack: AsyncExitStack) -> None:
     server = NodeServer(Settings(listen="127.0.0.1:0", drain_seconds=0, max_in_flight=2))
     address = await server.start()
@@ -269,6 +270,7 @@ async def test_a_node_at_which_too_many_wait_is_not_asked_again_and_again(stack:
     assert await asyncio.gather(*loading, waiting) == [b"1", b"2", b"1"]
 
 
+@pytest.mark.slow
 async def test_a_lease_that_comes_when_nobody_waits_any_longer_is_released(
     connect: Connect, address: str, way: Way
 ) -> None:

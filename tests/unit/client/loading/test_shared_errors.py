@@ -111,6 +111,7 @@ async def test_callers_of_a_failed_load(cache: Client, is_collection: bool) -> N
     assert all(error.query == "SELECT" and frames(error)[-1] == "query" for error in errors)
 
 
+@pytest.mark.slow
 async def test_threads_of_a_failed_load(address: str) -> None:
     may_fail = threading.Event()
 

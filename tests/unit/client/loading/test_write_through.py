@@ -70,6 +70,7 @@ async def test_of_two_who_write_through_at_once_neither_leaves_its_value(connect
     assert await other.get_or_load("a", origin.load) == b"first"
 
 
+@pytest.mark.slow
 async def test_without_any_node_the_origin_is_not_written() -> None:
     """Readers would get the old value from the cache once it is back."""
     written: dict[str, bytes] = {}

@@ -242,6 +242,7 @@ async def test_a_copy_goes_when_its_entry_expires(cluster: Cluster) -> None:
     assert not len(copies)
 
 
+@pytest.mark.slow
 async def test_what_is_kept_is_read_from_the_primary(cluster: Cluster) -> None:
     await cluster.start(*NAMES)
     ring = Ring([RingMember(name, name) for name in NAMES])
@@ -256,6 +257,7 @@ async def test_what_is_kept_is_read_from_the_primary(cluster: Cluster) -> None:
     assert await kept(cache, key) == b"v"
 
 
+@pytest.mark.slow
 async def test_everything_is_dropped_when_a_stream_ends_and_kept_again_when_all_are_heard(
     cluster: Cluster, routing: Routing
 ) -> None:

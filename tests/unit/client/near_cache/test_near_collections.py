@@ -102,6 +102,7 @@ async def test_what_others_change_is_dropped(cluster: Cluster, routing: Routing,
         assert (await group.members(), await group.size()) == (members, len(members))
 
 
+@pytest.mark.slow
 async def test_a_client_reads_its_own_writes_and_loads_without_events(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

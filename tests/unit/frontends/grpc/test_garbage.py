@@ -57,6 +57,7 @@ async def cache(stack: AsyncExitStack, server: NodeServer) -> Any:
     return CacheServiceStub(channel)
 
 
+@pytest.mark.slow
 async def test_operations_that_their_owner_refuses(cache: Any) -> None:
     with no_frames_in_cycles():
         for key in KEYS:
@@ -73,6 +74,7 @@ async def test_invalid_rows_of_a_batch(cache: Any, batch: dict[str, Any]) -> Non
     assert "key must be" in str(response)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "write",
     [

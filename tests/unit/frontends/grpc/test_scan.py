@@ -106,6 +106,7 @@ async def test_who_has_given_entries_away_during_a_scan_is_named(
     assert set(seen.values()) == {1}
 
 
+@pytest.mark.slow
 async def test_a_node_that_leaves_during_a_scan(two: tuple[list[grpc.aio.Channel], str]) -> None:
     (first, second), _ = two
     seen: Counter[str] = Counter()

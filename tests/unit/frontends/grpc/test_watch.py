@@ -179,6 +179,7 @@ async def test_one_node_relays_what_happens_on_all(nodes: Nodes) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_nodes_that_come_and_go_are_followed(nodes: Nodes) -> None:
     await nodes.start("n1", "n2")
     watch = nodes.watch("n1", this_node_only=False)
@@ -200,6 +201,7 @@ async def test_nodes_that_come_and_go_are_followed(nodes: Nodes) -> None:
     assert {message.node for message in watch.seen[start:]} == {"n1", "n3"}
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_gone_but_in_the_ring_has_a_gap(nodes: Nodes) -> None:
     await nodes.start("n1", "n2")
     watch = nodes.watch("n1", this_node_only=False)
@@ -240,6 +242,7 @@ async def test_a_slow_reader_is_told_how_much_it_has_missed(nodes: Nodes) -> Non
     assert any(message.gap.lost for message in watch.seen)
 
 
+@pytest.mark.slow
 async def test_silence_is_filled_with_heartbeats(nodes: Nodes) -> None:
     await nodes.start("n1")
     watch = nodes.watch("n1")

@@ -213,6 +213,7 @@ async def test_the_response_comes_in_time_though_others_hang(cluster: Cluster) -
             await cluster.nodes["n1"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
 
 
+@pytest.mark.slow
 async def test_an_isolated_node_acknowledges_no_invalidation(cluster: Cluster) -> None:
     await cluster.exclude("n1")
     with pytest.raises(NotReady, match="n2, n3, n4 did not confirm"):

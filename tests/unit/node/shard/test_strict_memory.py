@@ -72,6 +72,7 @@ def test_only_expiry_makes_room() -> None:
     assert shard.apply(Set("s:new", bytes(5_000)))[1]
 
 
+@pytest.mark.slow
 async def test_a_restart_with_less_memory_restores_every_entry(tmp_path: Path) -> None:
     values = {f"k{n}": bytes(100_000) for n in range(15)}
     async with (

@@ -103,6 +103,7 @@ def start(stack: AsyncExitStack) -> Callable[[Answer], Awaitable[int]]:
     return serve
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [None, *USELESS], ids=lambda answer: getattr(answer, "__name__", "serves"))
 async def test_giving_up_at_any_time_leaves_nothing(
     echoes: Echoes,

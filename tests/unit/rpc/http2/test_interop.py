@@ -155,6 +155,7 @@ async def test_a_method_that_grpcio_does_not_serve(open_to: OpenTo, serve: Serve
     assert (await failure(stream)).code == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grace", [0, 1])
 async def test_grpcio_shuts_down(serve: Serve, open_to: OpenTo, grace: int) -> None:
     server, target = await serve(GrpcEcho())
@@ -224,6 +225,7 @@ def call_of(channel: grpc.aio.Channel, method: str = METHOD, **options: Any) -> 
     return channel.stream_stream(method)(**options)
 
 
+@pytest.mark.slow
 async def test_messages_of_all_sizes_come_back_to_grpcio(channel: grpc.aio.Channel) -> None:
     call = call_of(channel)
 

@@ -253,6 +253,7 @@ async def test_who_reads_nothing_is_closed_all_the_same(
     await until(lambda: not echoes._open)
 
 
+@pytest.mark.slow
 async def test_it_closes_soon_whoever_is_connected(
     echoes: Echoes, port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,6 +41,7 @@ async def encrypted(tls: Tls, stack: AsyncExitStack) -> tuple[Echoes, int]:
     return made, made.listen()
 
 
+@pytest.mark.slow
 async def test_it_goes_away_amid_handshakes(encrypted: Any, stack: AsyncExitStack) -> None:
     """Of somebody who takes their time, and of somebody who has only just come."""
     made, port = encrypted

@@ -72,6 +72,7 @@ async def test_a_node_cannot_join_as_another(start: Start, files_of: FilesOf, st
     assert len(one._gossip.members) == 1
 
 
+@pytest.mark.slow
 async def test_a_node_cannot_answer_as_another(files_of: FilesOf, stack: AsyncExitStack, rules: Path) -> None:
     impostor = address_of(await started(stack, node_id="n2", **files_of("n3")))
     one, _ = await joining(stack, node_id="n1", access_file=rules, seeds=(impostor,), **files_of("n1"))

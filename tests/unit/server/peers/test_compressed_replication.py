@@ -174,6 +174,7 @@ async def test_replicas_get_small_values_and_come_to_the_same_dictionary(
     assert all(holds(node, entries) for node in nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["dictionary", "off"])
 async def test_a_new_node_is_handed_the_dictionary_if_it_compresses(
     stack: AsyncExitStack, requests: list[peer_pb2.PeerServiceExchangeRequest], compression: str

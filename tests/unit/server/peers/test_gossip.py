@@ -86,6 +86,7 @@ async def test_a_member_that_gossips_is_taken_in_and_probed(
     assert members[1].reason
 
 
+@pytest.mark.slow
 async def test_a_data_request_from_a_node_with_another_ring_has_views_exchanged(
     start_node: StartNode, listener: Listener
 ) -> None:
@@ -125,6 +126,7 @@ async def test_a_node_that_announces_no_protocol_is_refused(start_node: StartNod
     assert isinstance(from_rpc_error(caught.value), ProtocolMismatch)
 
 
+@pytest.mark.slow
 async def test_a_suspect_is_told_of_it(start_node: StartNode, listener: Listener) -> None:
     channel = await start_node()
     await introduce(channel, listener)

@@ -35,6 +35,7 @@ async def test_the_last_metrics_arrive_when_a_node_stops(
     assert metrics["process.memory.usage"].unit == "By"
 
 
+@pytest.mark.slow
 async def test_they_arrive_at_the_interval_that_is_asked_for(
     collector: Collector, monkeypatch: pytest.MonkeyPatch, stack: AsyncExitStack
 ) -> None:

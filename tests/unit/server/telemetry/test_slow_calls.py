@@ -179,6 +179,7 @@ def spent(calls: list[SlowCall], reason: str) -> float:
     return max((part.seconds for call in calls for part in call.spent if part.reason == reason), default=0)
 
 
+@pytest.mark.slow
 async def test_a_write_waits_for_a_slow_replica(stack: AsyncExitStack, slow: Callable[[str], None]) -> None:
     slow("replicate")
     _, channel = await two_nodes(stack)
@@ -253,6 +254,7 @@ async def test_a_unary_call_waits_for_its_turn(
     assert spent(await told(channel, "Get"), "queue") >= AT_LEAST
 
 
+@pytest.mark.slow
 async def test_a_reader_waits_for_what_another_one_loads(stack: AsyncExitStack) -> None:
     node, channel = await two_nodes(stack)
 

@@ -162,6 +162,7 @@ async def test_batches_belong_to_the_calls_in_them(
     }
 
 
+@pytest.mark.slow
 async def test_calls_are_traced_once_there_is_an_sdk(
     collector: Collector, application: Application, stack: AsyncExitStack
 ) -> None:
@@ -176,6 +177,7 @@ async def test_calls_are_traced_once_there_is_an_sdk(
     assert span.parent_span_id == identity(application.spans()[0]).to_bytes(8)
 
 
+@pytest.mark.slow
 async def test_only_what_a_call_does_itself_belongs_to_it(
     collector: Collector, application: Application
 ) -> None:
@@ -205,6 +207,7 @@ def traceparent_of(span: ReadableSpan) -> str:
     return f"00-{span.context.trace_id:032x}-{span.context.span_id:016x}-{span.context.trace_flags:02x}"
 
 
+@pytest.mark.slow
 async def test_a_node_records_a_bounded_number_of_spans(
     collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,6 +229,7 @@ async def load_many(_: list[str]) -> dict[str, bytes]:
     raise AssertionError("they are there")
 
 
+@pytest.mark.slow
 async def test_calls_without_a_recorded_trace_have_no_spans(
     collector: Collector, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -240,6 +244,7 @@ async def test_calls_without_a_recorded_trace_have_no_spans(
     assert "raceparent" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_batch_of_many_traced_calls_has_few_spans(
     collector: Collector,
     application: Application,
@@ -260,6 +265,7 @@ async def test_a_batch_of_many_traced_calls_has_few_spans(
     assert 0 < len(spans) - len(by_hand) < 200
 
 
+@pytest.mark.slow
 async def test_a_failed_call_tells_why(collector: Collector) -> None:
     async with one_node() as stub:
         with pytest.raises(grpc.aio.AioRpcError):
