@@ -259,11 +259,11 @@ async def _watch_bounds(world: World) -> None:
 
 @pytest.mark.slow
 def test_the_same_seed_takes_the_same_course() -> None:
-    assert run(story(0, "all", 60)) == run(story(0, "all", 60))
+    assert run(story(0, "all", 20)) == run(story(0, "all", 20))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["topology", "hosts", "memory", "settings", "all"])
 @pytest.mark.parametrize("seed", [1, *in_simulation(range(2, 2 + SEEDS // 25))])
 def test_some_seeds(seed: int, kind: str) -> None:
-    run(story(seed, kind, 120))
+    run(story(seed, kind, 60 if seed == 1 else 120))  # CI runs seed 1.

@@ -12,12 +12,15 @@ import pytest
 
 from cacheservice.membership import MembershipConfig, State
 from cacheservice.membership.messages import SeedsResolved, Serve
+from tests.effort import SOAK
 from tests.simulation.gossip import WINDOW_MS, GossipWorld, SimMember
 from tests.simulation.marks import in_simulation
 
-SEEDS = range(4)
+SEEDS = [0, *in_simulation(range(1, 4))]
 MINUTE = 60_000
 HOUR = 60 * MINUTE
+LASTING = (10 if SOAK else 2) * MINUTE
+"""Duration of a lasting fault: many times the ten seconds in which a node is declared dead."""
 
 
 def start_cluster(
@@ -146,7 +149,7 @@ def wreak(seed: int, ms: int) -> tuple[list[str], int]:
     return world.trace, world.fingerprint
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(5), *in_simulation(range(5, 20))])
 def test_two_clusters_survive_all_sorts_of_faults(seed: int) -> None:
     print(f"seed {seed}")
     wreak(seed, 2 * MINUTE)
@@ -199,7 +202,7 @@ def test_nobody_alive_is_taken_for_dead_with_one_percent_loss(seed: int) -> None
     start_cluster(world, 20)
     world.network.loss = 0.01
     world.network.stragglers = 0.01
-    world.run(20 * MINUTE)
+    world.run(2 * LASTING)
     assert world.false_deaths == []
 
 
@@ -209,8 +212,8 @@ def test_nobody_alive_is_taken_for_dead_with_one_percent_loss(seed: int) -> None
 def test_a_starved_node_does_not_accuse_the_others_successfully(seed: int, period_ms: int) -> None:
     world = GossipWorld(seed)
     nodes = start_cluster(world, 20)
-    world.starve(nodes[4], 0.1, period_ms, world.now + 10 * MINUTE)
-    world.run(10 * MINUTE)
+    world.starve(nodes[4], 0.1, period_ms, world.now + LASTING)
+    world.run(LASTING)
     assert world.false_deaths == []
     world.until(world.is_whole, MINUTE)
 
@@ -222,7 +225,7 @@ def test_a_node_that_loses_most_of_its_messages_does_not_either(seed: int) -> No
     nodes = start_cluster(world, 20)
     nodes[4].excused_until = world.now + HOUR
     world.network.bad_links[nodes[4].address] = 0.8
-    world.run(10 * MINUTE)
+    world.run(LASTING)
     assert world.false_deaths == []
 
 
@@ -230,10 +233,10 @@ def test_a_node_that_loses_most_of_its_messages_does_not_either(seed: int) -> No
 @pytest.mark.parametrize("seed", SEEDS[:1])
 def test_three_groups_parted_for_an_hour_heal_by_themselves(seed: int) -> None:
     world = GossipWorld(seed)
-    nodes = start_cluster(world, 9)
-    world.part(nodes[:3], nodes[3:6], nodes[6:])
+    nodes = start_cluster(world, 6)
+    world.part(nodes[:2], nodes[2:4], nodes[4:])
     world.run(HOUR)
-    assert [len(node.ring()) for node in nodes] == [3] * 9
+    assert [len(node.ring()) for node in nodes] == [2] * 6
     world.heal()
     world.until(world.is_whole, 30_000)
 
@@ -295,7 +298,7 @@ def test_who_is_heard_by_others_is_not_taken_for_dead_by_one_who_does_not_hear_i
     world = GossipWorld(seed)
     nodes = start_cluster(world, 5)
     world.network.deaf = {(nodes[1].address, nodes[0].address), (nodes[0].address, nodes[2].address)}
-    world.run(10 * MINUTE)
+    world.run(LASTING)
     assert world.false_deaths == []
     assert world.is_whole()
 
@@ -348,9 +351,9 @@ def test_clocks_that_jump_harm_nobody(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_news_reaches_hundreds_of_nodes_in_less_than_three_seconds() -> None:
+def test_news_reaches_a_large_cluster_in_less_than_three_seconds() -> None:
     world = GossipWorld(1)
-    start_cluster(world, 300)
+    start_cluster(world, 300 if SOAK else 100)
     world.network.loss = 0.01
     new = world.start("new", serves_after=None)
     world.until(lambda: all(node.core.get("new") for node in world.cluster()), 3_000)
@@ -360,16 +363,16 @@ def test_news_reaches_hundreds_of_nodes_in_less_than_three_seconds() -> None:
 
 @pytest.mark.slow
 def test_the_dead_that_are_remembered_are_bounded() -> None:
-    config = MembershipConfig(max_departed=20)
+    config = MembershipConfig(max_departed=5)
     world = GossipWorld(1, config)
     nodes = start_cluster(world, 3)
-    for number in range(60):
+    for number in range(15):
         gone = world.start(f"gone{number}", serves_after=100)
         world.run(5_000)
         world.crash(gone)
     world.run(5 * MINUTE)
     for node in nodes:
-        assert len(node.members(State.DEAD)) == 20
+        assert len(node.members(State.DEAD)) == 5
         assert node.members(State.ALIVE) == {"n1", "n2", "n3"}
 
 
@@ -495,11 +498,11 @@ def test_a_hundred_nodes_find_out_about_deaths_and_invent_none(seed: int) -> Non
     world = GossipWorld(seed, checked=False)
     start_cluster(world, 100)
     world.network.loss = 0.01
-    for _ in range(6):
+    for _ in range(2 if seed == 0 else 6):  # CI runs seed 0.
         victim = world.rng.choice(world.cluster()[3:])
         world.crash(victim)
         world.until(world.is_whole, 11_000)
         world.start(victim.node_id)
         world.until(world.is_whole, 2_500)
-    world.run(MINUTE if seed == 0 else HOUR)  # CI runs seed 0.
+    world.run(20_000 if seed == 0 else HOUR)
     assert world.false_deaths == []

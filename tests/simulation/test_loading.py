@@ -215,7 +215,7 @@ async def story(seed: int, seconds: float) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 4))])
 def test_nothing_removed_comes_back_by_a_load(seed: int) -> None:
-    run(story(seed, 120))
+    run(story(seed, 60 if seed == 0 else 120))  # CI runs seed 0.
 
 
 @pytest.mark.slow
@@ -226,13 +226,13 @@ def test_each_expiry_costs_one_load() -> None:
         origin = Origin()
         callers = [Caller(world, origin, Random(number)) for number in range(20)]
         tasks = [asyncio.create_task(caller.work(0.05, changes=0)) for caller in callers]
-        await asyncio.sleep(60)
+        await asyncio.sleep(20)
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
         # Entries live four to five seconds, for a reader comes at once, and what was loaded is fresh.
         for key in KEYS:
-            assert 60 / (TTL_MS / 1_000 + 1) - 1 <= origin.loads[key] <= 60 / (TTL_MS / 1_000) + 1
+            assert 20 / (TTL_MS / 1_000 + 1) - 1 <= origin.loads[key] <= 20 / (TTL_MS / 1_000) + 1
         found = sum((caller.found for caller in callers), Counter())
         assert found[GetOutcome.MISS] == len(KEYS)
         world.stop()

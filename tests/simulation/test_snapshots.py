@@ -12,10 +12,11 @@ from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Inc
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
+from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import VirtualTimeLoop, run
 from tests.simulation.world import SimNode, World
 
-SEEDS = range(3)
+SEEDS = [0, *in_simulation(range(1, 3))]
 TIMEOUT_MS = 5_000
 KEYS = [f"key:{number}" for number in range(200)]
 HOUR = 3_600.0
@@ -102,7 +103,7 @@ async def start_all(world: World, names: Sequence[str], pause: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", range(3))  # Odd seeds compress.
 @pytest.mark.parametrize("away", [1, 100 * HOUR])
 def test_what_was_there_is_there_after_all_nodes_were_stopped(seed: int, away: float) -> None:
     async def story(world: World) -> None:
