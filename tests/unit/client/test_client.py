@@ -21,6 +21,7 @@ from cacheservice.errors import (
     TooFewReplicas,
     Unavailable,
 )
+from cacheservice.limits import MAX_BATCH
 from cacheservice.rpc.http2.frames import ErrorCode, FrameKind, goaway
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.server import Server
@@ -115,7 +116,7 @@ async def test_conditions(cache: Client) -> None:
 
 @pytest.mark.slow
 async def test_many(cache: Client) -> None:
-    values = {f"k{number}": str(number).encode() for number in range(25_000)}
+    values = {f"k{number}": str(number).encode() for number in range(MAX_BATCH + 1)}
     await cache.set_many(values, ttl=60)
     assert await cache.get_many([*values, "missing", "k1"]) == values
     assert await cache.delete_many(["k1", "k2", "missing"]) == 2

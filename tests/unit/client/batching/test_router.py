@@ -15,7 +15,7 @@ from cacheservice.client import Client
 from cacheservice.client.batching import node_stream as stream
 from cacheservice.client.batching.batcher import MAX_WAITING, MIN_BATCH_KEYS
 from cacheservice.errors import AnswerTooLarge, DeadlineExceeded, Overloaded, ResourceExhausted, Unavailable
-from cacheservice.limits import MAX_COMBINED
+from cacheservice.limits import MAX_COMBINED_BYTES
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
@@ -170,12 +170,10 @@ def test_timeouts_are_checked(timeout: float) -> None:
         Client("127.0.0.1:1", timeout=timeout)
 
 
-@pytest.mark.slow
 async def test_more_than_a_node_can_be_waited_for_is_refused() -> None:
     async with Client("127.0.0.1:1", timeout=60) as cache:
-        calls = [
-            asyncio.create_task(cache.get(str(number))) for number in range(MAX_WAITING * MAX_COMBINED + 1)
-        ]
+        value = bytes(MAX_COMBINED_BYTES)  # Each write fills a batch.
+        calls = [asyncio.create_task(cache.set(str(number), value)) for number in range(MAX_WAITING + 1)]
         results = await asyncio.gather(*calls, return_exceptions=True)
     assert {type(result) for result in results} == {Unavailable, Overloaded}
 

@@ -286,8 +286,8 @@ async def test_stats(channel: grpc.aio.Channel) -> None:
 async def test_expired_entries_are_collected_without_being_asked_for(channel: grpc.aio.Channel) -> None:
     cache: Any = CacheServiceStub(channel)
     admin: Any = AdminServiceStub(channel)
-    for number in range(2_000):
-        await cache.Set(pb.SetRequest(key=str(number), value=b"v", ttl_seconds=0.05))
+    requests = [pb.SetRequest(key=str(number), value=b"v", ttl_seconds=0.05) for number in range(2_000)]
+    await cache.BatchSet(pb.BatchSetRequest(requests=requests))
     async with asyncio.timeout(20):
         while (await admin.Stats(admin_pb2.StatsRequest())).expirations < 2_000:
             await asyncio.sleep(0.05)

@@ -16,6 +16,7 @@ from cacheservice.client import Client
 from cacheservice.server.app import NodeServer
 from cacheservice.v1.admin_pb2 import NamespaceUsage, StatsRequest
 from tests.unit.client.test_dictionaries import Compressing
+from tests.unit.rpc.handlers import only_builtin
 from tests.unit.server.serving import address_of, started
 from tests.unit.server.telemetry.fetching import samples_of
 from tests.waiting import until
@@ -52,6 +53,7 @@ async def usage(server: NodeServer, client: Client) -> NamespaceUsage:
 
 
 @pytest.mark.slow
+@only_builtin
 async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path: Path) -> None:
     assert sum(map(len, VALUES.values())) > 1.2 * MAX_MEMORY
     async with AsyncExitStack() as stack:

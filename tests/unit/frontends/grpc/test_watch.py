@@ -216,8 +216,10 @@ async def test_a_node_that_is_gone_but_in_the_ring_has_a_gap(nodes: Nodes) -> No
 
 
 @pytest.mark.slow
-async def test_a_slow_reader_is_told_how_much_it_has_missed(nodes: Nodes) -> None:
-    await nodes.start("n1")
+async def test_a_slow_reader_is_told_how_much_it_has_missed(nodes: Nodes, stack: AsyncExitStack) -> None:
+    # grpcio would let its window grow to many megabytes, which the test would have to fill.
+    channel = grpc.aio.insecure_channel(await nodes.cluster.add("n1"), [("grpc.http2.bdp_probe", 0)])
+    nodes.channels["n1"] = await stack.enter_async_context(channel)
     watch = nodes.watch("n1", "k")
     await watch.next()
     written = 0

@@ -22,6 +22,7 @@ from cacheservice.node.shard.stats.hot_keys import (
     HotKeyDetector,
 )
 from cacheservice.store import Store
+from tests.effort import SOAK
 
 STEP_MS = 20
 LONG = 4 * DECAY_MS
@@ -63,7 +64,7 @@ def node() -> Served:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(5 if SOAK else 1))
 def test_rates_are_estimated_and_the_hottest_come_first(seed: int) -> None:
     node = Served(seed)
     node.serve({"hottest": 20_000, "hot": 10_000}, others=20_000)
