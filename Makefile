@@ -15,8 +15,10 @@ export PATH := $(CURDIR)/.tools/kubernetes/bin:$(PATH):$(CURDIR)/.tools/valkey/b
 unexport PYTHONDONTWRITEBYTECODE
 # uv takes a tenth of pip's time, but ignores pip's settings. So pip installs for users with their own index, and if uv fails.
 install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python --editable '.[server,$(1)]'; } || $(PIP) --editable '.[server,$(1)]'
-# Makes the targets two at a time, and prints how long that took.
-stage = began=$$(date +%s); $(MAKE) --no-print-directory --keep-going --jobs 2 $(if $(filter output-sync,$(.FEATURES)),--output-sync) $(1) || failed=1; echo "== $(1): $$(($$(date +%s) - began)) s"
+# Makes the targets one after another, even if one fails, and prints how long each took.
+each = (for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-directory $$target || failed=1; echo "== $$target: $$(($$(date +%s) - began)) s"; done; exit $${failed:-0})
+# The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
+marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
 .PHONY: help run test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench proto settings lock wheels tools clean
 
@@ -25,10 +27,11 @@ help: ## Show this list
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
-test-all: test test-rest ## Run all checks and tests (about 35 minutes on two cores; SOAK=1 for longer runs)
-# In the first two stages, tests that mostly wait run beside work that keeps a core busy.
+test-all: test test-rest ## Run all checks and tests (about 25 minutes on two cores; SOAK=1 for longer runs)
+# The compiler and mypy use the time in which tests of real processes wait. Two test runs never share the cores.
 test-rest: $(VENV)/dev .venv-proto/done .tools/done
-	@$(call stage,network $(BUILD)/made types newest); $(call stage,slow compiled); $(call stage,alone); exit $${failed:-0}
+	@$(call each,$(BUILD)/made types,nice -n 5) & $(call each,network slow) || failed=1; wait $$! || failed=1; \
+	    $(call each,compiled newest alone)
 
 unit: $(VENV)/test ## Run the fast tests
 	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
@@ -36,13 +39,13 @@ newest: ## Run the fast unit tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
 	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python $(if $(SOAK),,FAST_TESTS=tests/unit)
 compiled: $(BUILD)/made ## Compile the hot path (needs a C compiler), and run its fast and slow tests
-	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 2 --dist loadgroup -m "not simulation" $(COMPILED_TESTS)
+	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 --dist loadgroup -m "not simulation" $(COMPILED_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done ## Run the other slow tests, and the end-to-end tests
 	EXAMPLES=full $(PYTEST) 4 -m "(slow or hypothesis or e2e) and not (simulation or network or alone)" $(COMPILED_TESTS:%=--ignore %) --timeout 600
 network: $(VENV)/dev .tools/done ## Run the tests with network faults and pods (needs root)
-	$(PYTEST) 3 -m "network and not alone" tests/e2e
+	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done ## Run the tests that need an otherwise idle machine (needs root)
-	$(PYTEST) 0 -m alone tests/e2e
+	$(PYTEST) 0 -m alone $(call marked,alone)
 simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (twenty minutes; SEEDS=500 for more)
 	SEEDS=$(or $(SEEDS),200) $(PYTEST) 2 -m simulation --timeout 1200 tests/simulation
 faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (45 minutes; needs root; see tests/faults)
