@@ -9,9 +9,14 @@ import pytest
 from benchmarks.demos.stampede_run import VARIANTS, Load, Variant, run
 
 LOAD = Load(rate=1_000.0, processes=2, seconds=4.0, ttl=1.5)
+IN_CI = ("naive", "leases")
 
 
-@pytest.mark.parametrize("variant", VARIANTS, ids=lambda variant: variant.name)
+@pytest.mark.parametrize(
+    "variant",
+    [pytest.param(each, marks=() if each.name in IN_CI else pytest.mark.soak) for each in VARIANTS],
+    ids=lambda variant: variant.name,
+)
 async def test_only_naive_readers_ask_the_origin_more_than_once_for_an_expiry(
     variant: Variant, tmp_path: Path
 ) -> None:

@@ -21,7 +21,7 @@ import (
 	"cacheexample/cache"
 )
 
-const keys = 10_000
+const keys = 3_000
 
 func main() {
 	log.SetFlags(0)

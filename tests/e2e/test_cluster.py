@@ -25,6 +25,7 @@ from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_un
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cluster_pb2 import DescribeRequest
 from tests.e2e.processes import member_address
+from tests.effort import SOAK
 
 TIMEOUT = 5.0
 RUNNING = {"alive", "suspect"}
@@ -72,6 +73,9 @@ class Load:
             except CacheServiceError as error:
                 self.failures.append(f"{key}: {error!r}")
             self.operations += 2
+            if not SOAK:
+                # Think time. Without it, the load would occupy every core until a death is detected.
+                await asyncio.sleep(random.uniform(0, 0.05))
 
     async def lost(self) -> list[str]:
         """The acknowledged writes that cannot be read any longer."""

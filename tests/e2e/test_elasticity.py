@@ -96,7 +96,7 @@ class Load:
             await self._read(cache, random.choice(keys))
             if not SOAK:
                 # Think time. Without it, the load would occupy every core while nodes start and stop.
-                await asyncio.sleep(random.uniform(0, 0.02))
+                await asyncio.sleep(random.uniform(0, 0.04))
 
     async def _write(self, cache: Client, key: str) -> None:
         self._written[key] += 1

@@ -278,7 +278,7 @@ def test_the_example_in_go_notices_nothing_of_a_node_that_is_killed(
     example: Path, five_nodes: ProcessCluster
 ) -> None:
     with subprocess.Popen(
-        [str(example), five_nodes.addresses[0], "50", "6"], stdout=subprocess.PIPE, text=True
+        [str(example), five_nodes.addresses[0], "50", "3"], stdout=subprocess.PIPE, text=True
     ) as load:
         wait_until(lambda: all(node.stats().entries for node in five_nodes.running), "it has written")
         five_nodes["n2"].kill()

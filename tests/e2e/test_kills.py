@@ -10,6 +10,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import cycle, islice, pairwise
 from math import inf
@@ -21,7 +22,6 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import NodeProcess, free_port, wait_until
-from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e import doomed_node
 from tests.e2e.doomed_node import JOURNAL, SNAPSHOT, UNFINISHED
 from tests.effort import SOAK
@@ -148,6 +148,15 @@ def before_the_last(seconds: float, answers: Sequence[float]) -> float:
     return -inf
 
 
+async def stop_writers(tasks: Sequence[asyncio.Task[None]]) -> None:
+    """Lets the last responses arrive, then cancels the writes that would be retried until their timeout."""
+    await asyncio.wait(tasks, timeout=0.3)
+    for task in tasks:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
 class KilledNode:
     """The processes of one node, and what they have promised."""
 
@@ -176,12 +185,12 @@ class KilledNode:
             async with Client(self._listen, timeout=30) as client:
                 await (self._check(client) if self._resting else self._fill(client, node))
                 writers = [writer for writer in self._writers if writer.mode in kill.modes]
-                working = asyncio.gather(*(writer.work(client, answers) for writer in writers))
+                working = [asyncio.create_task(writer.work(client, answers)) for writer in writers]
                 try:
                     await asyncio.to_thread(self._await_end, node, kill, answers)
                 finally:
                     node.kill()
-                    await asyncio.wait_for(working, DEADLINE_SECONDS)
+                    await stop_writers(working)
         finally:
             node.kill()
         assert node.process.returncode == -signal.SIGKILL, node.log.read_text()

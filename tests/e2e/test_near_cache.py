@@ -76,6 +76,7 @@ class Values:
         while time.monotonic() < until:
             await self.write(KEYS[self.written % len(KEYS)])
             await self.check()
+            await asyncio.sleep(0.01)  # Think time, which leaves the cores to other tests.
 
     async def all_are_kept(self) -> None:
         async with asyncio.timeout(DEADLINE_SECONDS):

@@ -49,6 +49,7 @@ def test_grpc_java(address: str, tmp_path: Path) -> None:
     assert run(tmp_path, java, "--class-path", "target/dependency/*", "Client.java", address, KEY) == VALUE
 
 
+@pytest.mark.soak  # Compiling tonic takes minutes.
 def test_tonic(address: str, tmp_path: Path) -> None:
     shutil.copytree(Path(__file__).with_name("rust_client"), tmp_path, dirs_exist_ok=True)
     kept = str(ROOT / ".tools/rust_client")  # So that the libraries are built only once.

@@ -152,9 +152,8 @@ async def test_pods_with_ipv6_alone(tmp_path: Path, tool: Tool) -> None:
 
 @pytest.mark.alone
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("value_bytes", "memory"), [pytest.param(100, "8MiB", marks=pytest.mark.soak), (4_000, "64MiB")]
-)
+@pytest.mark.soak  # CI has the same update in test_full_nodes.py and in the simulation.
+@pytest.mark.parametrize(("value_bytes", "memory"), [(100, "8MiB"), (4_000, "64MiB")])
 async def test_a_rolling_update_of_full_pods_loses_only_what_is_hardly_read(
     kubernetes: Kubernetes,
     tool: Tool,

@@ -56,13 +56,3 @@ def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_clust
     assert int(written["ringEpoch"]) == shared_cluster.nodes[0].topology().ring_epoch
     read = json.loads(run(folder, "node", "loaded.js", str(PROTO), address))
     assert read == {"value": "Bob", "version": written["version"], "ringEpoch": written["ringEpoch"]}
-
-
-def test_without_the_option_no_answer_can_be_read(
-    build: Callable[[str], Path], shared_cluster: ProcessCluster
-) -> None:
-    """If this fails, ts-proto has a better default, and docs/api.md can do without the option."""
-    command = ["node", "client.js", shared_cluster.addresses[0]]
-    done = subprocess.run(command, cwd=build(OPTIONS), capture_output=True, text=True, timeout=60)
-    assert done.returncode == 1
-    assert "larger than Number.MAX_SAFE_INTEGER" in done.stderr

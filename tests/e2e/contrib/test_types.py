@@ -1,10 +1,8 @@
-"""What programs see of our types: `mypy --strict` passes on one that uses every public method."""
+"""What programs see of our types: `make types` checks typed_program.py, which uses every public method."""
 
 from __future__ import annotations
 
 import ast
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +11,7 @@ pytest.importorskip("django")
 pytest.importorskip("dogpile.cache")
 pytest.importorskip("fastapi")
 
+import cacheservice
 from cacheservice import Client, SyncClient
 from cacheservice.client import Hash, SortedSet, UnsortedSet, ValueList
 from cacheservice.contrib.django import CacheServiceCache
@@ -34,9 +33,5 @@ def test_the_program_uses_every_public_method() -> None:
         assert own - used - INTERNAL == set(), kind
 
 
-def test_strict_types(tmp_path: Path) -> None:
-    program = tmp_path / "program.py"
-    program.write_text(PROGRAM.read_text())
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--cache-dir=cache", "program.py"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.stdout == "Success: no issues found in 1 source file\n", done.stdout + done.stderr
+def test_the_package_declares_that_it_has_types() -> None:
+    assert Path(cacheservice.__file__).with_name("py.typed").exists()

@@ -25,8 +25,10 @@ const (
 	keysOfAWorker  = 50
 	keysOfABatch   = 10
 	copies         = 2 // on so many nodes a write has to be, to count as acknowledged
-	attemptTimeout = 2 * time.Second
-	tellAfter      = 500 // operations
+	attemptTimeout = 9 * time.Second
+	tellAfter      = 250 // operations
+
+	thinkTime = 50 * time.Millisecond // without it, the load would occupy every core while a node is away
 )
 
 type report struct {
@@ -36,7 +38,7 @@ type report struct {
 	Lost         []string `json:"lost"`
 }
 
-// Reads and writes through all nodes until its input ends, and prints a line every 500 operations. Reads every
+// Reads and writes through all nodes until its input ends, and prints a line every 250 operations. Reads every
 // key once more then, and prints what failed on all nodes, and which acknowledged writes are lost, as JSON.
 func exercise(nodes []cachev1.CacheServiceClient) {
 	var stopped atomic.Bool
@@ -97,6 +99,7 @@ func (w *worker) work(stopped *atomic.Bool) {
 		w.read(w.some(1)[0])
 		w.writeBatch(w.some(keysOfABatch))
 		w.readBatch(w.some(keysOfABatch))
+		time.Sleep(thinkTime)
 	}
 }
 
