@@ -28,6 +28,7 @@ from pathlib import Path
 
 from cacheservice.testing import wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
+from tests.e2e.processes import PATIENT_VARIABLES
 
 ROOT = Path(__file__).resolve().parents[1]
 PORTS = 20
@@ -106,7 +107,7 @@ def blocks_of(page: Path) -> list[Block]:
 class Reader:
     """Runs the blocks of one page, in a folder that has what the repository has.
 
-    Addresses are the only thing that it changes: ports from 7700 on are free ones, and 10.0.0.1 is 127.0.0.1.
+    It changes only time limits and addresses: ports from 7700 on are free ones, and 10.0.0.1 is 127.0.0.1.
     Large numbers that a command prints, such as versions and process ids, take the place of the
     document's in later commands.
     """
@@ -135,9 +136,7 @@ class Reader:
             ),
             "BASE_PORT": str(self._first_port),
             "CACHESERVICE_TARGET": f"127.0.0.1:{self._first_port}",
-            # Nodes of `serve` wait for each other however busy the machine is.
-            "CACHESERVICE_FORWARD_TIMEOUT_SECONDS": "20",
-            "CACHESERVICE_REPLICATION_TIMEOUT_SECONDS": "20",
+            **PATIENT_VARIABLES,
         }
 
     def run(self, block: Block) -> None:
@@ -218,7 +217,7 @@ class Reader:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=DEADLINE_SECONDS,
+            timeout=3 * DEADLINE_SECONDS,
             check=False,
         )
 

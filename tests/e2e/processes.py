@@ -27,6 +27,10 @@ PATIENT = (
     *("--default-timeout-seconds", "30", "--join-timeout-seconds", "30"),
 )
 """Flags for timeouts long enough for a busy machine."""
+PATIENT_VARIABLES = {"PYTHONPATH": str(Path(__file__).with_name("patience"))}
+"""Environment with which a process and all its children get long timeouts, also those without a flag."""
+FAILOVER = ("--replication-timeout-seconds", "2.5", "--forward-timeout-seconds", "2.5")
+"""Flags with which a paused node is excluded before gossip declares it dead, but one that is busy is not."""
 
 
 def patient_cluster(folder: Path, nodes: int, *flags: str, tls: Tls | None = None) -> ProcessCluster:

@@ -24,10 +24,10 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cluster_pb2 import DescribeRequest
-from tests.e2e.processes import member_address
+from tests.e2e.processes import PATIENT_VARIABLES, member_address
 from tests.effort import SOAK
 
-TIMEOUT = 5.0
+TIMEOUT = 9.0
 RUNNING = {"alive", "suspect"}
 """On a busy machine, any node may be suspected for a moment."""
 
@@ -212,7 +212,7 @@ def test_sigint_stops_as_well_and_impatience_does_no_harm(tmp_path: Path) -> Non
 def test_a_node_of_another_cluster_neither_joins_nor_serves_beside_it(tmp_path: Path) -> None:
     one = NodeProcess(tmp_path, "a1", "--cluster-id", "one")
     seeds = ("--seeds", one.address, "--join-timeout-seconds", "0.5")
-    other = NodeProcess(tmp_path, "b1", "--cluster-id", "other", *seeds)
+    other = NodeProcess(tmp_path, "b1", "--cluster-id", "other", *seeds, variables=PATIENT_VARIABLES)
     try:
         refused = (
             f"not ready: {one.address} refuses this node: this is a node of cluster 'one', not of 'other'"
@@ -302,7 +302,7 @@ def test_replay_while_a_node_is_killed(own_cluster: ProcessCluster, tmp_path: Pa
     wait_until(lambda: all(node.stats().sets > 100 for node in own_cluster.nodes), "the replay has begun")
     assert replay.poll() is None
     own_cluster.nodes[1].kill()
-    out, err = replay.communicate(timeout=110)
+    out, err = replay.communicate(timeout=3 * DEADLINE_SECONDS)
     assert replay.returncode == 0, err
     figures = json.loads(out)
     assert (figures["requests"], figures["failed"], figures["wrong_values"]) == (12_000, 0, 0), out

@@ -19,10 +19,11 @@ from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.v1.cache_pb2 import InvalidateTagRequest, InvalidateTagResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import patient_cluster, read_via, stored_versions
+from tests.e2e.processes import FAILOVER, patient_cluster, read_via, stored_versions
 from tests.effort import SOAK
 
-TIMEOUT = 5.0
+TIMEOUT = 9.0
+"""Below the timeouts of patient nodes, so that a client notices if they wait for a node that is gone."""
 WORKERS = 4
 KEYS_A_WORKER = 50
 COPIES = 2
@@ -245,7 +246,7 @@ async def test_what_a_drained_node_alone_held_is_still_there(start_cluster: Star
 async def test_an_invalidated_tag_is_gone_everywhere_even_where_it_could_not_be_told(
     start_cluster: StartCluster,
 ) -> None:
-    cluster = start_cluster(5, patient=False)  # One of them has to notice that it stood still.
+    cluster = start_cluster(5, *FAILOVER, patient=False)  # One of them has to notice that it stood still.
     keys = [f"key:{number}" for number in range(100)]
     first, stopped, *_ = cluster.nodes
     await fill(cluster.addresses, keys, "one")

@@ -282,7 +282,7 @@ def test_the_example_in_go_notices_nothing_of_a_node_that_is_killed(
     ) as load:
         wait_until(lambda: all(node.stats().entries for node in five_nodes.running), "it has written")
         five_nodes["n2"].kill()
-        output, _ = load.communicate(timeout=DEADLINE_SECONDS)
+        output, _ = load.communicate(timeout=5 * DEADLINE_SECONDS)
     assert load.returncode == 0
     assert output.endswith(" by 50 callers, 0 failed\n")
     assert int(output.split()[0]) > 0

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from cacheservice import Client
 from cacheservice.client.batching.hedging import MAX_HEDGE_RATIO, MAX_TOKENS
-from cacheservice.testing import ProcessCluster
+from tests.e2e.processes import patient_cluster
 
 KEYS = [str(number) for number in range(round(2 * MAX_TOKENS / MAX_HEDGE_RATIO))]
 
 
 async def test_the_other_owner_answers_for_one_that_is_held_up(tmp_path: Path) -> None:
-    processes = ProcessCluster(3, folder=tmp_path)
+    processes = patient_cluster(tmp_path, 3)
     try:
         async with Client(processes.addresses, timeout=600, hedged_reads=True) as cache:
             await cache.set_many(dict.fromkeys(KEYS, b"v"))

@@ -16,6 +16,7 @@ from cacheservice.client import Client, NearCache, SyncClient
 from cacheservice.client.near_cache.watch import LIVE_SECONDS
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import ProcessCluster
+from tests.e2e.processes import PATIENT
 
 NAMES = ("n1", "n2", "n3")
 KEYS = [f"near:{number}" for number in range(60)]
@@ -23,8 +24,9 @@ DEADLINE_SECONDS = 30
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
-    made = ProcessCluster(len(NAMES), folder=tmp_path)
+def cluster(tmp_path: Path, fault: signal.Signals) -> Iterator[ProcessCluster]:
+    """A paused node must be excluded at once, so that its keys are overwritten while it stands still."""
+    made = ProcessCluster(len(NAMES), *(() if fault == signal.SIGSTOP else PATIENT), folder=tmp_path)
     yield made
     made.stop()
 
@@ -118,15 +120,17 @@ async def test_nothing_old_is_served_when_a_node_fails(
 
 
 async def test_nothing_old_is_served_after_the_reader_itself_stood_still(
-    cluster: ProcessCluster, stack: AsyncExitStack
+    own_cluster: ProcessCluster, stack: AsyncExitStack
 ) -> None:
     """What its streams have for it then begins with what happened first."""
-    reader = await stack.enter_async_context(Client(cluster.addresses, timeout=5, near_cache=NearCache()))
+    reader = await stack.enter_async_context(
+        Client(own_cluster.addresses, timeout=20, near_cache=NearCache())
+    )
     values = Values(reader, reader)
     for key in KEYS:
         await values.write(key)
     await values.all_are_kept()
-    with SyncClient(cluster.addresses, timeout=5) as other:
+    with SyncClient(own_cluster.addresses, timeout=20) as other:
         time.sleep(1.5 * LIVE_SECONDS)  # noqa: ASYNC251
         for key in KEYS:
             other.set(key, b"0")

@@ -19,11 +19,11 @@ from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import InvalidatePrefixRequest, InvalidatePrefixResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.network import NodesOnHosts, require_privileges
-from tests.e2e.processes import read_via
+from tests.e2e.processes import FAILOVER, read_via
 from tests.e2e.test_elasticity import COPIES, all_owners_have
 from tests.effort import SOAK
 
-TIMEOUT = 5.0
+TIMEOUT = 20.0
 RING = Ring(RingMember(f"n{number}") for number in range(1, 6))
 AGE_SECONDS = 2.5
 """Time between competing writes. An entry's age leaves out its time in transit, which is less than this."""
@@ -129,6 +129,7 @@ def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.parametrize("nodes", [FAILOVER], indirect=True)
 async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterwards(
     nodes: NodesOnHosts,
 ) -> None:
@@ -156,7 +157,7 @@ async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterward
     wait_agreed(nodes.nodes, old + new, expected)
 
 
-@pytest.mark.parametrize("nodes", [("--min-members", "3")], indirect=True)
+@pytest.mark.parametrize("nodes", [("--min-members", "3", *FAILOVER)], indirect=True)
 async def test_with_min_members_the_smaller_side_of_a_parted_network_only_reads(nodes: NodesOnHosts) -> None:
     small, large = nodes.nodes[:2], nodes.nodes[2:]
     keys = keys_of("key")

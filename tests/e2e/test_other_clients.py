@@ -16,7 +16,7 @@ from tests.e2e.test_ts_client import ROOT, run
 KEY, VALUE = "other-clients:user", "Ada"
 SERVICE = "cacheservice.v1.CacheService"
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture

@@ -19,6 +19,8 @@ from tests.e2e.test_memory import write_at_a_time
 
 FILLING_BYTES = 500_000
 NO_WAIT_FOR_SEEDS = "settings.join_timeout_seconds=0"
+PATIENT = ("--set", "settings.replication_timeout_seconds=10,settings.forward_timeout_seconds=20")
+"""Otherwise a busy machine makes pods exclude each other, and a crash may then take the only current copy."""
 
 pytestmark = pytest.mark.network
 
@@ -33,10 +35,10 @@ async def test_another_replication_factor_and_other_vnodes_cost_nothing(
     kubernetes: Kubernetes, tool: Tool
 ) -> None:
     """And each pod that is replaced gets another address."""
-    pods = kubernetes.install(charted(tool))
+    pods = kubernetes.install(charted(tool, *PATIENT))
     pods.wait_ready()
     load = Load(pods.addresses)
-    changed = charted(tool, "--set", "settings.replication_factor=3,settings.vnodes=64")
+    changed = charted(tool, *PATIENT, "--set", "settings.replication_factor=3,settings.vnodes=64")
     codes: list[int] = []
     await load.during(lambda: codes.extend(pods.roll_out(changed)))
     pods.wait_ready()
@@ -46,7 +48,7 @@ async def test_another_replication_factor_and_other_vnodes_cost_nothing(
 
 
 async def test_a_machine_with_two_of_five_pods_is_not_missed(kubernetes: Kubernetes, tool: Tool) -> None:
-    pods = kubernetes.install(charted(tool), replicas=5, machines=4)
+    pods = kubernetes.install(charted(tool, *PATIENT), replicas=5, machines=4)
     pods.wait_ready()
     load = Load(pods.addresses, copies=COPIES)
 
@@ -63,7 +65,7 @@ async def test_installations_do_not_mix_though_one_gets_an_address_of_the_other(
     kubernetes: Kubernetes, tool: Tool
 ) -> None:
     """Neither their pods, nor what their clients read and write."""
-    shop, blog = (kubernetes.install(charted(tool), 2, namespace) for namespace in ("shop", "blog"))
+    shop, blog = (kubernetes.install(charted(tool, *PATIENT), 2, namespace) for namespace in ("shop", "blog"))
     for pods in (shop, blog):
         pods.wait_ready()
     load = Load(shop.addresses, copies=COPIES)

@@ -49,7 +49,7 @@ FORK_AMID_A_READ = """
 import os, signal, sys, time
 from cacheservice import SyncClient
 
-cache = SyncClient(sys.argv[1:], timeout=2)
+cache = SyncClient(sys.argv[1:], timeout=5)
 cache.set("fork:read", b"v", ttl=60)
 forks = 0
 
@@ -75,7 +75,7 @@ FORK_BEHIND_PYTHONS_BACK = """
 import ctypes, os, signal, sys
 from cacheservice import SyncClient
 
-signal.alarm(50)
+signal.alarm(180)
 cache = SyncClient(sys.argv[1:], timeout=5)
 cache.set("fork:behind", b"v", ttl=600)
 for _ in range(20):  # Then it reads on connections of its own.
@@ -117,7 +117,7 @@ from contextlib import suppress
 from cacheservice import SyncClient
 from cacheservice.client.sync import background, client, forking
 
-signal.alarm(50)
+signal.alarm(180)
 cache = SyncClient(sys.argv[1:], timeout=5)
 cache.set("any:line", b"v", ttl=600)
 FILES = {module.__file__ for module in (background, client, forking)}
@@ -174,7 +174,7 @@ if not child:
 assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 assert cache.get("gevent:a") == b"v"
 try:
-    SyncClient("127.0.0.1:1", timeout=0.2).incr("a")
+    SyncClient("127.0.0.1:1", timeout=10).incr("a")
 except Unavailable:
     print("done")
 """

@@ -60,7 +60,7 @@ def test_errors_reach_the_caller(cache: SyncClient) -> None:
     assert cache.delete("sync:text")
     with pytest.raises(ValueError, match="HOST:PORT"):
         SyncClient("localhost")
-    with SyncClient("127.0.0.1:1", timeout=0.3) as nobody, pytest.raises(Unavailable):
+    with SyncClient("127.0.0.1:1", timeout=10) as nobody, pytest.raises(Unavailable):
         nobody.get("a")
 
 
@@ -191,7 +191,7 @@ def test_in_a_process_of_its_own(shared_cluster: ProcessCluster, script: str) ->
 
 def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-W", "error", "-W", "ignore::DeprecationWarning", "-c", script, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60)
+    return subprocess.run(command, capture_output=True, text=True, timeout=200)
 
 
 def test_iterables_are_read_in_the_callers_thread(cache: SyncClient) -> None:

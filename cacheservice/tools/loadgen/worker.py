@@ -147,10 +147,12 @@ class _Worker:
         return problem
 
     async def _load(self, runner: RequestRunner, clock: SystemPacingClock) -> None:
+        meter = _Meter(runner, clock)  # First, so that no operation is due before the measured time.
         loop = self._loop(runner, clock)
         running = asyncio.create_task(loop.run())
-        await self._sleep(self._plan.warm_up)
-        meter = _Meter(runner, clock)
+        if self._plan.warm_up:
+            await self._sleep(self._plan.warm_up)
+            meter.take()
         ends = clock.now() + self._plan.seconds
         while not self._stopped.is_set():
             left = ends - clock.now()

@@ -143,7 +143,14 @@ def test_the_newer_entry_wins(old: SyncClient, new: SyncClient, flags: list[str]
     assert new.get_many([*"abc"]) == {"a": b"old", "b": b"new", "c": b"old"}
     old.set("a", b"newer")
     new.set("c", b"newer")
-    figures = copy(flags)
+    figures: dict[str, Any] = {}
+
+    def has_copied() -> bool:
+        # If a call takes longer than the time between two writes, the one in the new cluster stays.
+        figures.update(copy(flags))
+        return bool(figures["copied"])
+
+    wait_until(has_copied, "the copy")
     assert (figures["copied"], figures["kept"]) == (1, 2)
     assert new.get_many([*"abc"]) == {"a": b"newer", "b": b"new", "c": b"newer"}
 

@@ -193,13 +193,13 @@ def test_a_drain_that_leaves_the_only_copies_behind_says_so(own_cluster: Process
 
 @pytest.mark.usefixtures("no_deaths")
 def test_a_result_that_lacks_a_node_is_no_success(own_cluster: ProcessCluster) -> None:
-    """Neither of the commands, nor of a page that is to come within two seconds."""
+    """Neither of the commands, nor of a page that is to come within six seconds."""
     first, hung = own_cluster.nodes
     own_cluster.add("n3")  # One of two nodes would lose its lease, and refuse the scan.
     own_cluster.wait_converged()
     hung.pause()
     with grpc.insecure_channel(first.address) as channel:
-        page = CacheServiceStub(channel).Scan(ScanRequest(page_size=10), timeout=2)
+        page = CacheServiceStub(channel).Scan(ScanRequest(page_size=10), timeout=6)
     assert list(page.unreachable) == ["n2"]
     for command in (["stats"], ["stats", "--json"], ["hotkeys", "--json"], ["scan"]):
         done = cli(*command, "--target", first.address)

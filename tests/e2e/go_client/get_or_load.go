@@ -16,7 +16,7 @@ import (
 
 const (
 	waitAtATime  = 5 * time.Second        // for what others load; a node allows up to a minute
-	callTimeout  = time.Second            // what a call may take besides
+	callTimeout  = 5 * time.Second        // what a call may take besides
 	pause        = 100 * time.Millisecond // before asking again a node that does not let more callers wait
 	staleFor     = 30 * time.Second       // how long past its ttl a value is given while one caller loads the new one
 	maxErrorText = 1024                   // bytes
