@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice.errors import NotOnDisk
 from cacheservice.node.operations import Increment, IncrementResult, Set
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
@@ -371,3 +371,23 @@ def test_neither_a_write_nor_a_handoff_completes_without_a_disk_that_hangs() -> 
             world.stop()
 
     run(scenario())
+
+
+def test_journaled_keys_are_served_again_after_disks_were_too_slow_to_store_votes() -> None:
+    async def scenario() -> object:
+        world = World(0, 3, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+        try:
+            await world.until_whole(30)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr("cacheservice.node.cluster.agreement.SAVE_MS", 0)
+                node = world.nodes["n1"].node
+                node.agreement.end_term(node.ownership.term, "n2")
+                await asyncio.sleep(2)
+                assert node.ownership.configuration.refuses_keys(Guarantee.DURABLE)
+            await asyncio.sleep(5)
+            [result] = await world.nodes["n1"].serve(Increment("visits", 1), TIMEOUT_MS)
+            return result
+        finally:
+            world.stop()
+
+    assert isinstance(run(scenario()), IncrementResult)

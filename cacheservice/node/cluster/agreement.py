@@ -41,6 +41,8 @@ STAGGER_MS = 3
 """Delay of a proposal for each node with a lower id, so that proposers rarely compete."""
 SAVE_MS = 1_000
 """Time that the disk has to store a vote."""
+QUORUM_RETRY_TICKS = 8
+"""Heartbeats between two attempts to regain the quorum of journaled or strict keys."""
 PROPOSER_BITS = 20
 """Number of low bits of a term that tell proposers apart. The other bits count the terms."""
 _INFINITE_MS = 1 << 61
@@ -329,6 +331,14 @@ class Agreement:
             if known - members - self.unreachable.keys() or self._ownership.is_contested:
                 self._needs_review.set()
             self.reconsider()
+        # A placement may lack its quorum only because disks were slow or full. Their recovery is no event.
+        current = self._ownership.configuration
+        if tick % QUORUM_RETRY_TICKS == 0 and any(
+            placed.term != current.term for placed in current.placements.values()
+        ):
+            if not self._is_vote_saved:
+                self._keep(asyncio.create_task(self._save()))
+            self._needs_review.set()
 
     def _known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""
