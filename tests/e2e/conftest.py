@@ -10,7 +10,7 @@ from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import BatchDeleteRequest, BatchSetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import FAILOVER, patient_cluster
+from tests.e2e.processes import FAILOVER, patient_cluster, settled
 
 
 @pytest.fixture(scope="session")
@@ -34,7 +34,7 @@ def own_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 @pytest.fixture
 def impatient_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """Three nodes with short timeouts, for a test that lets one of them hang."""
-    cluster = ProcessCluster(3, *FAILOVER, folder=tmp_path)
+    cluster = settled(ProcessCluster(3, *FAILOVER, folder=tmp_path))
     yield cluster
     cluster.stop()
 

@@ -18,6 +18,7 @@ import pytest
 
 from cacheservice.address import join_address
 from cacheservice.testing import NodeProcess, wait_until
+from tests.e2e.processes import wait_settled
 
 # Workers of this and other test runs work at the same time, and each needs addresses of its own.
 _NET = f"10.{192 + (os.getpid() >> 8) % 64}.{os.getpid() % 256}."
@@ -97,11 +98,19 @@ class NetworkOfHosts:
         return join_address(self.ip(host), PORT)
 
     def part(self, *groups: Iterable[int]) -> None:
-        """Partitions the network: drops all packets between the groups."""
-        for group in map(set, groups):
-            for host in group:
-                for other in set(self._hosts) - group:
-                    self.deafen(host, other)
+        """Partitions the network: drops all packets between the groups.
+
+        The switch cuts all links at once. One by one, the nodes could first exclude one of the larger side.
+        """
+        family = self._family
+        rules = [
+            f"add rule bridge faults cuts {family} saddr {self.ip(other)} {family} daddr {self.ip(host)} drop"
+            for group in map(set, groups)
+            for host in group
+            for other in set(self._hosts) - group
+        ]
+        chain = "add chain bridge faults cuts { type filter hook forward priority 0; }"
+        self._in(self._switch, "nft", "; ".join(["add table bridge faults", chain, *rules]))
 
     def deafen(self, host: int, other: int) -> None:
         """The host no longer gets anything from the other one."""
@@ -122,7 +131,8 @@ class NetworkOfHosts:
             self._add_rule(host, f"{among} numgen random mod 100 < {percent} drop")
 
     def heal(self, *hosts: int) -> None:
-        """Removes the faults of the given hosts, by default of all."""
+        """Removes the faults of the given hosts, by default of all, and any partition."""
+        self._in(self._switch, "nft", "flush ruleset")
         for host in hosts or self._hosts:
             self._in(self.namespace(host), "nft", "flush table inet faults")
 
@@ -189,6 +199,7 @@ class NodesOnHosts:
     def wait_converged(self) -> None:
         everybody = {node.node_id for node in self.nodes}
         wait_until(lambda: all(node.alive() == everybody for node in self.nodes), "all see all")
+        wait_settled(self.nodes)
 
     def deaths(self) -> list[str]:
         """Returns the log lines in which a node declares a member dead."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 from cacheservice.certificates import Tls
@@ -38,7 +39,43 @@ def patient_cluster(folder: Path, nodes: int, *flags: str, tls: Tls | None = Non
 
     Otherwise a busy machine makes them exclude each other. Not for tests of failover from a paused node.
     """
-    return ProcessCluster(nodes, *PATIENT, *flags, folder=folder, tls=tls, module="tests.e2e.patient_node")
+    return settled(
+        ProcessCluster(nodes, *PATIENT, *flags, folder=folder, tls=tls, module="tests.e2e.patient_node")
+    )
+
+
+def settled(cluster: ProcessCluster) -> ProcessCluster:
+    """Returns a new cluster after `wait_settled`. Kills it if that fails."""
+    with ExitStack() as on_failure:
+        on_failure.enter_context(cluster)
+        wait_settled(cluster.nodes)
+        on_failure.pop_all()
+    return cluster
+
+
+def wait_settled(nodes: Sequence[NodeProcess]) -> None:
+    """Waits until the nodes are the members of one term, without a handoff or hints.
+
+    Being ready and alive is not enough: nodes that start slowly may each found a cluster, and merge later.
+    """
+    cluster_id = nodes[0].topology().cluster_id
+
+    def settled_term(node: NodeProcess) -> int:
+        header = PeerHeader(cluster_id=cluster_id, to_node=node.node_id)
+        request = PeerServiceExchangeRequest(agree=AgreeRequest(header=header))
+        with node.channel() as channel:
+            vote = next(
+                PeerServiceStub(channel).Exchange(iter([request]), timeout=DEADLINE_SECONDS)
+            ).agree.vote
+        current = vote.accepted
+        is_whole = len(current.seats) == len(nodes) and not (current.is_moving or current.is_lagging)
+        return current.term if vote.is_committed and is_whole else 0
+
+    def agree() -> bool:
+        term = settled_term(nodes[0])
+        return term > 0 and all(settled_term(node) == term for node in nodes[1:])
+
+    wait_until(agree, "the nodes have settled")
 
 
 def member_address(node: NodeProcess, member_id: str) -> str:

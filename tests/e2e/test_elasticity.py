@@ -19,7 +19,7 @@ from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.v1.cache_pb2 import InvalidateTagRequest, InvalidateTagResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.processes import FAILOVER, patient_cluster, read_via, stored_versions
+from tests.e2e.processes import FAILOVER, patient_cluster, read_via, settled, stored_versions
 from tests.effort import SOAK
 
 TIMEOUT = 9.0
@@ -37,7 +37,11 @@ def start_cluster(tmp_path: Path) -> Iterator[StartCluster]:
     with ExitStack() as stack:
 
         def start(count: int, *flags: str, patient: bool = True) -> ProcessCluster:
-            cluster = patient_cluster(tmp_path, count, *flags) if patient else ProcessCluster(count, *flags)
+            cluster = (
+                patient_cluster(tmp_path, count, *flags)
+                if patient
+                else settled(ProcessCluster(count, *flags, folder=tmp_path))
+            )
             stack.callback(cluster.kill)
             return cluster
 

@@ -16,7 +16,7 @@ from cacheservice.client import Client, NearCache, SyncClient
 from cacheservice.client.near_cache.watch import LIVE_SECONDS
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import ProcessCluster
-from tests.e2e.processes import PATIENT
+from tests.e2e.processes import PATIENT, settled
 
 NAMES = ("n1", "n2", "n3")
 KEYS = [f"near:{number}" for number in range(60)]
@@ -27,7 +27,7 @@ DEADLINE_SECONDS = 30
 def cluster(tmp_path: Path, fault: signal.Signals) -> Iterator[ProcessCluster]:
     """A paused node must be excluded at once, so that its keys are overwritten while it stands still."""
     made = ProcessCluster(len(NAMES), *(() if fault == signal.SIGSTOP else PATIENT), folder=tmp_path)
-    yield made
+    yield settled(made)
     made.stop()
 
 
