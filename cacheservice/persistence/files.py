@@ -386,6 +386,35 @@ def warn_of_other_folders(data_dir: Path, in_use: Collection[str]) -> int:
     return len(found)
 
 
+def unused_journaled_folders(data_dir: Path, cluster_id: str) -> list[Path]:
+    """Returns the readable folders in `data_dir` that have journaled entries of the cluster, and no lock."""
+    try:
+        folders = [path for path in sorted(data_dir.iterdir()) if os.access(path, os.R_OK | os.X_OK)]
+    except OSError:
+        return []  # `warn_of_other_folders` reports it.
+    return [path for path in folders if _is_journaled(path, cluster_id) and not _is_locked(path)]
+
+
+def _is_journaled(folder: Path, cluster_id: str) -> bool:
+    for path in folder.glob(f"*{JOURNAL}"):
+        with suppress(InvalidFile, EmptyJournal, OSError):
+            if path.is_file() and JournalReader(path).header.cluster_id == cluster_id:
+                return True
+    # After an orderly stop, the final snapshot may have replaced all journals.
+    manifest = ManifestFile(folder, cluster_id, folder.name).content
+    return any(manifest.durable.values()) and _may_have_entries(folder)
+
+
+def _is_locked(folder: Path) -> bool:
+    """Whether a process holds the lock of `lock_folder`."""
+    try:
+        with open(os.open(folder / LOCK, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
 def _may_have_entries(path: Path) -> bool:
     try:
         return any(

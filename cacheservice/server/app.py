@@ -39,6 +39,7 @@ from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.control.admin import AdminServicer, Drained
 from cacheservice.server.control.cluster import ClusterServicer
 from cacheservice.server.control.peer import PeerServicer
+from cacheservice.server.founding import reason_to_wait
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
     access_of,
@@ -237,7 +238,8 @@ class NodeServer:
 
         As long as the seeds' names cannot be resolved, it waits for that: during a DNS failure it would
         otherwise serve as a separate cluster next to the existing one. It does not serve while other nodes
-        refuse it either, or while it expects other pods, because it would lack all their entries.
+        refuse it either, or while it expects other pods, because it would lack all their entries. With
+        journaled or strict keys, it founds a cluster only once all seeds respond. Raises UnusableFiles.
         """
         settings = self._settings
         own = self._core.local.address
@@ -272,6 +274,7 @@ class NodeServer:
         # Waiting for other pods is part of a normal start, and logged errors raise an alert.
         level = logging.ERROR if refusal else logging.WARNING
         refusal = refusal or replicas.awaited(self._core.members, self._gossip.other_seeds())
+        refusal = refusal or await reason_to_wait(self._settings, self._node, self._gossip)
         if refusal and refusal != self._health.reason:
             _log.log(level, "not ready: %s", refusal)
             self._admission.closed_because = refusal

@@ -48,14 +48,31 @@ class Survey:
     """Nodes whose disks an operator has given up."""
 
     def accepted(self) -> list[Configuration]:
-        """Returns the accepted configurations. Of separately founded clusters, the fullest one counts."""
+        """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
+
+        A cluster on a single machine yields to an earlier one with durable keys, however: a node with an
+        empty folder may have founded it while the others were away.
+        """
         entries: Counter[int] = Counter()
         votes = [status.vote for status in self.statuses.values() if status.vote.accepted.term]
         for status in self.statuses.values():
             if status.vote.accepted.term:
                 entries[status.vote.accepted.volatile.forks[0]] += status.entries
+        durable = {
+            founded
+            for vote in votes
+            for founded in vote.accepted.volatile.forks[:1]
+            if Guarantee.DURABLE in vote.accepted.placements and (vote.is_committed or entries[founded])
+        }
         ranked = [
-            (Guarantee.STRICT in vote.accepted.placements, entries[founded], vote.is_committed, -founded)
+            (
+                Guarantee.STRICT in vote.accepted.placements,
+                founded <= min(durable, default=founded)
+                or shared_ring(vote.accepted.target).failure_domain_count > 1,
+                entries[founded],
+                vote.is_committed,
+                -founded,
+            )
             for vote in votes
             for founded in vote.accepted.volatile.forks[:1]
         ]

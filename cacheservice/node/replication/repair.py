@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS, Clock
-from cacheservice.errors import NotReady, ResourceExhausted
+from cacheservice.errors import NotReady, ResourceExhausted, format_key
 from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED, Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
@@ -18,6 +19,8 @@ from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, pack
+
+_log = logging.getLogger(__name__)
 
 TIMEOUT_MS = 2_000
 
@@ -193,11 +196,14 @@ class Reconciliation:
         """Applies the offers that are more recent than this primary's entries; returns the changes to commit.
 
         A missing entry may have had a later write, so it stays missing unless it is journaled, or the offers
-        come from a separately founded cluster (`adds`). Raises NotReady unless this node is the primary.
+        come from a separately founded cluster (`adds`). Such a cluster began its keys anew, so it replaces no
+        durable entry; only files from before this cluster was founded do.
+
+        Raises NotReady unless this node is the primary.
         """
         if not self._ownership.may_serve([offer.key for offer in offers]):
             raise NotReady("this node is not the primary of these keys")
-        shard, changes = self._shard, []
+        shard, changes, discarded = self._shard, [], []
         for offer in offers:
             key, theirs, ours = offer.key, offer.entry, shard.state_of(offer.key).entry
             guarantee = shard.namespaces.of(key).guarantee
@@ -205,10 +211,14 @@ class Reconciliation:
                 continue
             if ours is not None and (ours.version == theirs.version or _valid_at(ours) >= _valid_at(theirs)):
                 continue
+            is_durable = guarantee is Guarantee.DURABLE
             if adds:
+                founded = self._ownership.configuration.volatile.forks[0]
+                if is_durable and ours is not None and offer.version > founded:
+                    discarded.append(key)
+                    continue
                 may_create = shard.version(key) < offer.version
             else:
-                is_durable = guarantee is Guarantee.DURABLE
                 may_create = is_durable and not shard.tombstones.may_be_deleted_since(key, _valid_at(theirs))
             if ours is None and not may_create:
                 if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
@@ -228,6 +238,13 @@ class Reconciliation:
                 shard.remove(key, version)
             shard.completions.lose(key, version, now)
             changes.append(Change(key, version, stored, completions=shard.completions.unchanged(key, now)))
+        if discarded:
+            _log.warning(
+                "discarding %d writes of a separately founded cluster, because this one has journaled "
+                "entries for their keys, such as %s",
+                len(discarded),
+                ", ".join(map(format_key, discarded[:10])),
+            )
         return changes
 
 

@@ -161,6 +161,24 @@ class Gossip:
         own = {self._core.local.address, *self._own_seeds}
         return [address for address in self._seeds.addresses if address not in own]
 
+    async def silent_seeds(self, node_ids: Collection[str]) -> list[str]:
+        """Returns the seeds and sibling workers at whose addresses none of the given members responds."""
+        reached = {member.address for member in self._core.members if member.node_id in node_ids}
+        # A member may advertise another address than the one that its seed resolves to.
+        asked = [address for address in self._seeds.addresses if address not in reached][:_MAX_SENDS]
+        found = await asyncio.gather(*map(self._node_id_at, asked))
+        reached.update(address for address, node_id in zip(asked, found, strict=True) if node_id in node_ids)
+        return self._seeds.missing(reached)
+
+    async def _node_id_at(self, seed: str) -> str:
+        """Returns the id of this cluster's node at a seed's address; empty if none responds."""
+        try:
+            async with self._channels.for_gossip(seed, keep=False, host=self._seeds.host_of(seed)) as channel:
+                response = await self._call(channel, self._request(""))
+        except (CallFailed, CacheServiceError):
+            return ""
+        return response.sender.node_id if response.cluster_id == self._cluster_id else ""
+
     def reason(self, node_id: str) -> str:
         """Returns the reason for the member's last state change; empty if unknown."""
         return self._reasons.get(node_id, "")
@@ -347,14 +365,17 @@ class Gossip:
         self._sends.add(task)
         task.add_done_callback(self._sends.discard)
 
-    async def _send(self, send: Send) -> None:
-        request = peer_pb2.GossipRequest(
+    def _request(self, to_node: str, *messages: peer_pb2.GossipMessage) -> peer_pb2.GossipRequest:
+        return peer_pb2.GossipRequest(
             cluster_id=self._cluster_id,
             sender=gossip_codec.member_to_proto(self._core.local),
-            to_node=send.to_node,
-            messages=[gossip_codec.message_to_proto(send.message)],
+            to_node=to_node,
+            messages=messages,
             oldest_protocol=OLDEST_PROTOCOL,
         )
+
+    async def _send(self, send: Send) -> None:
+        request = self._request(send.to_node, gossip_codec.message_to_proto(send.message))
         keep = self._is_member_address(send)
         # When a seed is contacted at its IP address, a certificate for its host name is sufficient.
         host = "" if send.to_node else self._seeds.host_of(send.address)

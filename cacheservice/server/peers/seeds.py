@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from cacheservice.address import join_address, split_address
 
@@ -54,6 +54,18 @@ class Seeds:
         """Returns the host name of a seed that resolved to the address; a random one if there are several."""
         hosts = sorted(split_address(name)[0] for name, some in self._found.items() if address in some)
         return random.choice(hosts) if hosts else ""
+
+    def missing(self, reached: Collection[str]) -> list[str]:
+        """Returns the addresses that are not in `reached`, and the names that were never resolved.
+
+        One IP family of each name is enough, because a node may listen on only one.
+        """
+        missing = set(self._siblings.difference(reached))
+        for name in set(self._names).difference(reached):
+            found = self._found.get(name) or {name}
+            ipv6 = {address for address in found if address.startswith("[")}
+            missing |= min((each.difference(reached) for each in (found - ipv6, ipv6) if each), key=len)
+        return sorted(missing)
 
     async def _watch(self, name: str) -> None:
         """Looks the name up repeatedly. Random pauses keep nodes from querying DNS at the same time."""

@@ -183,3 +183,11 @@ def test_a_journal_gap_counts_although_the_node_restarted_without_a_quorum() -> 
 
 def test_nodes_that_begin_to_leave_during_the_first_proposal_found_no_cluster() -> None:
     assert successor(Survey({"a": Status(1, 1, is_leaving=True)}), frozenset("a"), 1) is None
+
+
+@pytest.mark.parametrize(("founders", "earlier_wins"), [("c", True), ("cd", False)])
+def test_a_fuller_cluster_on_one_machine_yields_to_an_earlier_one(founders: str, earlier_wins: bool) -> None:
+    nodes = Nodes("ab")
+    nodes.update(founders, version=nodes.first.first_version, entries=100)
+    later = nodes.elect(founders)
+    assert Survey(nodes.statuses).latest() == (nodes.first if earlier_wins else later)

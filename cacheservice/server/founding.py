@@ -1,0 +1,54 @@
+"""Keeps a node with an empty folder from founding a cluster while journaled or strict keys are away."""
+
+from __future__ import annotations
+
+from cacheservice.node.node import Node
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.persistence.files import UnusableFiles, format_list, unused_journaled_folders
+from cacheservice.persistence.threads import in_thread
+from cacheservice.server.config import Settings
+from cacheservice.server.peers.gossip import Gossip
+
+_DOCS = "docs/snapshots.md#starting-with-an-empty-folder"
+
+
+async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
+    """Describes why a starting node cannot tell yet whether its cluster exists; empty if it may go on.
+
+    Raises UnusableFiles if no cluster is running, and data_dir has journaled entries that no node restores.
+    """
+    if node.agreement.vote.accepted.term:
+        return ""
+    if node.shard.namespaces.guarantees == {Guarantee.VOLATILE} and not await _unused_folders(settings):
+        return ""
+    members = {member.node_id for member in gossip.members if member.is_reachable}
+    statuses = await node.agreement.statuses(members)
+    informed = [status for status in statuses.values() if status.vote.accepted.term]
+    if any(status.place is not None for status in informed):
+        return ""
+    # Nodes that share data_dir have locked their folders by the time they respond.
+    unused = await _unused_folders(settings)
+    if informed and not unused:
+        return ""
+    if silent := await gossip.silent_seeds(statuses) or sorted(members - statuses.keys()):
+        return (
+            f"this node knows no cluster, and waits for {format_list(silent)}, which may hold journaled or "
+            "strict keys. Start these nodes; to found a new cluster without them, remove them from seeds"
+            f"{unused and f'. Also, {unused}'} ({_DOCS})"
+        )
+    if unused:
+        raise UnusableFiles(f"the node does not start, because {unused} ({_DOCS})")
+    return ""
+
+
+async def _unused_folders(settings: Settings) -> str:
+    """Describes the unused folders with journaled entries, and the remedy; empty if there are none."""
+    if settings.data_dir is None or settings.skip_unusable_files:
+        return ""
+    found = await in_thread(unused_journaled_folders, settings.data_dir, settings.cluster_id)
+    names = format_list(path for path in found if path.name != settings.node_id)
+    return names and (
+        f"no running node uses the journaled entries in {names}. Start with the earlier node_id, --workers "
+        "and volume. To do without these entries, move the folders out of data_dir, or start once with "
+        "--skip-unusable-files true"
+    )

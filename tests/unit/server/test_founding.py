@@ -1,0 +1,100 @@
+"""A node with an empty folder does not begin journaled or strict keys anew while their holders are away."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cacheservice.node.operations import Change
+from cacheservice.persistence.files import UnusableFiles, unused_journaled_folders
+from cacheservice.server import app
+from cacheservice.server.config import Settings
+from cacheservice.server.peers.seeds import Seeds
+from cacheservice.store import Entry, pack
+from cacheservice.testing import LocalCluster
+from tests.unit.persistence.lives import life
+from tests.unit.server.serving import address_of, started
+from tests.unit.server.test_refusals import NOBODY, joining, refused
+from tests.waiting import until
+
+
+@pytest.fixture
+async def stack(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncExitStack]:
+    monkeypatch.setattr(app, "_REFUSED_PAUSE_SECONDS", 0.01)
+    async with AsyncExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def durable(tmp_path: Path) -> dict[str, Any]:
+    return {"data_dir": tmp_path, "journal": "write"}
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+async def test_empty_nodes_wait_for_a_silent_seed(
+    stack: AsyncExitStack, durable: dict[str, Any], is_strict: bool
+) -> None:
+    settings = {"consistency": "strict"} if is_strict else durable
+    one, _ = await joining(stack, node_id="n1", seeds=[NOBODY], **settings)
+    two, _ = await joining(stack, node_id="n2", seeds=[NOBODY, address_of(one)], **settings)
+    assert f"waits for {NOBODY}," in await refused(one)
+    assert "remove them from seeds" in await refused(two)
+
+
+async def test_a_seed_may_respond_at_another_address_than_it_advertises(stack: AsyncExitStack) -> None:
+    one = await started(stack, advertise=NOBODY)
+    one._gossip._seeds = Seeds([], [address_of(one)], lambda _: None)
+    one._gossip._seeds._notify()
+    while await one._gossip.silent_seeds(["n1"]):
+        pass  # The call may time out on a busy machine.
+    assert await one._gossip.silent_seeds(["n2"]) == [address_of(one)]
+
+
+def test_each_name_must_resolve_and_respond_in_one_ip_family() -> None:
+    seeds = Seeds(["pods:1", "gone:1"], [], lambda _: None)
+    seeds._found["pods:1"] = {"10.0.0.1:1", "10.0.0.2:1", "[fd00::1]:1", "[fd00::2]:1"}
+    assert seeds.missing(["10.0.0.1:1"]) == ["10.0.0.2:1", "gone:1"]
+    assert seeds.missing(["[fd00::1]:1", "[fd00::2]:1"]) == ["gone:1"]
+
+
+async def test_a_node_with_a_new_id_founds_no_cluster_but_may_join_one(
+    stack: AsyncExitStack, durable: dict[str, Any]
+) -> None:
+    async with LocalCluster(**durable) as cluster:
+        server = cluster.servers["n1"]
+        await server._snapshots.write(server._node)
+    with pytest.raises(UnusableFiles, match=r"n1\. Start with the earlier node_id"):
+        await started(stack, "n2", **durable)
+    running = await started(stack, "n3", skip_unusable_files=True, **durable)
+    await started(stack, "n4", seeds=[NOBODY, address_of(running)], **durable)
+
+
+async def test_folders_in_use_or_of_other_clusters_do_not_count(tmp_path: Path) -> None:
+    cluster_id = Settings().cluster_id
+    async with life(tmp_path, journal="second") as node:
+        await node.set("key")
+        assert unused_journaled_folders(tmp_path, cluster_id) == []
+    assert unused_journaled_folders(tmp_path, cluster_id) == [tmp_path / "n1"]
+    assert unused_journaled_folders(tmp_path, "other") == []
+
+
+async def test_copied_files_replace_journaled_entries_but_a_later_cluster_does_not(
+    stack: AsyncExitStack, caplog: pytest.LogCaptureFixture, durable: dict[str, Any]
+) -> None:
+    node = (await started(stack, **durable))._node
+    await until(node.ownership.is_serving)
+    founded, now = node.ownership.configuration.volatile.forks[0], node.now_ms()
+    for key in ("copied", "written", "deleted"):
+        node.shard.put(key, founded - 2, pack(Entry(b"old", founded - 2, now - 1)))
+    offers = [
+        Change.of("copied", Entry(b"new", founded - 1, now)),
+        Change.of("written", Entry(b"new", founded + 1, now)),
+        Change.of("deleted", Entry(b"", founded + 1, now, absent=True)),
+        Change.of("added", Entry(b"new", founded + 1, now)),
+    ]
+    assert [each.key for each in node.reconciliation.apply(offers, adds=True)] == ["copied", "added"]
+    assert "discarding 2 writes" in caplog.text
