@@ -5,6 +5,7 @@ Everything at or below node/ takes a Clock, so that a whole cluster can run in v
 
 from __future__ import annotations
 
+from pathlib import Path
 from time import monotonic_ns, time_ns
 from typing import Final, Protocol
 
@@ -56,6 +57,15 @@ class SystemClock:
 
     def wall_ms(self) -> int:
         return time_ns() // 1_000_000
+
+
+def uptime() -> tuple[str, int]:
+    """Returns the id of this boot of the machine, "" if it is unknown, and the milliseconds since then."""
+    try:
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        boot_id = ""
+    return boot_id, monotonic_ns() // 1_000_000
 
 
 class ManualClock:

@@ -19,6 +19,7 @@ from cacheservice.namespace import namespace_of
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import PendingRecords
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -45,6 +46,8 @@ KINDS: Final = (FENCES, DROPPED, TOMBSTONES, ENTRIES)
 
 DROPPED blocks list keys whose state the node has discarded, whatever its version, and occur only in journals.
 """
+REPLACED: Final = "replaced"
+"""Journal blocks of entries that replace any version. A crash could separate a drop from its successor."""
 JOURNALED: Final = 0
 """The `warmth` of entries in namespaces with a journal, which are always restored before serving."""
 LEVELS: Final = 8
@@ -92,7 +95,7 @@ class SnapshotBlock(NamedTuple):
     """A batch of rows of one kind from a snapshot or journal."""
 
     kind: str
-    """The kind of the block's rows, such as entries or tombstones; one of KINDS."""
+    """The kind of the block's rows, such as entries or tombstones; one of KINDS, or REPLACED."""
     warmth: int
     """Restore priority of a block of entries, lowest first: JOURNALED, then recent entries from hot to cold,
     then (from OLDER on) older entries from hot to cold."""
@@ -201,11 +204,17 @@ def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[H
 
 def blocks_of(records: PendingRecords) -> Iterator[SnapshotBlock]:
     """Converts pending journal records into blocks, in restore order."""
+    entries, dropped = records.entries, records.dropped
+    replaced = {key: entries[key] for key in dropped if key in entries}
+    if replaced:
+        entries = {key: packed for key, packed in entries.items() if key not in replaced}
+        dropped = {key: version for key, version in dropped.items() if key not in replaced}
     of_kinds: tuple[tuple[str, Iterator[SnapshotRow]], ...] = (
         (FENCES, map(fence_row, records.fences)),
-        (DROPPED, starmap(tombstone_row, records.dropped.items())),
+        (DROPPED, starmap(tombstone_row, dropped.items())),
+        (REPLACED, iter(replaced.items())),
         (TOMBSTONES, starmap(tombstone_row, records.removals.items())),
-        (ENTRIES, iter(records.entries.items())),
+        (ENTRIES, iter(entries.items())),
     )
     for kind, rows in of_kinds:
         while batch := list(islice(rows, JOURNAL_BLOCK_ROWS)):
@@ -220,6 +229,19 @@ def changes_from(kind: str, rows: list[SnapshotRow], shift: int) -> list[Change]
         versions = versions_of([packed for _, packed in rows])
         return [Change(row[0], versions[index], Packed(row[1])) for index, row in enumerate(rows)]
     return [Change(key, version_of(packed), shifted(Packed(packed), shift)) for key, packed in rows]
+
+
+def restored_changes(
+    kind: str, rows: list[SnapshotRow], shift: int, strict_shift: int | None, namespaces: Namespaces
+) -> list[Change]:
+    """Like `changes_from`, but uses `strict_shift`, if given, for the rows of strict namespaces."""
+    if strict_shift is None or not namespaces.any_strict:
+        return changes_from(kind, rows, shift)
+    strict: list[SnapshotRow] = []
+    others: list[SnapshotRow] = []
+    for row in rows:
+        (strict if namespaces.of(row[0]).is_strict else others).append(row)
+    return changes_from(kind, strict, strict_shift) + changes_from(kind, others, shift)
 
 
 def without_expired(changes: list[Change], now: int) -> list[Change]:
@@ -255,6 +277,8 @@ class SnapshotTime:
 
     wall_ms: int
     now_ms: int
+    strict_shift: int | None = None
+    """Replaces `shift_to` for strict entries, which a wrong wall clock must not expire."""
 
     @staticmethod
     def of(clock: Clock) -> SnapshotTime:

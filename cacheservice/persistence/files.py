@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
+from cacheservice.clock import uptime
 from cacheservice.files import create_private, stamp_of, sync_folder
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
@@ -590,12 +591,15 @@ class DataFolder:
         if shutil.disk_usage(self._path).free < JOURNAL_RESERVE_BYTES:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         name = self._next_name(taken) if snapshot is None else snapshot.path.stem
+        boot_id, uptime_ms = uptime()
         header = JournalHeader(
             cluster_id=self._cluster_id,
             node_id=self._node_id,
             wall_ms=taken.wall_ms,
             now_ms=taken.now_ms,
             starts_over=False,
+            boot_id=boot_id,
+            uptime_ms=uptime_ms,
         )
         path = self._path / f"{name}{JOURNAL}"
         with self.inventory.creating(path, taken):

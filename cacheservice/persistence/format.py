@@ -28,6 +28,7 @@ from cacheservice.persistence.blocks import (
     FENCES,
     JOURNALED,
     KINDS,
+    REPLACED,
     JournalBlock,
     SnapshotBlock,
     SnapshotTime,
@@ -334,6 +335,9 @@ _RECORD_PREFIX: Final = Struct("<IBQ")
 """Prefix of a journal record: data size, kind, and XXH3 (64 bits) of the data, seeded with the kind."""
 _HEADER_KIND: Final = len(KINDS)
 """Record kind of the journal header."""
+_RECORD_KINDS: Final = (*KINDS, "header", REPLACED, "clock")
+_CLOCK_KIND: Final = _RECORD_KINDS.index("clock")
+"""Record kind of a reading of the writer's monotonic clock."""
 _MAX_HEADER_BYTES: Final = 1_024
 """Upper bound on the size of a journal's version line and header record together."""
 _SEARCH_BYTES: Final = 1 << 20
@@ -356,6 +360,9 @@ class JournalHeader(BaseModel):
     """Creation time of the journal file on the monotonic clock that the entries' timestamps use."""
     starts_over: bool
     """Whether the node started without restoring its earlier files, which voids their journaled entries."""
+    boot_id: str = ""
+    uptime_ms: NonNegativeInt = 0
+    """The result of `uptime` when the file was created."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -380,14 +387,12 @@ class JournalWriter:
             raise
         self._empty_size = 0 if header.starts_over else self.size
 
-    def append(self, blocks: Iterable[SnapshotBlock]) -> None:
-        """Appends one record per block, and syncs the file to disk."""
-        self._append(
-            b"".join(
-                _record(KINDS.index(block.kind), self._compressor.compress(pack_rows(block.rows)))
-                for block in blocks
-            )
-        )
+    def append(self, blocks: Iterable[SnapshotBlock], now_ms: int = 0) -> None:
+        """Appends the clock reading `now_ms` unless it is 0, then one record per block, and syncs the file."""
+        compress = self._compressor.compress
+        records = [_record(_CLOCK_KIND, compress(b"%d" % now_ms))] if now_ms else []
+        records += (_record(_RECORD_KINDS.index(each.kind), compress(pack_rows(each.rows))) for each in blocks)
+        self._append(b"".join(records))
 
     def close(self) -> None:
         self._file.close()
@@ -429,15 +434,23 @@ class JournalReader:
         """Number of invalid bytes before the last valid record. A crash cannot cause these."""
         self._valid_bytes = 0
         """Offset of the end of the last valid record."""
+        self._last_clock = b""
         self.header = self._read_header()
+
+    def duration_ms(self) -> int:
+        """Returns the time from the journal's creation to its last clock reading. Call `damage` first."""
+        if not self._last_clock:
+            return 0
+        return int(ZstdDecompressor().decompress(self._last_clock)) - self.header.now_ms
 
     def damage(self) -> str:
         """Scans the journal, and describes any corruption before its last valid record; "" if there is none.
 
         A crash can tear only the end of a file. Raises OSError, and InvalidFile for unknown records.
         """
-        for _ in self._records():
-            pass
+        for kind, data in self._records():
+            if kind == _CLOCK_KIND:
+                self._last_clock = data
         if self.torn_bytes and self._has_record_after(self._valid_bytes):
             # The size of a record is wrong, so the following ones were not found.
             self.damaged_bytes += self.torn_bytes
@@ -501,8 +514,8 @@ class JournalReader:
     def _blocks(self) -> Iterator[SnapshotBlock]:
         decompressor = ZstdDecompressor()
         for kind, data in self._records():
-            if kind != _HEADER_KIND:
-                yield SnapshotBlock(KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data)))
+            if kind not in (_HEADER_KIND, _CLOCK_KIND):
+                yield SnapshotBlock(_RECORD_KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data)))
 
     def _records(self) -> Generator[tuple[int, bytes]]:
         """Yields the kind and data of all valid records.
@@ -519,7 +532,7 @@ class JournalReader:
                 if not is_valid:
                     self.torn_bytes += _RECORD_PREFIX.size + len(data)
                     continue
-                if kind > _HEADER_KIND:
+                if kind >= len(_RECORD_KINDS):
                     raise InvalidFile(f"it has a record of kind {kind}, which this version does not know")
                 self._valid_bytes += self.torn_bytes + _RECORD_PREFIX.size + len(data)
                 self.damaged_bytes += self.torn_bytes
@@ -548,7 +561,7 @@ def _is_truncated(file: BinaryIO, remaining: int) -> bool:
     A size that exceeds the file is not proof: the prefix itself may be damaged.
     """
     size, kind, checksum = _RECORD_PREFIX.unpack(file.read(_RECORD_PREFIX.size))
-    if size <= remaining - _RECORD_PREFIX.size or kind >= _HEADER_KIND:
+    if size <= remaining - _RECORD_PREFIX.size or kind == _HEADER_KIND or kind >= len(_RECORD_KINDS):
         return False
     start = file.read(len(FRAME_HEADER))
     digest = xxh3_64(start, kind)

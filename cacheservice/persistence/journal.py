@@ -172,10 +172,11 @@ class JournalFlusher:
     async def _write(self, writer: JournalWriter, records: PendingRecords) -> None:
         before = writer.size
         needed = self._held_bytes() + records.size
+        now_ms = self._clock.now_ms() if records.size and self._journal.has_strict else 0
 
         def append() -> None:
             self._folder.reserve_space(needed)
-            writer.append(blocks_of(records))
+            writer.append(blocks_of(records), now_ms)
             if records.size and writer is not self._listed:
                 self._folder.add_to_manifest(writer.path)
                 self._listed = writer

@@ -39,6 +39,7 @@ from cacheservice.persistence.blocks import (
     JOURNALED,
     NO_ROOM,
     OLDER,
+    REPLACED,
     UNCERTAIN,
     JournalBlock,
     Regrouping,
@@ -47,6 +48,7 @@ from cacheservice.persistence.blocks import (
     SnapshotTime,
     changes_from,
     fence_from,
+    restored_changes,
     without_expired,
 )
 from cacheservice.ring import Ring
@@ -202,7 +204,7 @@ async def restore(
         part.limit = sys.maxsize
     node.begin_restoring()
     try:
-        first = await _store(node, clock, shift, following, timeout_ms, left_out)
+        first = await _store(node, clock, taken, following, timeout_ms, left_out)
         has_replayed = journal is not None and await _replay(node, clock, journal, left_out)
         left_out.add(NO_ROOM, _evictions(node) - evictions)
         if first is not None:
@@ -219,13 +221,13 @@ async def restore(
 async def _store(
     node: Node,
     clock: Clock,
-    shift: int,
+    taken: SnapshotTime,
     blocks: AsyncIterator[SnapshotBlock],
     timeout_ms: float,
     left_out: SkippedEntries,
 ) -> SnapshotBlock | None:
     """Loads snapshot blocks into the node. Returns the first unloaded block if `timeout_ms` runs out."""
-    ends_at = inf
+    ends_at, shift = inf, taken.shift_to(clock)
     async for block in blocks:
         if block.warmth >= OLDER:
             ends_at = min(ends_at, clock.now_ms() + timeout_ms)
@@ -236,7 +238,8 @@ async def _store(
                 for row in rows:
                     node.invalidations.record(fence_from(row))
             else:
-                changes = without_expired(changes_from(block.kind, rows, shift), clock.now_ms())
+                changes = restored_changes(block.kind, rows, shift, taken.strict_shift, node.shard.namespaces)
+                changes = without_expired(changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, node.replica.restore(changes))
                 left_out.read += len(rows) if block.kind == ENTRIES else 0
     return None
@@ -258,11 +261,11 @@ async def _replay(
             continue
         has_any = True
         async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
-            changes = changes_from(block.kind, rows, taken.shift_to(clock))
-            if block.kind == DROPPED:
+            changes = restored_changes(block.kind, rows, taken.shift_to(clock), taken.strict_shift, node.shard.namespaces)
+            if block.kind in (DROPPED, REPLACED):
                 for change in changes:
                     node.shard.discard(change.key, is_replaced=True)
-            else:
+            if block.kind != DROPPED:
                 left_out.add_refused(node.shard, changes, node.shard.merge_many(changes))
     return has_any
 

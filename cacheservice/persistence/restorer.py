@@ -12,7 +12,7 @@ from math import inf
 from pathlib import Path
 from typing import TypeVar
 
-from cacheservice.clock import Clock
+from cacheservice.clock import Clock, uptime
 from cacheservice.membership import Member
 from cacheservice.node.cluster.configuration import FINAL
 from cacheservice.node.node import Node
@@ -57,6 +57,7 @@ class RecoveryFiles:
     def __init__(self, folder: DataFolder) -> None:
         """Opens the folder's latest snapshot and its journals. Raises UnusableFiles."""
         self._folder = folder
+        self._strict_shifts: dict[Path, int] = {}
         self.snapshot = folder.latest()
         try:
             self.journals = folder.journals(self.snapshot)
@@ -116,6 +117,28 @@ class RecoveryFiles:
                 inventory.verified(file.path)
         return True
 
+    def measure_ages(self, clock: Clock) -> None:
+        """Finds each file's `strict_shift`, from the time that has certainly passed. Call `verify` first.
+
+        That is the time which the journals cover, or the uptime since if the machine was not rebooted.
+        """
+        boot_id, uptime_ms = uptime()
+        now, age = clock.now_ms(), 0
+        for journal in reversed(self.journals):
+            header = journal.header
+            age += journal.duration_ms()
+            if boot_id and header.boot_id == boot_id:
+                # Clones of a virtual machine share their boot id, so the wall clock must agree.
+                age = max(age, min(uptime_ms - header.uptime_ms, clock.wall_ms() - header.wall_ms))
+            self._strict_shifts[journal.path] = now - age - header.now_ms
+        if self.snapshot is not None:
+            self._strict_shifts[self.snapshot.path] = now - age - self.snapshot.footer.now_ms
+
+    def time_of(self, file: SnapshotReader | JournalReader) -> SnapshotTime:
+        """Returns the start time of a file, with the result of `measure_ages`."""
+        start = file.header if isinstance(file, JournalReader) else file.footer
+        return SnapshotTime(start.wall_ms, start.now_ms, self._strict_shifts.get(file.path))
+
     def keep_if_partly_restored(self, skipped: Collection[str], *, has_unread: bool) -> None:
         """Protects the files from deletion if a corrected clock or memory setting might restore more entries.
 
@@ -157,7 +180,8 @@ class RecoveryFiles:
     def changes(self) -> Iterator[JournalBlock]:
         """Yields the writes and deletions of all journals, oldest first, and logs any damage."""
         for journal in self.journals:
-            yield from journal.changes()
+            taken = self.time_of(journal)
+            yield from ((taken, block) for _, block in journal.changes())
             if journal.damaged_bytes:
                 lost = "are damaged, so some of the latest changes are lost"
                 _log.error("%s: %d bytes %s", journal.path, journal.damaged_bytes, lost)
@@ -297,9 +321,10 @@ class Restorer:
             raise _FileSkipped
         if has_journal and self._folder is not None and await self._check_gap(node, self._folder):
             timeout_ms = inf  # A namespace may have become durable since the snapshot.
+        found.measure_ages(self._clock)
         taken, entries, size = latest, 0, 0
         if found.snapshot is not None:
-            taken, entries = found.snapshot.footer.taken, found.snapshot.footer.entries
+            taken, entries = found.time_of(found.snapshot), found.snapshot.footer.entries
             size = TYPICAL_COMPRESSION_RATIO * sum(block.size for block in found.snapshot.footer.blocks)
             node.shard.store.reserve(entries)
             for dictionary in found.snapshot.dictionaries():

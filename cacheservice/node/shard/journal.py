@@ -67,6 +67,7 @@ class Journal:
         """Whether the disk marks the journal as incomplete, so that it is not trusted after a restart."""
         self.sync_requested = asyncio.Event()
         """Set while a caller waits for the pending records to become durable."""
+        self.has_strict = namespaces.any_strict
         self._node_id = node_id
         self._namespaces = namespaces
         self._pending = PendingRecords()
@@ -93,6 +94,11 @@ class Journal:
             self._pending.removals.pop(key, None)
             self._pending.dropped[key] = version
             self._pending.size += RECORD_BYTES
+
+    def missed(self, key: str) -> None:
+        """Records that a strict key has no entry, so that an expired one cannot return after a restart."""
+        if self._namespaces.of(key).is_strict:
+            self.dropped(key, 0)
 
     def fenced(self, fence: Fence) -> None:
         """Records an invalidation, if it may concern a namespace with a journal."""

@@ -710,6 +710,8 @@ class Shard:
                 return stored
             if 0 < stored < version:
                 self.remove(key, stored)
+            elif self.journal is not None and not self.knows(key):
+                self.journal.missed(key)
             return version
         if has_fences and self.fences.above(key, tags_of(packed) if packed else ()) >= version:
             if current is not None and version_of(current) < version:
@@ -779,6 +781,8 @@ class Shard:
             # A loaded value gets the version of its token, and must win even if it overtakes this change.
             version = version_in(lease.tokens[-1]) - 1 if lease and lease.tokens else self._versions.next()
             change = Change(key, version, None, kind=ABSENCE)
+            if self.journal is not None:
+                self.journal.missed(key)
         change.lease = lease
         return self._with_completions([change])[0]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from cacheservice.clock import SystemClock
+from cacheservice.clock import Clock, SystemClock
 from cacheservice.membership import Member
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
@@ -36,6 +36,9 @@ class Life:
         version = self.node.shard.next_version()
         entry = Entry(Random(key).randbytes(size), version, SystemClock().now_ms())
         self.node.shard.merge(Change(key, version, pack(entry)))
+        await self.flush()
+
+    async def flush(self) -> None:
         if self.snapshots._journal is not None:
             await self.snapshots._journal._flush()
 
@@ -47,10 +50,10 @@ class Life:
 
 
 @asynccontextmanager
-async def life(data_dir: Path, *, workers: int = 0, **changed: Any) -> AsyncIterator[Life]:
+async def life(data_dir: Path, *, workers: int = 0, clock: Clock | None = None, **changed: Any) -> AsyncIterator[Life]:
     """Restores the files, and ends without a last snapshot. Raises UnusableFiles."""
     settings = _SETTINGS.model_copy(update={"data_dir": data_dir, "journal": "write", **changed})
-    name, clock = settings.node_id, SystemClock()
+    name, clock = settings.node_id, clock or SystemClock()
     shard = Shard(name, Store(int(settings.max_memory)), clock, namespaces_of(settings), Random(1))
     view = ClusterView(Ring([RingMember(name)]), membership_generations={name: 1})
     node = Node(NodeConfig(name), shard, clock, NoTransport(), view)

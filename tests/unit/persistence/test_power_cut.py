@@ -9,6 +9,7 @@ from stat import S_ISDIR
 
 import pytest
 
+from tests.unit.persistence.lives import life
 from tests.unit.persistence.test_journal import KEYS, left_by, serving
 from tests.unit.persistence.test_snapshots import snapshot
 
@@ -67,3 +68,20 @@ async def test_an_acknowledged_snapshot_is_left(disk: Disk) -> None:
         await snapshot(server, client)
         left = disk.after_power_cut()
     assert await left_by(left, journal="none") == dict.fromkeys(KEYS, b"1")
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+async def test_a_rollback_to_a_lower_version_is_atomic(disk: Disk, is_torn: bool) -> None:
+    async with life(disk.folder) as first:
+        shard = first.node.shard
+        await first.set("k")
+        acknowledged = shard.state_of("k")
+        await first.set("k")
+        unacknowledged = shard.state_of("k")
+        shard.discard("k", is_replaced=True)
+        shard.merge(acknowledged)
+        await first.flush()
+    [journal] = disk.folder.glob("*/*.journal")
+    os.truncate(journal, journal.stat().st_size - is_torn)
+    async with life(disk.folder) as second:
+        assert second.node.shard.version("k") == (unacknowledged if is_torn else acknowledged).version
