@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.agreement import Agreement, VoteStorage
+from cacheservice.node.cluster.agreement import LEASE_MS, Agreement, VoteStorage
 from cacheservice.node.cluster.configuration import Configuration, Progress
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import ClusterView, Peers
@@ -37,6 +37,7 @@ from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring
 
 CATCH_UP_PAUSE_MS = 250
+MAX_UNCONFIRMED_MS = 60_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +92,7 @@ class Node:
         self.ownership = ownership = Ownership(config.min_members, shard, clock, peers)
         self.ring_epoch = ownership.ring_epoch
         """Returns the epoch of the ring that clients route by. Compiled, as every response needs it."""
-        self.events = Events(node_id, shard, clock, self.ring_epoch)
+        self.events = Events(node_id, shard, clock, self.ring_epoch, self._unconfirmed_ms)
         self.sweeps = Sweeps(shard.store, shard.compression, clock)
         self.agreement = agreement = Agreement(
             process, storage, shard, clock, peers, transport, ownership, self, timeout_ms
@@ -267,6 +268,11 @@ class Node:
         self._spare_replicas.view_changed(is_moving=ownership.configuration.is_moving)
         self._term_began.set()
         self._on_progress()
+
+    def _unconfirmed_ms(self) -> int:
+        """Returns the time since another member confirmed this node's term; 0 if this node is no member."""
+        confirmed_at = self.ownership.lease_until - LEASE_MS
+        return min(max(0, self.now_ms() - confirmed_at), MAX_UNCONFIRMED_MS) if self.ownership.joined else 0
 
     def _suspect(self, node_id: str) -> None:
         self.agreement.suspect(node_id)

@@ -391,7 +391,9 @@ class JournalWriter:
         """Appends the clock reading `now_ms` unless it is 0, then one record per block, and syncs the file."""
         compress = self._compressor.compress
         records = [_record(_CLOCK_KIND, compress(b"%d" % now_ms))] if now_ms else []
-        records += (_record(_RECORD_KINDS.index(each.kind), compress(pack_rows(each.rows))) for each in blocks)
+        records += (
+            _record(_RECORD_KINDS.index(each.kind), compress(pack_rows(each.rows))) for each in blocks
+        )
         self._append(b"".join(records))
 
     def close(self) -> None:
@@ -515,7 +517,9 @@ class JournalReader:
         decompressor = ZstdDecompressor()
         for kind, data in self._records():
             if kind not in (_HEADER_KIND, _CLOCK_KIND):
-                yield SnapshotBlock(_RECORD_KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data)))
+                yield SnapshotBlock(
+                    _RECORD_KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data))
+                )
 
     def _records(self) -> Generator[tuple[int, bytes]]:
         """Yields the kind and data of all valid records.

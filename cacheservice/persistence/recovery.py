@@ -261,7 +261,9 @@ async def _replay(
             continue
         has_any = True
         async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
-            changes = restored_changes(block.kind, rows, taken.shift_to(clock), taken.strict_shift, node.shard.namespaces)
+            changes = restored_changes(
+                block.kind, rows, taken.shift_to(clock), taken.strict_shift, node.shard.namespaces
+            )
             if block.kind in (DROPPED, REPLACED):
                 for change in changes:
                     node.shard.discard(change.key, is_replaced=True)

@@ -366,7 +366,6 @@ class NodeServer:
             self._channels,
             clock,
             node.shard.namespaces,
-            node.ownership.may_be_excluded,
         )
         self._pubsub = PubSub(node, self._transport.topics, clock, settings, admission)
         timeout_ms = round(settings.default_timeout_seconds * 1_000)

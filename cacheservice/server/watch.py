@@ -79,7 +79,9 @@ class Relay:
                 if message.node != node_id:
                     return
                 at_ms = int(remote.to_local(message.moment_ms, self._clock.now_ms()))
-                notification = Notification(node_id, at_ms, message.ring_epoch, watch_codec.event_of(message))
+                notification = Notification(
+                    node_id, at_ms, message.ring_epoch, watch_codec.event_of(message), message.unconfirmed_ms
+                )
                 self._backlog.add(notification)
                 self._last[node_id] = notification._replace(event=None)
         finally:
@@ -99,10 +101,7 @@ class Watches:
         channels: PeerChannels,
         clock: Clock,
         namespaces: Namespaces,
-        may_be_excluded: Callable[[], bool],
     ) -> None:
-        """Heartbeats pause while `may_be_excluded()`, so that near caches stop serving their copies."""
-        self._may_be_excluded = may_be_excluded
         policies = {"": namespaces.default, **namespaces.by_name} if namespaces.any_strict else {}
         self._strict = {name: policy.is_strict for name, policy in policies.items()}
         self._node_id = node_id
@@ -167,8 +166,7 @@ class Watches:
             wakeup.clear()
             left_ms = heartbeat_at - self._clock.now_ms()
             if left_ms <= 0:
-                if not self._may_be_excluded():
-                    backlog.add(self._events.alive())
+                backlog.add(self._events.alive())
                 heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
             taken = backlog.take()
             if taken is None:

@@ -2244,6 +2244,7 @@ class WatchResponse(_message.Message):
     GAP_FIELD_NUMBER: _builtins.int
     MOMENT_MS_FIELD_NUMBER: _builtins.int
     STRICT_NAMESPACES_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_MS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The id of the node where it happened."""
@@ -2254,6 +2255,10 @@ class WatchResponse(_message.Message):
     moment_ms: _builtins.int
     """A watermark in milliseconds on the called node's clock, from an arbitrary start: all earlier events of `node`
     have been sent. Its drift against the caller's clock is the lag of the stream.
+    """
+    unconfirmed_ms: _builtins.int
+    """For how many milliseconds before moment_ms `node` may have been excluded, and missed writes, without knowing
+    it; at most 60,000. A near cache subtracts this from the watermark.
     """
     ring_epoch: _builtins.int
     """The ring epoch of `node`; with a gap maybe that of the called node."""
@@ -2285,11 +2290,12 @@ class WatchResponse(_message.Message):
         gap: Global___Gap | None = ...,
         moment_ms: _builtins.int = ...,
         strict_namespaces: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+        unconfirmed_ms: _builtins.int = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation", "moment_ms", b"moment_ms", "node", b"node", "ring_epoch", b"ring_epoch", "sequence", b"sequence", "strict_namespaces", b"strict_namespaces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation", "moment_ms", b"moment_ms", "node", b"node", "ring_epoch", b"ring_epoch", "sequence", b"sequence", "strict_namespaces", b"strict_namespaces", "unconfirmed_ms", b"unconfirmed_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["invalidation", "heartbeat", "gap"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015

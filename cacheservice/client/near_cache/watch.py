@@ -187,7 +187,7 @@ class NearWatch:
                         return
                     numbers[message.node] = message.sequence
                     at = remote.to_local(message.moment_ms, time.monotonic() * 1_000) / 1_000
-                    on_message(message, at + LIVE_SECONDS)
+                    on_message(message, at - message.unconfirmed_ms / 1_000 + LIVE_SECONDS)
             finally:
                 call.cancel()
         except (CallFailed, Unavailable):

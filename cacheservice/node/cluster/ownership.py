@@ -201,10 +201,6 @@ class Ownership:
         """Whether this node is a member, and has recently heard that its term is the current one."""
         return self._clock.now_ms() < self.lease_until
 
-    def may_be_excluded(self) -> bool:
-        """Whether this node takes itself for a member, but has no lease that confirms it."""
-        return self.joined > 0 and not self.is_serving()
-
     def may_serve(self, keys: Collection[str]) -> bool:
         """Whether this node is the primary of all the keys, and holds its lease. Calls `drop_stale`."""
         if not self.is_serving():

@@ -54,6 +54,8 @@ class Notification(NamedTuple):
     ring_epoch: int
     event: ChangeEvent | Lost | None
     """The change or the gap to report; None for a heartbeat."""
+    unconfirmed_ms: int = 0
+    """For how long before `at_ms` the node may have missed writes without knowing it."""
 
 
 class BacklogAccount:
@@ -154,7 +156,15 @@ class Backlog:
 class Events:
     """Reports changes in the shard to watchers. Without watchers, it costs the shard nothing."""
 
-    def __init__(self, node_id: str, shard: Shard, clock: Clock, ring_epoch: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        shard: Shard,
+        clock: Clock,
+        ring_epoch: Callable[[], int],
+        unconfirmed_ms: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self._unconfirmed_ms = unconfirmed_ms
         self._node_id = node_id
         self._shard = shard
         self._clock = clock
@@ -228,7 +238,9 @@ class Events:
                     backlog.add(notification)
 
     def _notification(self, event: ChangeEvent | Lost | None) -> Notification:
-        return Notification(self._node_id, self._clock.now_ms(), self._ring_epoch(), event)
+        return Notification(
+            self._node_id, self._clock.now_ms(), self._ring_epoch(), event, self._unconfirmed_ms()
+        )
 
 
 def _overlap(one: str, other: str) -> bool:

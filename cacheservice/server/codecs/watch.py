@@ -25,6 +25,7 @@ def to_proto(notification: Notification, sequence: int) -> pb.WatchResponse:
         node=notification.node_id,
         sequence=sequence,
         moment_ms=notification.at_ms,
+        unconfirmed_ms=notification.unconfirmed_ms,
         ring_epoch=notification.ring_epoch,
     )
     match notification.event:

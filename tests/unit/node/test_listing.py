@@ -26,7 +26,7 @@ async def test_a_scan_keeps_its_primaries_and_lists_no_outdated_entry(cluster: C
     term = first.ownership.term
     await cluster.exclude("n1")
     await cluster.write("n2", KEY, b"new")
-    await cluster.until(first.ownership.may_be_excluded)
+    await cluster.until(lambda: not first.ownership.is_serving())
     with pytest.raises(NotReady):
         await listed(first, term)
     assert await listed(second, term) == ([], True)
@@ -65,3 +65,13 @@ async def test_only_the_excluded_node_reports_a_gap(cluster: Cluster, watched: s
         await cluster.exclude("n1")
         await cluster.heal()
     assert (Lost(0) in [each.event for each, _ in iter(backlog.take, None)]) is has_gap
+
+
+async def test_an_excluded_node_does_not_vouch_for_the_time_of_a_missed_write(cluster: Cluster) -> None:
+    first = cluster.nodes["n1"]
+    await cluster.exclude("n1")
+    await cluster.write("n2", KEY, b"new")
+    written_at = first.now_ms()
+    await cluster.until(lambda: first.now_ms() > written_at)
+    heartbeat = first.events.alive()
+    assert heartbeat.at_ms - heartbeat.unconfirmed_ms <= written_at

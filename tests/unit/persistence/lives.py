@@ -50,7 +50,9 @@ class Life:
 
 
 @asynccontextmanager
-async def life(data_dir: Path, *, workers: int = 0, clock: Clock | None = None, **changed: Any) -> AsyncIterator[Life]:
+async def life(
+    data_dir: Path, *, workers: int = 0, clock: Clock | None = None, **changed: Any
+) -> AsyncIterator[Life]:
     """Restores the files, and ends without a last snapshot. Raises UnusableFiles."""
     settings = _SETTINGS.model_copy(update={"data_dir": data_dir, "journal": "write", **changed})
     name, clock = settings.node_id, clock or SystemClock()

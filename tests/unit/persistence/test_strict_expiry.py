@@ -21,7 +21,9 @@ class Machine(ManualClock):
 def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     made = Machine()
     for module in ("files", "restorer"):
-        monkeypatch.setattr(f"cacheservice.persistence.{module}.uptime", lambda: (made.boot_id, made.now_ms()))
+        monkeypatch.setattr(
+            f"cacheservice.persistence.{module}.uptime", lambda: (made.boot_id, made.now_ms())
+        )
     return made
 
 
