@@ -26,7 +26,7 @@ from cacheservice.client.batching.batch import (
 )
 from cacheservice.client.batching.hedging import Hedging
 from cacheservice.client.batching.hot_keys import KnownHotKeys
-from cacheservice.client.batching.router import Router
+from cacheservice.client.batching.router import CHECK_SECONDS, Router
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
@@ -76,7 +76,7 @@ from cacheservice.client.values.results import (
     Warmed,
 )
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import topics_pb2
@@ -921,9 +921,12 @@ class Client(Generic[Value]):
         """Removes all entries with the tag that were written before this call, on all nodes."""
         with self._telemetry.span("invalidate_tag"):
             request = pb.InvalidateTagRequest(tag=checked_text("tag", tag))
+            waited = await self._await_abandoned(lambda _: True)
             with self._invalidating():
                 response = await self._call(
-                    lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout), idempotent=True
+                    lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout),
+                    idempotent=True,
+                    extra_seconds=-waited,
                 )
             return Invalidated(response.removed, tuple(response.unreachable))
 
@@ -931,10 +934,12 @@ class Client(Generic[Value]):
         """Removes all entries whose key starts with `prefix` and that were written before, on all nodes."""
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
+            waited = await self._await_abandoned(lambda key: key.startswith(prefix))
             with self._invalidating():
                 response = await self._call(
                     lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout),
                     idempotent=True,
+                    extra_seconds=-waited,
                 )
             return Invalidated(response.removed, tuple(response.unreachable))
 
@@ -1186,10 +1191,31 @@ class Client(Generic[Value]):
         stream = router.nearest_stream(key) if nearest else router.stream(key)
         if size <= MAX_ON_STREAM and not extra_seconds:
             return await stream.execute(kind, key, operation, size)
-        send = UnaryOperation(operation).send
-        if not kind.idempotent:
-            return await self.nodes.call_once(send, self._timeout + extra_seconds, stream.address)
-        return await self._call(send, idempotent=True, first=stream.address, extra_seconds=extra_seconds)
+        if kind is not LookupBatch:
+            extra_seconds -= await self._await_abandoned(key.__eq__, extra_seconds)
+        call, timeout = UnaryOperation(operation), self._timeout + extra_seconds
+        deadline = asyncio.get_running_loop().time() + timeout
+        try:
+            if not kind.idempotent:
+                return await self.nodes.call_once(call.send, timeout, stream.address)
+            return await self._call(
+                call.send, idempotent=True, first=stream.address, extra_seconds=extra_seconds
+            )
+        except (asyncio.CancelledError, Unavailable, Overloaded):
+            if call.request_id:
+                router.abandon(key, call.request_id, deadline)
+            raise
+
+    async def _await_abandoned(self, is_written: Callable[[str], bool], extra_seconds: float = 0) -> float:
+        """Waits until no abandoned write of the keys can take effect any more. Returns the seconds waited."""
+        self._bind_loop(loop := asyncio.get_running_loop())
+        began, waited = loop.time(), 0.0
+        while self._opened is not None and (keys := self._opened.blocked_keys(is_written)):
+            is_written = keys.__contains__
+            await asyncio.sleep(CHECK_SECONDS)
+            if (waited := loop.time() - began) >= self._timeout + extra_seconds:
+                raise DeadlineExceeded("an earlier write of the key did not end in time")
+        return waited
 
     def _read_leased(self, key: str) -> Awaitable[LeasedRead]:
         if self._near is not None:

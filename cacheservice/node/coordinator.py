@@ -141,10 +141,14 @@ class Coordinator:
             self._forwarder.get_each(operations, timeout_ms, values_only=values_only, wait_ms=wait_ms)
         )
 
-    def set_many(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes]:
+    def set_many(
+        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int] = ()
+    ) -> MaybeDeferred[Writes]:
         """Writes the rows like unconditional `Set` operations, but without an object per key."""
-        writes = self._primary.set_many(rows, timeout_ms)
-        return self.spawn(self._forwarder.set_many(rows, timeout_ms)) if writes is None else writes
+        writes = self._primary.set_many(rows, timeout_ms, request_ids)
+        return (
+            self.spawn(self._forwarder.set_many(rows, timeout_ms, request_ids)) if writes is None else writes
+        )
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
         """Runs a request as a task, which stays in `tasks` until it ends."""

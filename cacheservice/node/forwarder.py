@@ -280,12 +280,15 @@ class Forwarder:
             reads.put(remaining, await self.get_each(operations, left_ms, values_only=values_only))
         return reads.fit(self._shard.max_response_bytes)
 
-    def set_many(self, rows: Sequence[Row], timeout_ms: int) -> Coroutine[Any, Any, Writes]:
+    def set_many(
+        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int]
+    ) -> Coroutine[Any, Any, Writes]:
         """Writes the rows as columns, with one request per primary."""
-        return self._set_many(rows, self._clock.now_ms() + timeout_ms)
+        return self._set_many(rows, self._clock.now_ms() + timeout_ms, request_ids)
 
-    async def _set_many(self, rows: Sequence[Row], deadline: int) -> Writes:
-        writes = Writes.none(len(rows))
+    async def _set_many(self, rows: Sequence[Row], deadline: int, request_ids: Sequence[int]) -> Writes:
+        writes, began = Writes.none(len(rows)), self._clock.now_ms()
+        unanswered: set[int] = set()
 
         async def write_to(primary: str, positions: list[int]) -> list[int]:
             if (timeout_ms := deadline - self._clock.now_ms()) <= 0:
@@ -296,7 +299,10 @@ class Forwarder:
             else:
                 write = partial(self._transport.write, primary, subset)
                 sent_bytes = sum([len(row[1]) for row in subset])
-                part = await self._try_columns(primary, len(subset), timeout_ms, write, sent_bytes)
+                on_failure = partial(unanswered.update, positions)
+                part = await self._try_columns(
+                    primary, len(subset), timeout_ms, write, sent_bytes, on_failure
+                )
             if part is None:
                 return positions
             writes.put(positions, part)
@@ -305,6 +311,10 @@ class Forwarder:
         if remaining := await self._scatter([row[0] for row in rows], write_to):
             left_ms = deadline - self._clock.now_ms()
             operations = [Set(*rows[position]) for position in remaining]
+            if request_ids:
+                for position, operation in zip(remaining, operations, strict=True):
+                    operation.request_id = request_ids[position]
+                    operation.first_sent_at = began if position in unanswered else None
             writes.put(remaining, Writes.of(await self.execute(operations, timeout_ms=left_ms)))
         return writes
 
@@ -325,6 +335,7 @@ class Forwarder:
         left_ms: int,
         request: Callable[..., Awaitable[T | None]],
         sent_bytes: int = 0,
+        on_failure: Callable[[], None] = lambda: None,
     ) -> T | None:
         """Sends an idempotent batch. Returns None if the primary does not respond or is not up to date."""
         if not primary or primary in self._agreement.unreachable:
@@ -333,6 +344,7 @@ class Forwarder:
         try:
             return await self._call(count, timeout_ms, request)
         except PeerUnreachable:
+            on_failure()
             return None
 
 

@@ -206,7 +206,9 @@ class Primary:
             read.lease = None
         return error if read.outcome is GetOutcome.MISS or self._ownership.is_strict(key) else read
 
-    def set_many(self, rows: Sequence[Row], timeout_ms: int) -> MaybeDeferred[Writes] | None:
+    def set_many(
+        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int] = ()
+    ) -> MaybeDeferred[Writes] | None:
         """Applies and commits unconditional writes, as columns.
 
         Returns None, and writes nothing, unless this node is the primary of all keys and accepts the writes.
@@ -216,6 +218,8 @@ class Primary:
         if not self._ownership.may_read_locally(keys) or self._ownership.refusal() is not None:
             return None
         if journal is not None and journal.refuses(keys):
+            return None
+        if self._shard.completions.may_be_overtaken(keys, request_ids):
             return None
         needs_commit = self._ownership.needs_replication or journal is not None
         versions, errors, changes = self._shard.set_many(rows, with_changes=needs_commit)

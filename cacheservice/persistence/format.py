@@ -358,11 +358,11 @@ class JournalHeader(BaseModel):
     """Creation time of the journal file, in milliseconds since 1970."""
     now_ms: NonNegativeInt
     """Creation time of the journal file on the monotonic clock that the entries' timestamps use."""
-    starts_over: bool
-    """Whether the node started without restoring its earlier files, which voids their journaled entries."""
     boot_id: str = ""
     uptime_ms: NonNegativeInt = 0
     """The result of `uptime` when the file was created."""
+    starts_over: bool
+    """Whether the node started without restoring its earlier files, which voids their journaled entries."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -388,7 +388,7 @@ class JournalWriter:
         self._empty_size = 0 if header.starts_over else self.size
 
     def append(self, blocks: Iterable[SnapshotBlock], now_ms: int = 0) -> None:
-        """Appends the clock reading `now_ms` unless it is 0, then one record per block, and syncs the file."""
+        """Appends the clock reading `now_ms` unless it is 0, then a record per block, and syncs the file."""
         compress = self._compressor.compress
         records = [_record(_CLOCK_KIND, compress(b"%d" % now_ms))] if now_ms else []
         records += (

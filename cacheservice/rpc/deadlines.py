@@ -1,4 +1,4 @@
-"""Deadlines on the server's monotonic clock, for the requests of a pipelined stream.
+"""Deadlines on the server's monotonic clock, for the requests of a pipelined stream and for unary calls.
 
 A timeout starts when the server reads it, so a request that was delayed in the network, a proxy or a socket
 could be executed long after its caller gave up. A deadline cannot be delayed. The server reports its clock,
@@ -8,6 +8,7 @@ and the caller converts its own deadlines (Cristian, "Probabilistic Clock Synchr
 from __future__ import annotations
 
 import asyncio
+import os
 from math import inf
 from time import monotonic
 from typing import Final
@@ -16,6 +17,10 @@ from cacheservice.remote_clock import MAX_DRIFT
 
 CLOCK_HEADER: Final = "cacheservice-clock-ms"
 """The response header with the first reading of the server's clock."""
+DEADLINE_HEADER: Final = "cacheservice-deadline"
+"""The request header with a unary call's deadline on each clock that the caller knows: "ID=MS,ID=MS"."""
+CLOCK_ID: Final = os.urandom(6).hex()
+"""Names this process's clock, because a load balancer may pass each call to another server."""
 _MIN_GAIN_MS: Final = 5
 """Minimum improvement, in milliseconds, for which the estimate of the server's clock is updated."""
 _ROUNDING_MS: Final = 2

@@ -45,6 +45,7 @@ from cacheservice.rpc.server import (
     Pipeline,
     ServerOptions,
     call_status,
+    check_deadline,
     is_awaitable,
     response_too_large,
 )
@@ -153,6 +154,7 @@ class GrpcioServer:
                 self._calls.add(call)
                 if self._options.check is not None:
                     self._options.check(call, path)
+                check_deadline(call)
                 cleanup.enter_context(self._charged(call, context.peer()))
                 return await self._run(call, method, context)
             except (asyncio.CancelledError, grpc.aio.BaseError, grpc.aio.InternalError):

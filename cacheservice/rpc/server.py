@@ -25,9 +25,16 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from cacheservice.certificates import Certificates
-from cacheservice.errors import AnswerTooLarge, CacheServiceError, DeadlineExceeded, InternalError, Overloaded
+from cacheservice.errors import (
+    AnswerTooLarge,
+    CacheServiceError,
+    DeadlineExceeded,
+    FailedPrecondition,
+    InternalError,
+    Overloaded,
+)
 from cacheservice.latency import CallWaits
-from cacheservice.rpc.deadlines import clock_ms
+from cacheservice.rpc.deadlines import CLOCK_ID, DEADLINE_HEADER, clock_ms
 from cacheservice.rpc.http2.dispatch import UNKNOWN_CALLERS as UNKNOWN_CALLERS
 from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
@@ -91,10 +98,28 @@ def remaining_ms(timeout_ms: int, deadline_ms: int) -> int | None:
     return min(left_ms, timeout_ms or 2**32 - 1)
 
 
+def check_deadline(call: Identity) -> int | None:
+    """Returns the milliseconds until the deadline in the call's DEADLINE_HEADER; None without that header.
+
+    Raises FailedPrecondition, with a reading of this process's clock, if it has no future time on that clock.
+    """
+    header = call.headers.get(DEADLINE_HEADER)
+    if header is None:
+        return None
+    deadline, now = header.partition(f"{CLOCK_ID}=")[2].partition(",")[0], clock_ms()
+    if deadline.isdecimal() and len(deadline) < 19 and int(deadline) > now:
+        return min(int(deadline) - now, 2**32 - 1)
+    reason = f"not executed, because {DEADLINE_HEADER} has no future time on this node's clock"
+    raise FailedPrecondition(reason, clock_id=CLOCK_ID, clock_ms=str(now))
+
+
 def time_left_ms(context: Context) -> int | None:
-    """Returns the milliseconds until the caller's deadline, or None if the call has none."""
-    remaining = context.time_remaining()
-    return None if remaining is None else int(remaining * 1_000 + 0.5)
+    """Returns the milliseconds until the caller's deadline, or None without one. See `check_deadline`."""
+    remaining, left_ms = context.time_remaining(), check_deadline(context)
+    if remaining is None:
+        return left_ms
+    timeout_ms = int(remaining * 1_000 + 0.5)
+    return timeout_ms if left_ms is None else min(left_ms, timeout_ms)
 
 
 class PendingResponse:

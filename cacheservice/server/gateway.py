@@ -161,13 +161,17 @@ class Gateway:
         )
         return then(reads, partial(_with_denied, denied)) if denied else reads
 
-    def set_many(self, caller: Caller, rows: list[Row], timeout_ms: int | None) -> MaybeDeferred[Writes]:
+    def set_many(
+        self, caller: Caller, rows: list[Row], timeout_ms: int | None, request_ids: Sequence[int] = ()
+    ) -> MaybeDeferred[Writes]:
         """Writes rows of (key, value, ttl_ms, stale_ms) unconditionally, faster than `execute`."""
         timeout = self._admit(caller, timeout_ms)
         denied: Errors = {}
         if self._has_rules:
             denied = self._access.denied_keys(caller, [row[0] for row in rows], reads=False, writes=True)
-        writes = self._in_flight(caller, self._coordinator.set_many(without_rows(rows, denied), timeout))
+        if denied:
+            rows, request_ids = without_rows(rows, denied), without_rows(list(request_ids), denied)
+        writes = self._in_flight(caller, self._coordinator.set_many(rows, timeout, request_ids))
         return then(writes, partial(_with_denied, denied)) if denied else writes
 
     def scan(

@@ -23,6 +23,8 @@ class Relay:
         self.cuts = 0
         """Number of connections still to close, each when its data contains `cuts_at`."""
         self.cuts_at = b""
+        self.cut_data: list[bytes] = []
+        """The data that each cut has kept from its receiver."""
         self._times_forgotten = 0
 
     @classmethod
@@ -57,6 +59,7 @@ class Relay:
             self.response_bytes += len(data) * is_back
             if self.cuts and self.cuts_at in data:
                 self.cuts -= 1
+                self.cut_data.append(data)
                 break
             is_lost = is_lost or self.swallows or times_forgotten != self._times_forgotten
             if not is_lost:

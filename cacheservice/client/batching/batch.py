@@ -623,6 +623,8 @@ class UnaryOperation:
             self._request = getattr(self._request, kind)
         self._rpc = kind.title().replace("_", "") if self._is_collection else _RPCS[kind]
         self._first_sent_at = monotonic()
+        self.request_id = 0
+        """Chosen when a write is first sent."""
 
     def send(self, node: NodeStubs, timeout: float) -> Awaitable[Any]:
         attempt = getattr(getattr(self._request, "terms", self._request), "attempt", None)
@@ -632,7 +634,7 @@ class UnaryOperation:
                 monotonic() - self._first_sent_at + timeout + min(timeout, 1.0)
             )
         elif attempt is not None:
-            attempt.request_id = _new_request_id()
+            attempt.request_id = self.request_id = _new_request_id()
         rpc = getattr(node.collections if self._is_collection else node.cache, self._rpc)
         response: Awaitable[Any] = rpc(self._request, timeout=timeout)
         return response

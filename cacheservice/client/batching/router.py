@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from cacheservice.client.batching.abandoned import AbandonedWrites
 from cacheservice.client.batching.batch import (
     Batch,
     Deadlines,
@@ -15,11 +16,12 @@ from cacheservice.client.batching.batch import (
     LeasedMultiKeyCaller,
     LeasedRead,
     LeasedReadBatch,
+    OperationBatch,
     ReadBatch,
     ReleaseLease,
     WriteBatch,
 )
-from cacheservice.client.batching.callers import MultiKeyCaller
+from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
 from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import await_leased_read, await_leased_reads
@@ -88,6 +90,7 @@ class Router:
         self._closing: set[asyncio.Future[None]] = set()
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
+        self._abandoned = AbandonedWrites(self._send_revocation)
         self._checking: asyncio.TimerHandle | None = None
         self._skipped_check = False
         self._is_closed = False
@@ -258,9 +261,10 @@ class Router:
             closing.add_done_callback(self._closing.discard)
 
     def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
-        """Returns the rows that may be sent now, so that no cancelled write takes effect after a later one.
+        """Returns the rows that may be sent now, so that no abandoned write takes effect after a later one.
 
         Cancelled writes are dropped. If one is in flight, later writes of its key wait until it has ended.
+        If its connection broke, they wait until it is revoked.
         `deduplicates` is whether the node honours request ids, as all do that report their clock.
         """
         if batch.receiver.is_done:
@@ -270,21 +274,51 @@ class Router:
         if batch.is_in_doubt and not deduplicates:
             batch.fail(Unavailable("the next node is too old to recognize a retry"))
             return None
-        cancelled = set(batch.cancelled_rows())
-        blocked = {
-            key for each in (*self._streams.values(), *self._leaving) for key in each.cancelled_write_keys()
-        }
-        for earlier in self._postponed:
-            if not earlier.is_in_doubt:
-                blocked.update(earlier.keys)
-        if not (cancelled or blocked):
+        dropped = set(batch.cancelled_rows())
+        blocked: set[str] = set()
+        if not batch.request_id:  # A retry has waited before its first attempt.
+            blocked = self._cancelled_keys()
+            for earlier in self._postponed:
+                if not earlier.is_in_doubt:
+                    blocked.update(earlier.keys)
+            if self._abandoned.by_key:
+                for row, key in enumerate(batch.keys):
+                    try:
+                        if self._abandoned.blocks(key):
+                            blocked.add(key)
+                    except Unavailable as error:
+                        batch.receiver.failed(row, key, error)
+                        dropped.add(row)
+        if not (dropped or blocked):
             return batch
-        rows = [row for row in range(len(batch.keys)) if row not in cancelled]
+        rows = [row for row in range(len(batch.keys)) if row not in dropped]
         if waiting := [row for row in rows if batch.keys[row] in blocked]:
             self._postponed.append(batch.select(waiting))
             self._schedule_check()
         ready = [row for row in rows if batch.keys[row] not in blocked]
         return batch.select(ready) if ready else None
+
+    def _cancelled_keys(self) -> set[str]:
+        streams = (*self._streams.values(), *self._leaving)
+        return {key for each in streams for key in each.cancelled_write_keys()}
+
+    def blocked_keys(self, is_written: Callable[[str], bool]) -> set[str]:
+        """Returns the keys of abandoned writes for which a unary write must wait. Raises Unavailable."""
+        keys = [key for key in self._abandoned.by_key if is_written(key)]
+        return {*filter(is_written, self._cancelled_keys()), *filter(self._abandoned.blocks, keys)}
+
+    def abandon(self, key: str, request_id: int, expires_at: float) -> None:
+        """Records a unary write that may be executed until `expires_at`, although its caller has given up."""
+        if not self._is_closed:
+            self._abandoned.add(key, request_id, expires_at)
+            self._schedule_check()
+
+    def _send_revocation(self, key: str, operation: pb.KeyOperation) -> asyncio.Future[Any]:
+        future = self._new_future()
+        batch = OperationBatch([key], [operation], SingleKeyCallers([future]), self.deadlines())
+        batch.request_id = operation.delete.attempt.request_id
+        self.stream(key).add(batch)
+        return future
 
     def _route_postponed(self) -> None:
         postponed, self._postponed = self._postponed, []
@@ -358,6 +392,13 @@ class Router:
         if isinstance(error, CUT_OFF):
             stream.avoid(PENALTY_SECONDS)
         batch.maybe_executed |= maybe_executed
+        if (
+            maybe_executed
+            and batch.changed
+            and batch.is_deduplicated
+            and self._loop.time() < batch.failover_at
+        ):
+            self._abandoned.add_batch(batch)
         if batch.is_in_doubt and not batch.is_deduplicated:
             batch.fail(error)
             return
@@ -512,9 +553,10 @@ class Router:
         if not self._skipped_check:
             for stream in streams:
                 stream.check(now)
+        self._abandoned.expire(now)
         self._route_postponed()
         self._close_departed()
-        if not all(stream.is_idle for stream in streams):
+        if self._abandoned.by_key or not all(stream.is_idle for stream in streams):
             self._schedule_check()
 
 

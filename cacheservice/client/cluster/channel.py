@@ -8,7 +8,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from cacheservice.certificates import Certificates
-from cacheservice.rpc.channel import Channel, ClientCall, ConnectFailed, node_connector, stub
+from cacheservice.client.cluster.deadlines import DeadlineChannel
+from cacheservice.rpc.channel import ClientCall, ConnectFailed, node_connector, stub
 from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, topics_pb2
 from cacheservice.wire import EXCHANGE, from_call
 
@@ -37,7 +38,7 @@ class NodeStubs:
         self._exchange_header = exchange_header
         self._address = address
         self._connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)
-        self._channel = Channel(address, self._connector, traceparent)
+        self._channel = DeadlineChannel(address, self._connector, traceparent)
         self.connect_error = ""
         """Why the last attempt to open an Exchange stream failed; empty if it worked."""
         self.deduplicates = False

@@ -30,6 +30,7 @@ from cacheservice.server.codecs.decode import (
     Bounds,
     Decoded,
     batch_size,
+    first_attempt_ids,
     identify_rows,
     is_nearest,
     lease_wait_ms,
@@ -161,12 +162,13 @@ class Exchange:
                 entries = codec.entries(request.set, self._bounds)
                 rows = entries.rows()
                 writes: MaybeDeferred[Writes]
-                if gateway.any_strict(rows):
+                ids = first_attempt_ids(request, len(rows))
+                if ids is None or entries.refused or gateway.any_strict(rows):
                     sets = [Set(row[0], row[1], row[2], row[3]) for row in rows]
                     identify_rows(sets, entries.refused, request)
                     writes = then(gateway.execute(caller, sets, _time_left(request)), Writes.of)
                 else:
-                    writes = gateway.set_many(caller, rows, _time_left(request))
+                    writes = gateway.set_many(caller, rows, _time_left(request), ids)
                 return writes, partial(self._encode_writes, batch_id, session, entries.refused)
             case "delete":
                 keys = codec.keys(request.delete.keys) if request.delete.keys else codec.Keys([], {})

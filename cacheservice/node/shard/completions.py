@@ -16,6 +16,7 @@ drops its records, and is incomplete for that key until it gets a copy.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from struct import Struct
 from typing import Final
 from zlib import crc32
@@ -55,6 +56,7 @@ KEY_BYTES: Final = 420
 _NEVER: Final = -(1 << 60)
 _UPDATE: Final = 1
 _COPY: Final = 2
+_LOWER_CASE: Final = ord("a")
 _HEADER: Final = Struct("<BQQIQ")
 """Form, last serial number, preceding serial number, age in ms of the newest omitted record, request id."""
 _HEADER_BYTES: Final = 29
@@ -112,6 +114,8 @@ class Completions:
         self.refused = 0
         """Number of retries that were refused, because the result of their first attempt may be lost."""
         self.histories: dict[str, _History] = {}
+        self.retried: dict[str, _Record] = {}
+        """The keys whose plain writes must look for their records, each with its latest `as_retried` one."""
         self._started = now
         self._first_version = 0
         self._budgets = budgets
@@ -130,6 +134,14 @@ class Completions:
         history = self.histories.get(key)
         record = None if history is None else history.records.get(request_id)
         return None if record is None else record.result
+
+    def may_be_overtaken(self, keys: list[str], request_ids: Sequence[int]) -> bool:
+        """Whether a retry may have overtaken any of these plain writes. `request_ids` is empty if unknown."""
+        if self.retried:
+            for row, key in enumerate(keys):
+                if key in self.retried and (not request_ids or self.result(key, request_ids[row])):
+                    return True
+        return False
 
     def complete_since(self, key: str, now: int) -> int:
         """Returns the time, in monotonic ms, after which no completion record of the key is missing here."""
@@ -278,6 +290,8 @@ class Completions:
 
     def _append(self, history: _History, request_id: int, result: bytes, now: int) -> None:
         record = history.records[request_id] = _Record(history.key, request_id, result, now)
+        if result and result[0] < _LOWER_CASE:
+            self.retried[history.key] = record
         history.account.records.append(record)
         history.account.uncharged += RECORD_BYTES + len(result)
 
@@ -306,6 +320,8 @@ class Completions:
     def _drop_oldest(self, account: _Account) -> _Record:
         record = account.records.popleft()
         account.uncharged -= RECORD_BYTES + len(record.result)
+        if self.retried and self.retried.get(record.key) is record:
+            del self.retried[record.key]
         history = self.histories.get(record.key)
         if history is not None and history.records.get(record.request_id) is record:
             del history.records[record.request_id]
@@ -345,9 +361,15 @@ def pack_result(result: Success) -> bytes:
     return _pack_result(b"c", result.version, result.size) + more + response
 
 
+def as_retried(packed: bytes) -> bytes:
+    """Marks a result, by an upper-case kind, as that of a retry whose first attempt may be a plain write."""
+    return packed[:1].upper() + packed[1:]
+
+
 def unpack_result(operation: Write, packed: bytes) -> Success:
     """Decodes a recorded result for a retry. Raises InvalidArgument if it is of another kind of write."""
     kind, version, number = _RESULT.unpack_from(packed)
+    kind = kind.lower()
     if kind == b"i" and isinstance(operation, Increment):
         return IncrementResult(number, version)
     if kind == b"s" and isinstance(operation, Set):

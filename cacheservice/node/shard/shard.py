@@ -71,7 +71,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.rate_limits import Bucket, refill_ms, take_tokens
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.columns import Errors, Reads, Row
-from cacheservice.node.shard.completions import Completions, pack_result, unpack_result
+from cacheservice.node.shard.completions import Completions, as_retried, pack_result, unpack_result
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
@@ -376,7 +376,10 @@ class Shard:
             _attach(change, completions.unchanged(key, now))
         else:
             version = change.version if change.version == self._versions.latest else self._versions.next()
-            _attach(change, completions.add(key, operation.request_id, pack_result(result), version, now))
+            packed = pack_result(result)
+            if first_sent_at is not None and isinstance(operation, (Set, Delete)):
+                packed = as_retried(packed)
+            _attach(change, completions.add(key, operation.request_id, packed, version, now))
         return result, change
 
     def _with_completions(self, changes: list[Change]) -> list[Change]:

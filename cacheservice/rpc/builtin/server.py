@@ -13,7 +13,15 @@ from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import ConnectionLimit
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.server import CallCheck, Identity, MemoryBudget, Method, ServerOptions, call_status
+from cacheservice.rpc.server import (
+    CallCheck,
+    Identity,
+    MemoryBudget,
+    Method,
+    ServerOptions,
+    call_status,
+    check_deadline,
+)
 
 CONNECT_RETRY_MS = 1_000
 """Time after which a client should retry if the node has too many connections."""
@@ -55,6 +63,7 @@ class BuiltinServer:
         try:
             if options.check is not None:
                 options.check(stream, path)
+            check_deadline(stream)
             if options.accounts is not None and stream.budget.has_many_calls:
                 stream.on_end = options.accounts.open_call(stream, stream.call_bytes)
         except CacheServiceError as error:

@@ -296,11 +296,12 @@ class Channel:
         response_deserializer: Callable[[bytes], Response],
         _registered_method: bool = False,
     ) -> Callable[..., Awaitable[Response]]:
-        """Returns a function that calls the method with a request and, by name, a `timeout` in seconds."""
+        """Returns a function that calls the method with a request, a `timeout` in seconds and `headers`."""
         head = self._connector.head(path, self._target)
 
-        async def call(request: Any, *, timeout: float | None = None) -> Response:
-            return response_deserializer(await self._call_unary(head, request_serializer(request), timeout))
+        async def call(request: Any, *, timeout: float | None = None, headers: bytes = b"") -> Response:
+            message = request_serializer(request)
+            return response_deserializer(await self._call_unary(head + headers, message, timeout))
 
         return call
 

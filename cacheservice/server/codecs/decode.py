@@ -148,6 +148,15 @@ def identify(operation: object, request_id: int, retry_window_ms: int) -> None:
         operation.retry_window_ms = retry_window_ms
 
 
+def first_attempt_ids(request: pb.ExchangeRequest, size: int) -> Sequence[int] | None:
+    """Returns the request ids of a batch of `size` rows, if it has any; None if it needs `identify_rows`."""
+    attempt = request.attempt
+    first: int = attempt.request_id & _REQUEST_ID_MASK
+    if attempt.retry_window_ms or request.request_offsets or first + size > _REQUEST_ID_MASK:
+        return None
+    return range(first, first + size) if first else ()
+
+
 def identify_rows(
     operations: Sequence[Operation], refused: dict[int, CacheServiceError], request: pb.ExchangeRequest
 ) -> None:

@@ -1,0 +1,99 @@
+"""Revokes writes that were given up while an attempt may still reach a node.
+
+A revocation is a retry with the write's request id that changes nothing. Its completion record keeps the
+write from being executed afterwards. It is sent only if the key is written again before the attempt expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from cacheservice.client.batching.batch import Batch
+from cacheservice.errors import InvalidArgument, Unavailable
+from cacheservice.v1 import cache_pb2 as pb
+
+_NO_SUCH_VERSION = 1
+
+
+@dataclass(slots=True)
+class _Write:
+    expires_at: float
+    caller: asyncio.Future[Any] | None
+    """The caller's result; None once it has given up."""
+    is_being_revoked: bool = False
+    error: BaseException | None = None
+    """Why the last revocation failed."""
+
+
+class AbandonedWrites:
+    """The writes with an attempt that got no response, and has not expired. Times are the event loop's."""
+
+    def __init__(self, send: Callable[[str, pb.KeyOperation], asyncio.Future[Any]]) -> None:
+        """`send` executes a key's revocation, ahead of the writes that wait for it."""
+        self.by_key: dict[str, dict[int, _Write]] = {}
+        """The writes by key and request id."""
+        self._send = send
+
+    def add(
+        self, key: str, request_id: int, expires_at: float, caller: asyncio.Future[Any] | None = None
+    ) -> None:
+        write = self.by_key.setdefault(key, {}).setdefault(request_id, _Write(expires_at, caller))
+        write.expires_at = max(write.expires_at, expires_at)
+
+    def add_batch(self, batch: Batch) -> None:
+        """Records a batch whose connection broke. Its rows count as abandoned unless a retry succeeds."""
+        callers = list(batch.receiver.awaited())
+        for key, offset, caller in zip(
+            batch.keys,
+            batch.offsets or range(len(batch.keys)),
+            callers * len(batch.keys) if batch.is_multi_key else callers,
+            strict=True,
+        ):
+            self.add(key, batch.request_id + offset, batch.failover_at, caller)
+
+    def expire(self, now: float) -> None:
+        for key, writes in list(self.by_key.items()):
+            for request_id in [each for each, write in writes.items() if write.expires_at <= now]:
+                self._remove(key, request_id)
+
+    def blocks(self, key: str) -> bool:
+        """Whether a new write of the key must wait. Starts the revocations that it waits for.
+
+        Raises Unavailable if one has failed; the next call tries again.
+        """
+        is_blocked = False
+        for request_id, write in list(self.by_key.get(key, {}).items()):
+            if write.caller is not None and not write.caller.done():
+                continue
+            if write.caller is not None and not write.caller.cancelled() and write.caller.exception() is None:
+                self._remove(key, request_id)
+                continue
+            if write.error is not None:
+                error, write.error = write.error, None
+                raise Unavailable(f"an abandoned write of the key could not be revoked: {error}")
+            is_blocked = True
+            if not write.is_being_revoked:
+                self._revoke(key, request_id, write)
+        return is_blocked
+
+    def _revoke(self, key: str, request_id: int, write: _Write) -> None:
+        request = pb.DeleteRequest(key=key, if_version=_NO_SUCH_VERSION)
+        request.attempt.request_id, request.attempt.retry_window_ms = request_id, 1
+        write.is_being_revoked = True
+        sent = self._send(key, pb.KeyOperation(delete=request))
+        sent.add_done_callback(partial(self._on_response, key, request_id, write))
+
+    def _on_response(self, key: str, request_id: int, write: _Write, sent: asyncio.Future[Any]) -> None:
+        write.is_being_revoked, write.error = False, sent.exception()
+        # InvalidArgument means that the id has a record already: the write itself came first.
+        if write.error is None or isinstance(write.error, InvalidArgument):
+            self._remove(key, request_id)
+
+    def _remove(self, key: str, request_id: int) -> None:
+        writes = self.by_key.get(key, {})
+        if writes.pop(request_id, None) and not writes:
+            del self.by_key[key]
