@@ -144,6 +144,8 @@ def test_they_come_back_from_the_journal_of_owner_or_replica(lost: str) -> None:
         world.disks.lose(lost)
         await start_all(world, names, pause=1)
         await world.until_whole(60)
+        assert await world.nodes["n1"].node.agreement.forget([lost])  # It may have written alone.
+        await world.until_whole(60)
         await expect(world, MEMBERS)
 
     simulate(story, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
