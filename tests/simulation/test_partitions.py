@@ -190,3 +190,15 @@ def test_nodes_that_become_slow_do_not_exclude_each_other() -> None:
         assert world.nodes["n1"].node.ownership.term == term
 
     simulate(3, story)
+
+
+def test_nodes_that_start_together_found_one_cluster() -> None:
+    async def start(seed: int) -> None:
+        world = World(seed, 2, virtual_nodes=8)
+        world.network.max_delay_ms = 20
+        await world.until_whole(30)
+        world.stop()
+        assert sum(f"{each}: term 1 ['{each}']" in "".join(world.trace) for each in ("n1", "n2")) < 2
+
+    for seed in range(10):
+        run(start(seed))

@@ -343,6 +343,8 @@ class Agreement:
     def _known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""
         known = set(self._peers.view.membership_generations)
+        if not self._ownership.term:  # Starting nodes may be founding a cluster before gossip says so.
+            known |= self._peers.view.starting
         for configuration in (self._vote.accepted, self._ownership.configuration):
             known.update(
                 each for placed in configuration.placements.values() for each, _ in placed.voters[-1]
@@ -548,7 +550,7 @@ class Agreement:
         ):
             return False
         self._commit(ballot)
-        for node_id in sorted((participants | self._known_nodes()) - {self._node_id}):
+        for node_id in sorted((survey.statuses.keys() | self._known_nodes()) - {self._node_id}):
             self._keep(asyncio.create_task(self._call(node_id, Message(0), self._timeout_ms)))
         return True
 

@@ -25,6 +25,8 @@ class ClusterView:
     """
     left: frozenset[str] = field(default_factory=frozenset)
     """Members that have announced that they stop."""
+    starting: frozenset[str] = field(default_factory=frozenset)
+    """Members that have not entered the ring yet."""
 
     def owners(self, key: str) -> tuple[str, ...]:
         """Returns the nodes that should hold `key`, the primary first."""
@@ -62,6 +64,7 @@ class ViewBuilder:
             frozenset(member.node_id for member in members if member.state is State.DEAD),
             self._generations,
             frozenset(member.node_id for member in members if member.state is State.LEFT),
+            frozenset(member.node_id for member in members if member.is_reachable).difference(holding),
         )
 
     def _updated(self, ring: Ring, members: Iterable[Member]) -> Ring:
