@@ -385,7 +385,7 @@ class Router:
 
         If all nodes were tried and this one is not connected, each is tried once more: an address may be that
         of a load balancer, and a node may be about to return. They are tried up to MAX_REFUSALS times if this
-        one has refused the batch because it is about to stop.
+        one has refused the batch because it is about to stop, and until the deadline if it is only slow.
         """
         if not self._is_closed:
             sdk.count_unanswered(stream.address, len(batch.keys), error)
@@ -408,7 +408,8 @@ class Router:
         if not self._is_closed and self._loop.time() < batch.deadline:
             rows_by_stream = self._by_stream(batch.keys, tried)
             limit = MAX_REFUSALS if isinstance(error, NotReady) else 1
-            if not (rows_by_stream or rounds >= limit or stream.is_open):
+            may_repeat = rounds < limit or isinstance(error, DeadlineExceeded)
+            if may_repeat and not (rows_by_stream or stream.is_open):
                 tried, rounds = frozenset(), rounds + 1
                 rows_by_stream = self._by_stream(batch.keys)
         left = set(range(len(batch.keys)))

@@ -459,6 +459,16 @@ async def test_what_waits_for_a_silent_node_goes_to_the_first_that_is_back(
         assert await cache.incr("n") == 1
 
 
+async def test_a_node_that_is_slow_to_connect_gets_the_whole_timeout(address: str, connect: Connect) -> None:
+    cache = await connect(address, timeout=3_600)
+    stream = cache._router().stream("n")
+    call = asyncio.ensure_future(cache.incr("n"))
+    await asyncio.sleep(0)
+    for _ in range(5):
+        stream.failed(DeadlineExceeded("failed to connect"), maybe_executed=False)
+    assert await call == 1
+
+
 async def test_another_cluster_at_a_members_address_gets_no_call(
     stack: AsyncExitStack, connect: Connect
 ) -> None:
