@@ -40,6 +40,7 @@ HOT_PATH = (
     "wire_format.py",
 )
 LEFT_OUT = {
+    "client/batching/abandoned.py",
     "node/cluster/configuration.py",
     "node/cluster/succession.py",
     "server/codecs/configuration.py",
