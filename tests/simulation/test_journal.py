@@ -155,6 +155,7 @@ def test_nothing_is_lost_that_was_acknowledged(seed: int, lose_a_disk: bool) -> 
 
 
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 20))])
+@pytest.mark.slow
 def test_nothing_is_lost_that_was_acknowledged_while_a_disk_was_full(seed: int) -> None:
     run(story(seed, JournalMode.WRITE, lose_a_disk=False, has_full_disk=True))
 

@@ -79,6 +79,7 @@ def test_a_minority_that_grows_into_the_majority_resurrects_nothing() -> None:
     simulate(3, story)
 
 
+@pytest.mark.slow
 def test_a_minority_that_grows_into_a_majority_and_loses_resurrects_nothing() -> None:
     async def story(world: World) -> None:
         key, winner = key_of(world, "n1", "n2"), world.nodes["n2"].node
@@ -111,6 +112,7 @@ def test_a_write_in_the_minority_outlives_its_primary(write: Callable[[str], Ope
 
 
 @pytest.mark.parametrize(("loader", "writer"), [("n1", "n3"), ("n3", "n1")])
+@pytest.mark.slow
 def test_a_load_loses_against_a_write_during_it_on_the_other_side(loader: str, writer: str) -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n3")
@@ -128,6 +130,7 @@ def test_a_load_loses_against_a_write_during_it_on_the_other_side(loader: str, w
 
 
 @pytest.mark.parametrize(("writer", "invalidator"), [("n1", "n3"), ("n3", "n1")])
+@pytest.mark.slow
 def test_an_invalidation_covers_the_other_side_whose_clock_is_ahead(writer: str, invalidator: str) -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n3")
