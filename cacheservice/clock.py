@@ -62,7 +62,7 @@ class SystemClock:
 def uptime() -> tuple[str, int]:
     """Returns the id of this boot of the machine, "" if it is unknown, and the milliseconds since then."""
     try:
-        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_bytes().decode().strip()
     except OSError:
         boot_id = ""
     return boot_id, monotonic_ns() // 1_000_000

@@ -13,8 +13,10 @@ from tests.unit.persistence.lives import life
 HOUR_MS = 3_600_000
 
 
-class Machine(ManualClock):
-    boot_id = "first"
+class Machine:
+    def __init__(self) -> None:
+        self.clock = ManualClock()
+        self.boot_id = "first"
 
 
 @pytest.fixture
@@ -22,7 +24,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     made = Machine()
     for module in ("files", "restorer"):
         monkeypatch.setattr(
-            f"cacheservice.persistence.{module}.uptime", lambda: (made.boot_id, made.now_ms())
+            f"cacheservice.persistence.{module}.uptime", lambda: (made.boot_id, made.clock.now_ms())
         )
     return made
 
@@ -33,17 +35,17 @@ async def test_only_time_that_has_certainly_passed_is_deducted(
     tmp_path: Path, machine: Machine, has_snapshot: bool, reboots: bool, ttl_ms: int
 ) -> None:
     for _ in range(2):
-        async with life(tmp_path, clock=machine, consistency="strict") as process:
+        async with life(tmp_path, clock=machine.clock, consistency="strict") as process:
             process.node.shard.apply(Set("lock", b"holder", ttl_ms=30_000, if_absent=True))
             await process.flush()
             if has_snapshot:
                 await process.snapshot()
-            machine.advance(1_000)
+            machine.clock.advance(1_000)
             await process.set("other")
-        machine.advance(5_000)
-        machine.jump_wall(HOUR_MS)
+        machine.clock.advance(5_000)
+        machine.clock.jump_wall(HOUR_MS)
         machine.boot_id += "+" * reboots
-    async with life(tmp_path, clock=machine, consistency="strict") as process:
+    async with life(tmp_path, clock=machine.clock, consistency="strict") as process:
         assert process.node.shard.get(Get("lock")).ttl_ms == ttl_ms
 
 
@@ -51,11 +53,11 @@ async def test_only_time_that_has_certainly_passed_is_deducted(
 async def test_an_entry_that_was_seen_to_expire_stays_expired(
     tmp_path: Path, machine: Machine, is_primary: bool
 ) -> None:
-    async with life(tmp_path, clock=machine, consistency="strict") as process:
+    async with life(tmp_path, clock=machine.clock, consistency="strict") as process:
         shard = process.node.shard
         shard.apply(Set("lock", b"holder", ttl_ms=1_000))
         await process.flush()
-        machine.advance(2_000)
+        machine.clock.advance(2_000)
         if is_primary:
             shard.confirmation("lock")
         else:
@@ -63,6 +65,6 @@ async def test_an_entry_that_was_seen_to_expire_stays_expired(
         assert shard.journal is not None
         assert shard.journal.needs_sync(["lock"])
         await process.flush()
-    machine.jump_wall(-HOUR_MS)
-    async with life(tmp_path, clock=machine, consistency="strict") as process:
+    machine.clock.jump_wall(-HOUR_MS)
+    async with life(tmp_path, clock=machine.clock, consistency="strict") as process:
         assert not process.held(["lock"])
