@@ -152,7 +152,10 @@ def trim_to(cuts: list[Cut], new: list[NewRow], size: int, keep: int) -> tuple[l
 
 
 def _without_first(cuts: list[Cut], excess: int) -> tuple[list[Cut], int]:
-    """Extends the cuts to drop the first `excess` resulting rows; also returns how many of them were new."""
+    """Extends an edit so that it also drops the first `excess` rows of its result.
+
+    Each cut replaces a range of rows by added ones. Returns the cuts, and the number of added rows dropped.
+    """
     row = dropped = 0
     for index, (start, stop, added) in enumerate(cuts):
         if excess <= start - row:
