@@ -120,10 +120,13 @@ class Invalidations:
         unreachable = [node_id for node_id, version in zip(others, versions, strict=True) if version is None]
         await self._until_excluded(unreachable, deadline - timeout_ms // 10)
         fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, versions)]))
+        placements = self._placements(fence)
         # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
-        if any(placed.term != self._ownership.term for placed in self._placements(fence).values()):
+        if any(placed.term != self._ownership.term for placed in placements.values()):
             raise NoOwnerReachable("not invalidated: some journaled or strict keys are unavailable")
         self.record(fence)
+        if placements.keys() == {Guarantee.VOLATILE} and placements[Guarantee.VOLATILE].is_minority:
+            self._forked[kind, pattern] = placements[Guarantee.VOLATILE]
         durable = self._wait_durable(fence, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         others = [node_id for node_id in self._generations() if node_id not in unreachable]
@@ -134,12 +137,9 @@ class Invalidations:
         failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
         self._prune()
         await self._until_excluded(failed, deadline - timeout_ms // 10)
-        current, placements = self._ownership.configuration, self._placements(fence)
-        if any(map(current.refuses_keys, placements)):
+        if any(map(self._ownership.configuration.refuses_keys, placements)):
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
             raise NoOwnerReachable("not invalidated everywhere: some keys are unavailable")
-        if placements.keys() == {Guarantee.VOLATILE} and current.volatile.is_minority:
-            self._forked[kind, pattern] = current.volatile
         unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
         if durable is not None:
             await durable.future
