@@ -138,7 +138,9 @@ class _Standing(IntEnum):
     REJOINED = 1
     RESTARTED = 2
     ABSENT = 3
-    LOST = 4
+    INCOMPLETE = 4
+    """Restarted with a journal that lacks writes, which an absent node may have."""
+    LOST = 5
 
 
 class _Succession:
@@ -369,8 +371,9 @@ class _Succession:
             if not placed.is_present(node_id, seats):
                 return rank, _Standing.ABSENT
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
-                restored = self._present[node_id].restored
-                return rank, _Standing.RESTARTED, -restored, 0 if restored == FINAL else seats[node_id].disk
+                status = self._present[node_id]
+                kind = _Standing.INCOMPLETE if status.has_journal_gap else _Standing.RESTARTED
+                return rank, kind, -status.restored, 0 if status.restored == FINAL else seats[node_id].disk
             if node_id not in self._running or placed.term < min(self._last.term, seats[node_id].joined):
                 # Journals differ by the writes that were in flight, so all but one are compared.
                 return rank, _Standing.RESTARTED, seats[node_id].disk
