@@ -27,7 +27,7 @@ help: ## Show this list
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
-test-all: test test-rest ## Run all checks and tests (about 25 minutes on two cores; SOAK=1 for longer runs)
+test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 for longer runs)
 # The compiler and mypy use the time in which tests of real processes wait. Two test runs never share the cores.
 test-rest: $(VENV)/dev .venv-proto/done .tools/done
 	@$(call each,$(BUILD)/made types,nice -n 5) & $(call each,network slow) || failed=1; wait $$! || failed=1; \
@@ -46,7 +46,7 @@ network: $(VENV)/dev .tools/done ## Run the tests with network faults and pods (
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done ## Run the tests that need an otherwise idle machine (needs root)
 	$(PYTEST) 0 -m alone $(call marked,alone)
-simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (twenty minutes; SEEDS=500 for more)
+simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (half an hour; SEEDS=500 for more)
 	SEEDS=$(or $(SEEDS),200) $(PYTEST) 2 -m simulation --timeout 1200 tests/simulation
 faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (45 minutes; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults $(SCENARIOS) $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) \
