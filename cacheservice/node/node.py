@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.agreement import LEASE_MS, Agreement, VoteStorage
-from cacheservice.node.cluster.configuration import Configuration, Progress
+from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED, Configuration, Progress
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import ClusterView, Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -157,8 +157,8 @@ class Node:
             await self.invalidations.propagate(self.forward_timeout_ms)
             if not was_caught_up:
                 with suppress(PeerUnreachable):
-                    if self.reconciliation.is_pending and self.ownership.joined and not self.is_restoring:
-                        await self.reconciliation.deliver()
+                    if self.reconciliation.is_pending and self.ownership.joined:
+                        await self.reconciliation.deliver(is_restoring=self.is_restoring)
                         self.handoff.wake()
                     await self.hinted_handoff.deliver()
                 self.agreement.reconsider()
@@ -181,9 +181,7 @@ class Node:
 
     def awaited(self) -> list[str]:
         """Returns the nodes to name as awaited while the cluster is not settled; empty once it is."""
-        others = {*self.ownership.configuration.seats, *self.peers.view.membership_generations} - {
-            self.node_id
-        }
+        others = {*self.ownership.configuration.seats, *self.peers.view.active} - {self.node_id}
         return [] if self.is_settled else sorted(others) or [self.node_id]
 
     @property
@@ -261,11 +259,12 @@ class Node:
         lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
         self.invalidations.term_began(before)
-        self.reconciliation.term_began()
+        if (diverged_at := self.reconciliation.term_began()) > SEPARATELY_FOUNDED:
+            self.invalidations.repeat(diverged_at)
         self.replicator.term_began(is_unbroken)
         self.replica.term_began(is_new_handoff)
         self.handoff.term_began(before)
-        self._spare_replicas.view_changed(is_moving=ownership.configuration.is_moving)
+        self._spare_replicas.term_began(is_moving=ownership.configuration.is_moving)
         self._term_began.set()
         self._on_progress()
 

@@ -283,19 +283,9 @@ class Primary:
         if shard.journal is not None and not isinstance(operation, NO_WRITES):
             shard.journal.check(key)
         result, change = shard.apply(operation)
-        if change is None and shard.tombstones.is_retaining:
-            self._block_restore(operation)
+        if change is None and shard.tombstones.is_retaining and not isinstance(operation, NO_WRITES):
+            shard.block_restore(key)
         return result, change
-
-    def _block_restore(self, operation: Operation) -> None:
-        """Keeps a snapshot from restoring a key for which a write has just found no entry.
-
-        The restored entry would lack the write. Journaled keys are exempt: they must not be lost only
-        because the node that holds them has not restarted yet.
-        """
-        shard, key = self._shard, operation.key
-        if not (isinstance(operation, NO_WRITES) or shard.holds(key) or shard.namespaces.of(key).journal):
-            shard.tombstones.mark_outdated(key, shard.next_version())
 
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.

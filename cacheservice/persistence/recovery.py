@@ -51,7 +51,6 @@ from cacheservice.persistence.blocks import (
     restored_changes,
     without_expired,
 )
-from cacheservice.ring import Ring
 from cacheservice.store import tags_of
 
 _log = logging.getLogger(__name__)
@@ -60,7 +59,6 @@ LOADING_WAIT_MS = 120_000
 """Maximum time that a starting node waits for other nodes to read their files."""
 STRAGGLER_WAIT_MS = 5_000
 """Time that a starting node waits even for nodes that it can do without: their snapshots may be later."""
-MAX_RINGS = 8
 POLL_SECONDS = 0.1
 INCOMPLETE = 1
 """`Status.restored` of a node that lacks some of its files' entries. Others report `Manifest.version`."""
@@ -292,7 +290,8 @@ class BackgroundRestore:
 
     Meanwhile the node hands off nothing, every write leaves a tombstone for older versions, and no tombstone
     expires. If these cannot prove that an entry is current, it is skipped or the restore stops: a missing
-    entry can be loaded again, but a stale one would go unnoticed.
+    entry can be loaded again, but a stale one would go unnoticed. Keys whose writes the node does not receive
+    need no rule here: it is not in sync for them until the handoff has compared them.
     """
 
     def __init__(
@@ -304,6 +303,8 @@ class BackgroundRestore:
     ) -> None:
         self.count = 0
         """Number of entries restored so far."""
+        self.has_begun = False
+        """Whether the node has entered the ring."""
         self.is_over = False
         self.stop_reason = ""
         """Why entries were left unread; "" if none were."""
@@ -314,20 +315,11 @@ class BackgroundRestore:
         self._ends_at = clock.now_ms() + MAX_BACKGROUND_MS
         self._start_version = node.shard.next_version()
         """Every write that this node applies from now on has a higher version."""
-        self._rings: list[Ring] = []
-        """Rings since the restore started. The node has seen all writes to keys that it owns in all of them.
-        """
-        self._generation: int | None = None
         self._may_begin = asyncio.Event()
         tombstones = node.shard.tombstones
         for key in tombstones.keys():  # noqa: SIM118
             tombstones.mark_outdated(key, tombstones.version(key))
         node.on_view = self._view_changed
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether the node has entered the ring."""
-        return self._generation is not None
 
     async def run(self) -> None:
         """Waits until the node is in the ring, then restores the remaining blocks. Propagates read errors."""
@@ -359,7 +351,7 @@ class BackgroundRestore:
             )
             store = self._node.shard.store
             before = len(store)
-            current = self._owned(self._provably_current(changes))
+            current = self._provably_current(changes)
             self._left_out.read += len(rows)
             self._left_out.add(UNCERTAIN, len(changes) - len(current))
             self._left_out.add_refused(self._node.shard, current, self._node.replica.restore_if_room(current))
@@ -375,20 +367,9 @@ class BackgroundRestore:
         return ""
 
     def _view_changed(self, view: ClusterView) -> None:
-        generation = view.membership_generations.get(self._node.node_id)
-        self._generation = self._generation or generation
-        if not self.has_begun:
-            return
-        self._may_begin.set()
-        # A node that seems dead may be serving behind a partition.
-        is_any_dead = any(member.node_id in view.dead for ring in self._rings for member in ring.members)
-        if is_any_dead or generation != self._generation:
-            self.stop("this node may have missed writes")
-        # Adding nodes gives existing members no new keys, so a larger ring makes its subsets redundant.
-        members = set(view.ring.members)
-        self._rings = [*(ring for ring in self._rings if not members.issuperset(ring.members)), view.ring]
-        if len(self._rings) > MAX_RINGS:
-            self.stop("too many nodes have left")
+        if self._node.node_id in view.active:
+            self.has_begun = True
+            self._may_begin.set()
 
     def _provably_current(self, changes: list[Change]) -> list[Change]:
         """Filters out entries that might be stale without a tombstone or fence showing it."""
@@ -409,15 +390,6 @@ class BackgroundRestore:
             # These namespaces got a journal after the snapshot; newer, replayed values may have been evicted.
             changes = [change for change in changes if not shard.namespaces.of(change.key).journal]
         return changes
-
-    def _owned(self, changes: list[Change]) -> list[Change]:
-        """Keeps only entries whose keys this node has owned throughout the restore."""
-        if self._has_owned([change.key for change in changes]):
-            return changes
-        return [change for change in changes if self._has_owned([change.key])]
-
-    def _has_owned(self, keys: list[str]) -> bool:
-        return all(ring.holds(self._node.node_id, keys, ring.replication_factor) for ring in self._rings)
 
 
 def _tags_in(change: Change) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Keeps a node with an empty folder from founding a cluster while journaled or strict keys are away."""
+"""Keeps a node without data from founding a second cluster while the first is out of reach."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     if node.agreement.vote.accepted.term:
         return ""
     if node.shard.namespaces.guarantees == {Guarantee.VOLATILE} and not await _unused_folders(settings):
-        return ""
+        return await _reason_to_suspect_partition(node, gossip)
     members = {member.node_id for member in gossip.members if member.is_reachable}
     statuses = await node.agreement.statuses(members)
     informed = [status for status in statuses.values() if status.vote.accepted.term]
@@ -39,6 +39,16 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     if unused:
         raise UnusableFiles(f"the node does not start, because {unused} ({_DOCS})")
     return ""
+
+
+async def _reason_to_suspect_partition(node: Node, gossip: Gossip) -> str:
+    """Applies the rule for a running minority to a node that may have restarted behind a partition."""
+    if node.ring.members or not (silent := await gossip.seeds_cut_off()):
+        return ""
+    return (
+        f"most seeds do not respond, and may be serving behind a network partition: {format_list(silent)}. "
+        "Start these machines; to found a new cluster without them, remove them from seeds"
+    )
 
 
 async def _unused_folders(settings: Settings) -> str:

@@ -12,19 +12,17 @@ import grpc
 import pytest
 
 from cacheservice.client import Client
-from cacheservice.errors import CacheServiceError, TooFewMembers
-from cacheservice.ring import Ring, RingMember
+from cacheservice.errors import CacheServiceError, Unavailable
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import InvalidatePrefixRequest, InvalidatePrefixResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.network import NodesOnHosts, require_privileges
 from tests.e2e.processes import FAILOVER, read_via
-from tests.e2e.test_elasticity import COPIES, all_owners_have
+from tests.e2e.test_elasticity import all_owners_have
 from tests.effort import SOAK
 
 TIMEOUT = 20.0
-RING = Ring(RingMember(f"n{number}") for number in range(1, 6))
 AGE_SECONDS = 2.5
 """Time between competing writes. An entry's age leaves out its time in transit, which is less than this."""
 FAULT_SECONDS = 60 if SOAK else 35
@@ -35,9 +33,9 @@ pytestmark = pytest.mark.network
 
 @pytest.fixture
 def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[NodesOnHosts]:
-    """Five nodes; a test may be parametrized with their flags."""
+    """Five nodes; a test may be parametrized with another number, followed by flags."""
     require_privileges()
-    nodes = NodesOnHosts(tmp_path, 5, *getattr(request, "param", ()))
+    nodes = NodesOnHosts(tmp_path, *getattr(request, "param", (5,)))
     yield nodes
     nodes.stop()
 
@@ -57,12 +55,6 @@ def values_via(node: NodeProcess, keys: Sequence[str]) -> dict[str, bytes | Cach
     return {key: each[1] if isinstance(each, tuple) else each for key, each in read_via(node, keys).items()}
 
 
-def held_by(side: Sequence[NodeProcess], values: dict[str, bytes]) -> dict[str, bytes]:
-    """Returns the values that had an owner on one side when the network was parted."""
-    node_ids = {node.node_id for node in side}
-    return {key: value for key, value in values.items() if node_ids.intersection(RING.owners(key, COPIES))}
-
-
 def wait_agreed(nodes: Sequence[NodeProcess], keys: Sequence[str], expected: dict[str, bytes]) -> None:
     """Waits until every node serves just these values of the keys, and all their owners store them."""
     with suppress(TimeoutError):  # The assertion shows the difference.
@@ -74,9 +66,9 @@ def wait_agreed(nodes: Sequence[NodeProcess], keys: Sequence[str], expected: dic
 
 def part(nodes: NodesOnHosts) -> None:
     """Parts nodes 1 and 2 from the others, and waits until the sides take each other for dead."""
-    nodes.network.part({1, 2}, {3, 4, 5})
-    small, large = {"n1", "n2"}, {"n3", "n4", "n5"}
-    wait_until(lambda: nodes.views() == [small, small, large, large, large], "two clusters")
+    nodes.network.part({1, 2}, set(range(3, len(nodes.nodes) + 1)))
+    one, other = {"n1", "n2"}, {node.node_id for node in nodes.nodes[2:]}
+    wait_until(lambda: nodes.views() == [one] * 2 + [other] * len(other), "two clusters")
 
 
 def invalidate_prefix(node: NodeProcess, prefix: str) -> InvalidatePrefixResponse:
@@ -129,46 +121,35 @@ def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("nodes", [FAILOVER], indirect=True)
-async def test_both_sides_of_a_parted_network_are_written_to_and_agree_afterwards(
-    nodes: NodesOnHosts,
-) -> None:
-    small, large = nodes.nodes[:2], nodes.nodes[2:]
-    groups = [keys_of(name) for name in ("untouched", "small", "small-last", "large-last", "removed")]
-    _, only_small, small_last, large_last, removed = groups
-    old, new = [key for group in groups for key in group], keys_of("new")
-    expected = held_by(large, await write(nodes.nodes, old, b"before"))
+@pytest.mark.parametrize("nodes", [(4, *FAILOVER)], indirect=True)
+async def test_equal_halves_both_serve_and_agree_afterwards(nodes: NodesOnHosts) -> None:
+    one, other = nodes.nodes[:2], nodes.nodes[2:]
+    one_last, other_last, removed = (keys_of(name) for name in ("one-last", "other-last", "removed"))
+    await write(nodes.nodes, keys := one_last + other_last + removed, b"before")
 
     part(nodes)
-    await write(small, large_last, b"earlier")
-    await write(large, small_last + removed, b"earlier")
-    # A key of which the winning side has no entry stays a miss: that side may have deleted it.
-    await write(small, new, b"small")
-    expected |= held_by(large, await write(small, only_small, b"small"))
+    await write(one, other_last, b"earlier")
+    await write(other, one_last + removed, b"earlier")
     await asyncio.sleep(AGE_SECONDS)
-    expected |= await write(small, small_last, b"later")
-    expected |= await write(large, large_last, b"later")
-    assert set(invalidate_prefix(small[0], "removed:").unreachable) == {node.node_id for node in large}
-    expected = {key: value for key, value in expected.items() if key not in removed}
-    await write(large, removed[:5], b"after")  # The invalidation is repeated when the partition heals.
+    expected = await write(one, one_last, b"later") | await write(other, other_last, b"later")
+    assert set(invalidate_prefix(one[0], "removed:").unreachable) == {node.node_id for node in other}
 
     nodes.network.heal()
     nodes.wait_converged()
-    wait_agreed(nodes.nodes, old + new, expected)
+    wait_agreed(nodes.nodes, keys, expected)
 
 
-@pytest.mark.parametrize("nodes", [("--min-members", "3", *FAILOVER)], indirect=True)
-async def test_with_min_members_the_smaller_side_of_a_parted_network_only_reads(nodes: NodesOnHosts) -> None:
+@pytest.mark.parametrize("nodes", [(5, *FAILOVER)], indirect=True)
+async def test_the_smaller_side_of_a_partition_refuses(nodes: NodesOnHosts) -> None:
     small, large = nodes.nodes[:2], nodes.nodes[2:]
     keys = keys_of("key")
     before = await write(nodes.nodes, keys, b"before")
     wait_agreed(nodes.nodes, keys, before)
 
     part(nodes)
-    for key in keys:
-        with pytest.raises(TooFewMembers):
-            await write(small, [key], b"refused")
-    assert [values_via(node, keys) for node in small] == [held_by(small, before)] * 2
+    async with Client(small[0].address, routing="proxy", timeout=TIMEOUT / 4) as cache:
+        refused = await asyncio.gather(cache.delete(keys[0]), cache.get(keys[1]), return_exceptions=True)
+    assert all(isinstance(each, Unavailable) for each in refused), refused
     during = await write(large, keys, b"during")
 
     nodes.network.heal()

@@ -13,6 +13,7 @@ from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
+from tests.simulation.test_partitions import heal, isolate
 from tests.simulation.test_snapshots import (
     KEYS,
     TIMEOUT_MS,
@@ -187,6 +188,28 @@ def test_keys_that_others_own_now_stay_as_those_have_them() -> None:
         await never_old(world, moved)
 
     simulate(1, 2, story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [0, 12], ids=["excluded", "declared dead"])
+@pytest.mark.parametrize(("nodes", "away"), [(2, "n1"), (2, "n2"), (3, "n1"), (3, "n3")])
+def test_a_node_restores_no_entry_that_was_replaced_while_it_was_cut_off(
+    nodes: int, away: str, seconds: int
+) -> None:
+    async def story(world: World) -> None:
+        await cut_the_power(world, read_seconds=4)
+        await asyncio.sleep(1)
+        isolate(world, away)
+        await asyncio.sleep(2 + seconds)
+        via = min(world.nodes.keys() - {away})
+        operations = [Set(key, b"brief", ttl_ms=1) for key in KEYS]
+        results = await world.nodes[via].node.forwarder.execute(operations, timeout_ms=1_000)
+        replaced = [key for key, each in zip(KEYS, results, strict=True) if not isinstance(each, Exception)]
+        await heal(world)
+        assert is_reading(world)
+        await never_old(world, replaced)
+
+    simulate(0, nodes, story)
 
 
 def test_what_the_last_node_to_stop_has_written_for_the_others_outdates_their_entries() -> None:

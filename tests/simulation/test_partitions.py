@@ -61,14 +61,44 @@ async def heal(world: World) -> None:
     await asyncio.sleep(5)
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_minority_refuses_and_drops_its_entries_if_the_majority_then_crashes(restarts: bool) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n2")
+        await call(world, "n1", Set(key, b"old"))
+        isolate(world, "n1")
+        await call(world, "n2", Delete(key))
+        with pytest.raises(TimeoutError):
+            await call(world, "n1", Delete(key))
+        for node_id in ("n2", "n3"):
+            world.crash(node_id)
+            if restarts:
+                world.start(node_id)
+        await heal(world)
+        assert not (await call(world, "n1", Get(key))).value
+
+    simulate(3, story)
+
+
+def test_the_survivor_of_two_crashes_keeps_its_entries() -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n2", "n1")
+        await call(world, "n1", Set(key, b"value"))
+        world.crash("n2")
+        world.crash("n3")
+        assert (await call(world, "n1", Get(key))).value == b"value"
+
+    simulate(3, story)
+
+
 def test_a_minority_that_grows_into_the_majority_resurrects_nothing() -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n2")
         await call(world, "n1", Set(key, b"old"))
         isolate(world, "n2", "n3")
         await call(world, "n2", Delete(key))
-        await call(world, "n1", Set("other", b""))
         world.start("n4")
+        await call(world, "n1", Set("other", b""))
         await asyncio.sleep(10)
         for _ in range(3):  # The side with the higher term wins.
             world.nodes["n1"].node.agreement.end_term(world.nodes["n1"].node.ownership.term, "n4")
@@ -85,8 +115,8 @@ def test_a_minority_that_grows_into_a_majority_and_loses_resurrects_nothing() ->
         key, winner = key_of(world, "n1", "n2"), world.nodes["n2"].node
         await call(world, "n1", Set(key, b"old"))
         isolate(world, "n2", "n3")
-        await call(world, "n1", Set(key, b"new", ttl_ms=1))
         world.start("n4")
+        await call(world, "n1", Set(key, b"new", ttl_ms=1))
         await asyncio.sleep(10)
         for _ in range(10):
             winner.agreement.end_term(winner.ownership.term, "n3")
@@ -98,7 +128,7 @@ def test_a_minority_that_grows_into_a_majority_and_loses_resurrects_nothing() ->
 
 
 @pytest.mark.parametrize("write", [Delete, lambda key: Set(key, b"new", ttl_ms=1)])
-def test_a_write_in_the_minority_outlives_its_primary(write: Callable[[str], Operation]) -> None:
+def test_a_write_in_one_half_outlives_its_primary(write: Callable[[str], Operation]) -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n3")
         await call(world, "n1", Set(key, b"old"))
@@ -108,7 +138,7 @@ def test_a_write_in_the_minority_outlives_its_primary(write: Callable[[str], Ope
         await heal(world)
         assert not (await call(world, "n3", Get(key))).value
 
-    simulate(5, story)
+    simulate(4, story)
 
 
 @pytest.mark.parametrize(("loader", "writer"), [("n1", "n3"), ("n3", "n1")])
@@ -117,7 +147,9 @@ def test_a_load_loses_against_a_write_during_it_on_the_other_side(loader: str, w
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n3")
         isolate(world, "n1", "n2")
-        await call(world, "n1", Delete(key))
+        await call(world, "n1", Delete(key_of(world, "n3", "n4")))
+        await call(world, "n3", Delete(key_of(world, "n1", "n2")))
+        await asyncio.sleep(3)
         token = (await call(world, loader, Get(key, lease=TO_LOAD))).lease.token
         await asyncio.sleep(0.5)
         await call(world, writer, Set(key, b"new"))
@@ -126,7 +158,7 @@ def test_a_load_loses_against_a_write_during_it_on_the_other_side(loader: str, w
         await heal(world)
         assert (await call(world, "n3", Get(key))).value == b"new"
 
-    simulate(5, story)
+    simulate(4, story)
 
 
 @pytest.mark.parametrize(("writer", "invalidator"), [("n1", "n3"), ("n3", "n1")])
@@ -147,7 +179,7 @@ def test_an_invalidation_covers_the_other_side_whose_clock_is_ahead(writer: str,
         await heal(world)
         assert not (await call(world, "n3", Get(key))).value
 
-    simulate(5, story)
+    simulate(4, story)
 
 
 def test_a_deposed_primary_loses_a_write_that_has_the_version_of_its_successors() -> None:

@@ -123,7 +123,6 @@ class Agreement:
         self._round_trip_ms = 0
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
         self._was_suspended = False
-        self._has_clients = False
         self._has_retired = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
         self._tasks: set[asyncio.Task[object]] = set()
@@ -161,9 +160,6 @@ class Agreement:
 
     async def changed(self, timeout_ms: int) -> None:
         """Waits, for a client's request, until a term begins, the lease is renewed or a proposal fails."""
-        if not self.has_quorum:
-            self._has_clients = True
-            self._needs_review.set()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1_000):
                 await self._changed.wait()
@@ -240,7 +236,7 @@ class Agreement:
         )
 
     def _takes_part(self) -> bool:
-        return self._node_id in self._peers.view.membership_generations and not self._has_retired
+        return self._node_id in self._peers.view.active and not self._has_retired
 
     def _place(self) -> RingMember | None:
         return self._place_in(() if self._has_retired else self._peers.view.ring.members)
@@ -275,7 +271,7 @@ class Agreement:
         self._shard.term_began(configuration.term, configuration.first_version)
         self.terms += 1
         ownership.adopt(configuration, joined)
-        if joined and all(each.term == configuration.term for each in configuration.placements.values()):
+        if joined and configuration.has_all_quorums:
             self.has_journal_gap = False  # The configuration has recorded it.
         ownership.lease_until = 0
         self._renew_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
@@ -332,17 +328,14 @@ class Agreement:
                 self._needs_review.set()
             self.reconsider()
         # A placement may lack its quorum only because disks were slow or full. Their recovery is no event.
-        current = self._ownership.configuration
-        if tick % QUORUM_RETRY_TICKS == 0 and any(
-            placed.term != current.term for placed in current.placements.values()
-        ):
+        if tick % QUORUM_RETRY_TICKS == 0 and not self._ownership.configuration.has_all_quorums:
             if not self._is_vote_saved:
                 self._keep(asyncio.create_task(self._save()))
             self._needs_review.set()
 
     def _known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""
-        known = set(self._peers.view.membership_generations)
+        known = set(self._peers.view.active)
         if not self._ownership.term:  # Starting nodes may be founding a cluster before gossip says so.
             known |= self._peers.view.starting
         for configuration in (self._vote.accepted, self._ownership.configuration):
@@ -477,7 +470,7 @@ class Agreement:
     async def _review(self, forgotten: frozenset[str] = frozenset()) -> bool:
         """Polls the nodes, and changes the configuration if needed. Returns False if that fails."""
         async with self._reviewing:
-            promised_at, has_clients, self._has_clients = self._promised_at, self._has_clients, False
+            promised_at = self._promised_at
             survey = replace(await self._poll(), forgotten=forgotten)
             participants = choose_participants(survey)
             if promised_at != self._promised_at or self._node_id not in participants:
@@ -486,10 +479,10 @@ class Agreement:
             own_bits = xxh3_64_intdigest(f"{self._node_id} {self._process}".encode()) % (1 << PROPOSER_BITS)
             ballot = ((highest >> PROPOSER_BITS) + 1) << PROPOSER_BITS | own_bits
             draft, current = successor(survey, participants, ballot), self._ownership.configuration
-            if draft is None or (self._is_isolated(draft) and not has_clients):
+            if draft is None:
                 self.has_quorum = False
-                if draft is None:
-                    self._notify()
+                self._was_suspended |= not self._ownership.is_serving()
+                self._notify()
                 return False
             is_in_force = all(self._is_in_term(each, survey.statuses[each]) for each in participants)
             if is_in_force and current.term != self._ended_term and changes_nothing(current, draft):
@@ -498,16 +491,6 @@ class Agreement:
                 return True
             self._needs_review.set()
             return False
-
-    def _is_isolated(self, draft: Configuration) -> bool:
-        """Whether the draft leaves this node alone while the others may be running."""
-        others = self._ownership.configuration.members - {self._node_id}
-        return (
-            len(draft.members) == 1 < len(others)
-            and draft.volatile.is_minority
-            and self._ownership.joined > 0
-            and not all(self.unreachable.get(node_id, True) for node_id in others)
-        )
 
     async def _poll(self) -> Survey:
         """Asks the nodes for their statuses. A member that is already late gets a fifth of the usual time."""
@@ -522,8 +505,9 @@ class Agreement:
         statuses[self._node_id] = self._status(-1)
         stopped = {each for each, is_closed in self.unreachable.items() if is_closed}
         stopped.update(each for each, status in statuses.items() if not (status.place or status.is_leaving))
-        alive = frozenset((self._peers.view.membership_generations.keys() | statuses.keys()) - stopped)
-        return Survey(statuses, alive, self._dead() - alive, self._overdue())
+        alive = self._peers.view.active.union(statuses) - stopped
+        stopped |= self._peers.view.left - alive
+        return Survey(statuses, alive, self._dead() - alive, self._overdue(), stopped=frozenset(stopped))
 
     async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
         """Runs both phases. Each needs all participants, because they will hold each other's writes."""

@@ -148,8 +148,29 @@ class Configuration:
         return all(seat.joined for seat in self.seats.values())
 
     @property
+    def has_all_quorums(self) -> bool:
+        return all(map(self.has_quorum, self.placements))
+
+    @property
+    def is_stable(self) -> bool:
+        """Whether every key is held by exactly its owners in the target ring, and all are in sync."""
+        return (
+            not (self.is_moving or self.is_lagging)
+            and self.has_all_quorums
+            and all(
+                placed.ring == self.target
+                and all(placed.is_present(owner, self.seats) for owner in placed.ranks)
+                for placed in self.placements.values()
+            )
+        )
+
+    @property
     def volatile(self) -> Placement:
         return self.placements[Guarantee.VOLATILE]
+
+    def has_quorum(self, guarantee: Guarantee) -> bool:
+        """Whether the members are enough to serve the keys with that guarantee."""
+        return guarantee in self.placements and self.placements[guarantee].term == self.term
 
     def joined(self, node_id: str, process: int) -> int:
         """Returns the term since which the process has been a member; 0 if it is none."""
@@ -165,7 +186,7 @@ class Configuration:
         present = {(node_id, seat.disk) for node_id, seat in self.seats.items() if seat.joined}
         awaited: set[str] = set()
         for guarantee, placed in self.placements.items():
-            if placed.term != self.term:
+            if not self.has_quorum(guarantee):
                 awaited.update(node_id for voters in placed.voters for node_id, _ in voters - present)
             elif guarantee is not Guarantee.VOLATILE:
                 awaited.update(placed.awaited(self.seats))
@@ -173,16 +194,15 @@ class Configuration:
 
     def refuses_keys(self, guarantee: Guarantee) -> bool:
         """Whether keys are unavailable, because they lack their quorum or their holders are away."""
-        placed = self.placements.get(guarantee)
-        return placed is None or placed.term != self.term or bool(placed.awaited(self.seats))
+        return not self.has_quorum(guarantee) or bool(self.placements[guarantee].awaited(self.seats))
 
     def missing_holders(self) -> set[str]:
         """Returns the excluded nodes, and the owners of keys for which no member is in sync."""
         missing = self.seats.keys() - self.members
-        for placed in self.placements.values():
+        for guarantee, placed in self.placements.items():
             present = {node_id for node_id in placed.ranks if placed.is_present(node_id, self.seats)}
             absent = placed.ranks.keys() - present
-            if placed.term != self.term:
+            if not self.has_quorum(guarantee):
                 missing |= absent or present
             for owners in shared_ring(placed.ring).owner_lists(placed.copies) if absent else ():
                 if present.isdisjoint(placed.in_sync(owners)):
@@ -252,7 +272,7 @@ class Status:
     unreachable: frozenset[str] = frozenset()
     """The nodes that did not respond to this node's last message."""
     was_suspended: bool = False
-    """Whether the node's process has stood still, and no member has confirmed its term since."""
+    """Whether the node has stood still or lost its quorum, and no member has confirmed its term since."""
     restored: int = 0
     """How recent the node's restored volatile entries are (higher is later); 0 for none."""
     has_journal_gap: bool = False

@@ -125,7 +125,7 @@ class Ownership:
         self.stale_below = 0
         """Entries below this version may have missed writes, unless this node is in sync for their keys."""
         self.is_stable = False
-        """Whether every key is held by exactly its owners in the target ring, and all are in sync."""
+        """`Configuration.is_stable`. Like the next two fields, it is cached for the request path."""
         self.is_minority = False
         """Whether the members lack a majority, so that other nodes may be writing the same keys."""
         self.is_contested = False
@@ -155,16 +155,7 @@ class Ownership:
         self._only_layout = next(iter(self._layouts.values())) if len(used) == 1 else None
         self._ring = ring = shared_ring(configuration.target)
         self._member_count = len(configuration.members)
-        self.is_stable = (
-            not (configuration.is_moving or configuration.is_lagging)
-            and used.issubset(placements)
-            and all(
-                each.term == self.term
-                and each.ring == ring.members
-                and all(each.is_present(owner, configuration.seats) for owner in each.ranks)
-                for each in placements.values()
-            )
-        )
+        self.is_stable = configuration.is_stable and used.issubset(placements)
         self.is_minority = any(each.is_minority for each in placements.values())
         self.is_contested = configuration.volatile.is_contested
         has_replicas = ring.failure_domain_count > 1 and (ring.replication_factor > 1 or self._any_strict)

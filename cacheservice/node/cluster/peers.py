@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from cacheservice.clock import Clock
@@ -18,11 +18,8 @@ class ClusterView:
     ring: Ring
     dead: frozenset[str] = field(default_factory=frozenset)
     """Members that gossip considers dead."""
-    membership_generations: Mapping[str, int] = field(default_factory=dict)
-    """A generation number for each node that owns keys or still has to hand them over.
-
-    It changes whenever the node may have missed writes: it is new, has restarted, or had dropped out.
-    """
+    active: frozenset[str] = field(default_factory=frozenset)
+    """Members that own keys, or still have to hand them over."""
     left: frozenset[str] = field(default_factory=frozenset)
     """Members that have announced that they stop."""
     starting: frozenset[str] = field(default_factory=frozenset)
@@ -40,9 +37,6 @@ class ViewBuilder:
         self._virtual_nodes = virtual_nodes
         self._replication_factor = replication_factor
         self._ring = Ring((), virtual_nodes, replication_factor)
-        self._known: dict[str, Member] = {}
-        self._generations: dict[str, int] = {}
-        self._last_generation = 0
 
     @property
     def ring(self) -> Ring:
@@ -50,19 +44,11 @@ class ViewBuilder:
 
     def view_of(self, members: Collection[Member]) -> ClusterView:
         holding = {member.node_id: member for member in members if member.is_in_ring or member.is_established}
-        membership_generations: dict[str, int] = {}
-        for node_id, member in holding.items():
-            membership_generations[node_id] = self._generations.get(node_id, 0)
-            if _may_have_missed_writes(self._known.get(node_id), member):
-                self._last_generation += 1
-                membership_generations[node_id] = self._last_generation
-        self._generations = membership_generations
-        self._known = holding
         self._ring = self._updated(self._ring, (m for m in holding.values() if m.is_in_ring))
         return ClusterView(
             self._ring,
             frozenset(member.node_id for member in members if member.state is State.DEAD),
-            self._generations,
+            frozenset(holding),
             frozenset(member.node_id for member in members if member.state is State.LEFT),
             frozenset(member.node_id for member in members if member.is_reachable).difference(holding),
         )
@@ -82,10 +68,6 @@ class ViewBuilder:
             member.virtual_nodes or self._virtual_nodes,
             member.replication_factor or self._replication_factor,
         )
-
-
-def _may_have_missed_writes(before: Member | None, now: Member) -> bool:
-    return before is None or (before.epoch, before.absences) != (now.epoch, now.absences)
 
 
 NOWHERE: frozenset[str] = frozenset()

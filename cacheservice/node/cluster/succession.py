@@ -1,10 +1,12 @@
 """Derives the next configuration from the nodes' statuses. A pure function; these are all of its rules:
 
-1. The members are nodes that can all reach each other. They need a quorum of the previous voters.
+1. The members are nodes that can all reach each other. They need a majority of the previous voters, or must
+   not be outnumbered by voters that may still be running (`_quorum_of`).
 2. An owner that is not a member falls behind the members of its rank, because it misses their writes.
 3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
    it, the entries are placed by the target ring, and all ranks are equal.
+5. If writes may have been acknowledged that no member can name, all volatile entries are dropped.
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -21,6 +23,7 @@ from cacheservice.node.cluster.configuration import (
     FINAL,
     MAX_FORKS,
     MIN_STRICT_COPIES,
+    SEPARATELY_FOUNDED,
     Configuration,
     Placement,
     Seat,
@@ -46,6 +49,8 @@ class Survey:
     """Nodes that have been excluded for too long to wait for them."""
     forgotten: frozenset[str] = frozenset()
     """Nodes whose disks an operator has given up."""
+    stopped: frozenset[str] = frozenset()
+    """Nodes that serve no clients: their ports are closed, they have left, or they are still starting."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -127,7 +132,7 @@ class _Quorum(IntEnum):
     HALF = 1
     """Exactly half of the voters that may be alive."""
     SURVIVORS = 2
-    """Most of the voters that may be alive. The others seem dead, but may be behind a partition."""
+    """The other voters have stopped, or seem dead and are no more than the participants."""
     MAJORITY = 3
 
 
@@ -174,11 +179,7 @@ class _Succession:
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
         diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
         is_outdated = self._may_have_missed_terms(last.volatile) or any(
-            self._present[node_id].progress.dropped_forked_keys for node_id in diverged
-        )
-        is_outdated |= any(
-            status.vote.is_committed and last.volatile.has_missed(status.vote.accepted.volatile)
-            for status in self._present.values()
+            _has_unlisted_writes(node_id, status, last.volatile) for node_id, status in self._present.items()
         )
         unbroken = set() if is_outdated else self._running - diverged
         seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
@@ -271,11 +272,21 @@ class _Succession:
         counted = self._counted(guarantee, voters)
         needs_disk = guarantee is not Guarantee.VOLATILE and len(counted) > 1
         votes = sum(self._present[each].is_vote_saved or not needs_disk for each in self._attending(counted))
+        absent = {node_id for node_id, _ in counted if node_id not in self._present}
         if 2 * votes > len(counted) or not counted:
-            return _Quorum.MAJORITY
-        rivals = sum(each in self._survey.alive and each not in self._present for each, _ in counted)
+            # Forgotten nodes may have gone on by themselves. The fork shows that, should they ever return.
+            is_forced = (
+                guarantee is Guarantee.VOLATILE and self._survey.forgotten and 2 * votes <= len(voters)
+            )
+            return _Quorum.SURVIVORS if is_forced else _Quorum.MAJORITY
+        silent = len(absent - self._survey.stopped)
         is_informed = not self._may_have_missed_terms(placed)
+        continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
         if guarantee is Guarantee.VOLATILE:
+            # A silent majority may be serving, and would never hear of these nodes' writes if they stopped.
+            if silent > len(self._present) and not (continues or self._is_cold):
+                return _Quorum.NONE
+            rivals = len(absent & self._survey.alive)
             if votes > rivals or not rivals:
                 return _Quorum.SURVIVORS
             return _Quorum.HALF if votes == rivals and is_informed else _Quorum.NONE
@@ -285,8 +296,7 @@ class _Succession:
             0 < self._last.seats[each].joined <= placed.term and not self._present[each].is_leaving
             for each in self._running & placed.members
         )
-        is_running_half = 2 * votes == len(counted) and is_informed and has_witness and not rivals
-        continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
+        is_running_half = 2 * votes == len(counted) and is_informed and has_witness and not silent
         may_go_on = guarantee is Guarantee.DURABLE and (is_running_half or continues)
         return _Quorum.SURVIVORS if may_go_on else _Quorum.NONE
 
@@ -305,7 +315,7 @@ class _Succession:
         return node_id in self._survey.forgotten or (status is not None and guarantee is Guarantee.VOLATILE)
 
     def _may_have_missed_terms(self, placed: Placement) -> bool:
-        """Whether the participants stood still while other members, now gone, may have gone on writing."""
+        """Whether the participants were suspended while other members, now gone, may have written."""
         attending = self._attending(placed.voters[-1])
         return (
             2 * len(attending) <= len(placed.voters[-1])
@@ -391,7 +401,7 @@ class _Succession:
         def processes(each: Configuration) -> dict[str, int]:
             return {node_id: seat.process for node_id, seat in each.seats.items()}
 
-        served = {each: placed.disks for each, placed in last.placements.items() if placed.term == last.term}
+        served = {each: placed.disks for each, placed in last.placements.items() if last.has_quorum(each)}
         return (
             next_.target != last.target
             or processes(next_) != processes(last)
@@ -461,6 +471,25 @@ def _has_diverged(status: Status, winners: Mapping[Guarantee, Placement]) -> boo
     """Whether the node was on the losing side of a partition, and may have acknowledged writes there."""
     own = status.vote.accepted.placements
     return any(own[each].diverged_at(winner) for each, winner in winners.items() if each in own)
+
+
+def _has_unlisted_writes(node_id: str, status: Status, winner: Placement) -> bool:
+    """Whether the node's side of a partition may have written keys that it cannot offer to the winner.
+
+    A side without a majority lists its keys in memory. The list is incomplete if it overflowed, if the node
+    has restarted, or if the side lost a member, which begins another fork.
+    """
+    _, accepted, is_committed = status.vote
+    if not accepted.term:
+        return False
+    own = accepted.volatile
+    since = own.diverged_at(winner)
+    has_restarted = not accepted.joined(node_id, status.process)
+    return (
+        (is_committed and winner.has_missed(own))
+        or (since > 0 and status.progress.dropped_forked_keys)
+        or (since > SEPARATELY_FOUNDED and (has_restarted or since != own.forks[-1]))
+    )
 
 
 def _placed_by(

@@ -108,10 +108,6 @@ class Handoff:
         """The position in the store at which the current pass resumes."""
         self._compares_first = False
         """Whether to compare versions first: after an interrupted handoff, owners have many entries."""
-        self._was_stable = False
-        """`Ownership.is_stable` in the previous term."""
-        self._follows_repair = False
-        """Whether the handoff began during another repair, which may have left outdated entries here."""
         self._wake = asyncio.Event()
         self.wake = self._wake.set
 
@@ -126,7 +122,8 @@ class Handoff:
             if self.has_unowned:  # This node may own some of these keys again.
                 self._ownership.stale_below = current.first_version
             self.has_unowned |= before.is_moving and before.target != current.target
-            self._follows_repair = not self._was_stable
+            if before.is_stable and self._ownership.joined and not self._ownership.stale_below:
+                self.verified = current.handoff  # This node has missed no write.
             is_interrupted = before.is_moving and self._passes_done + self._position > 0
             self._compares_first = is_interrupted or before.seats.keys() == current.seats.keys()
             self._passes_done = self._position = self.refused = 0
@@ -134,7 +131,6 @@ class Handoff:
             self._compares_first = True
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
-        self._was_stable = self._ownership.is_stable
         self.wake()
 
     def is_spare(self, key: str) -> bool:
@@ -187,8 +183,7 @@ class Handoff:
         if self.completed == current.handoff:
             return
         if self.verified != current.handoff:
-            if self._ownership.stale_below or self._follows_repair:
-                await self._purge(current.term, verifies=True)
+            await self._purge(current.term, verifies=True)
             self.verified = current.handoff
             self._on_progress()
         if len(self._shard.store) and not self._passes_done + self._position:

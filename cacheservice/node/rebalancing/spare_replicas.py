@@ -45,8 +45,8 @@ class SpareReplicas:
         self._running_out: set[str] = set()
         """Store partitions that have almost no spare replicas left; see RARE."""
 
-    def view_changed(self, *, is_moving: bool) -> None:
-        """Resets the search state after a view change. `is_moving` is true while a node joins or leaves."""
+    def term_began(self, *, is_moving: bool) -> None:
+        """Resets the search state. `is_moving` is true while a node joins or leaves."""
         self._is_moving = is_moving
         self._pauses.clear()
         self._running_out.clear()

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from cacheservice.clock import Clock
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.agreement import Agreement
-from cacheservice.node.cluster.configuration import Configuration, Placement
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -74,10 +74,8 @@ class Invalidations:
         """Fences that were made, restored or relayed here, by number, until all nodes have them."""
         self._received: deque[Fence] = deque(maxlen=FENCES_PER_REQUEST)
         """The latest fences from other nodes; see `term_began`."""
-        self._acknowledged: dict[str, tuple[object, int]] = {}
-        """By node: its membership generation, and the number of the last fence in `_own` that it has."""
-        self._forked: dict[tuple[FenceKind, str], Placement] = {}
-        """The fences that were made here without a majority, each with the placement at that time."""
+        self._acknowledged: dict[str, tuple[int, int]] = {}
+        """By node: its `Seat.process`, and the number of the last fence in `_own` that it has."""
 
     def record(self, fence: Fence) -> None:
         """Records a fence that was made or restored here, so that the other nodes get it, too."""
@@ -91,19 +89,17 @@ class Invalidations:
             for fence in filter(self._shard.fences.holds, self._received):
                 self.record(fence)
             self._received.clear()
-        if self._ownership.joined:
-            self._repeat_forked()
 
-    def _repeat_forked(self) -> None:
-        """Repeats the losing side's invalidations after a partition, above the winning side's versions."""
-        current = self._ownership.configuration
-        for (kind, pattern), placed in list(self._forked.items()):
-            if has_lost := placed.diverged_at(current.volatile):
-                fence = Fence(kind, pattern, current.first_version)
-                self.record(fence)
-                self._remove(fence)
-            if has_lost or not current.volatile.is_minority:
-                del self._forked[kind, pattern]
+    def repeat(self, since: int) -> None:
+        """Repeats the invalidations from version `since` on, after this node's side has lost a partition.
+
+        The winning side's versions may be higher, whichever write came first.
+        """
+        for fence in list(self._shard.fences):
+            if fence.version >= since and self._covered(fence) == {Guarantee.VOLATILE}:
+                repeated = Fence(fence.kind, fence.pattern, self._ownership.first_version)
+                self.record(repeated)
+                self._remove(repeated)
 
     async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
         """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
@@ -112,7 +108,7 @@ class Invalidations:
         within `timeout_ms`.
         """
         deadline = self._clock.now_ms() + timeout_ms
-        others = list(self._generations())
+        others = list(self._processes())
         version_timeout_ms = min(self._version_timeout_ms, max(1, timeout_ms // 3))
         versions = await asyncio.gather(
             *(self._peer_version(node_id, version_timeout_ms) for node_id in others)
@@ -120,16 +116,14 @@ class Invalidations:
         unreachable = [node_id for node_id, version in zip(others, versions, strict=True) if version is None]
         await self._until_excluded(unreachable, deadline - timeout_ms // 10)
         fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, versions)]))
-        placements = self._placements(fence)
+        covered = self._covered(fence)
         # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
-        if any(placed.term != self._ownership.term for placed in placements.values()):
+        if not all(map(self._ownership.configuration.has_quorum, covered)):
             raise NoOwnerReachable("not invalidated: some journaled or strict keys are unavailable")
         self.record(fence)
-        if placements.keys() == {Guarantee.VOLATILE} and placements[Guarantee.VOLATILE].is_minority:
-            self._forked[kind, pattern] = placements[Guarantee.VOLATILE]
         durable = self._wait_durable(fence, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
-        others = [node_id for node_id in self._generations() if node_id not in unreachable]
+        others = [node_id for node_id in self._processes() if node_id not in unreachable]
         local, *remote = await asyncio.gather(
             self._remove(fence),
             *(self._send(node_id, send_timeout_ms) for node_id in others),
@@ -137,7 +131,7 @@ class Invalidations:
         failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
         self._prune()
         await self._until_excluded(failed, deadline - timeout_ms // 10)
-        if any(map(self._ownership.configuration.refuses_keys, placements)):
+        if any(map(self._ownership.configuration.refuses_keys, covered)):
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
             raise NoOwnerReachable("not invalidated everywhere: some keys are unavailable")
         unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
@@ -192,21 +186,19 @@ class Invalidations:
         finally:
             self._shard.changes.invalidated(fence)
 
-    def _generations(self) -> dict[str, object]:
-        """Returns the other nodes that hold keys, each with a value that changes when it rejoins."""
-        seats, known = self._ownership.configuration.seats, self._peers.view.membership_generations
-        return {
-            node_id: (known.get(node_id), seats[node_id].process if node_id in seats else 0)
-            for node_id in sorted((seats.keys() | known.keys()) - {self._node_id})
-        }
+    def _processes(self) -> dict[str, int]:
+        """Returns the other nodes that hold keys, each with its `Seat.process`, or 0 without a seat."""
+        seats = self._ownership.configuration.seats
+        others = self._peers.view.active.union(seats) - {self._node_id}
+        return {node_id: seats[node_id].process if node_id in seats else 0 for node_id in sorted(others)}
 
     def lacking(self) -> list[str]:
         """Returns the nodes that may lack a fence that this node must send them."""
-        generations = self._generations() if len(self._shard.fences) else {}
+        processes = self._processes() if len(self._shard.fences) else {}
         return [
             node_id
-            for node_id, generation in generations.items()
-            if self._acknowledged.get(node_id) != (generation, self._last_number)
+            for node_id, process in processes.items()
+            if self._acknowledged.get(node_id) != (process, self._last_number)
         ]
 
     async def propagate(self, timeout_ms: int) -> None:
@@ -216,13 +208,12 @@ class Invalidations:
         self._prune()
         self.recently_dead()
 
-    def _placements(self, fence: Fence) -> dict[Guarantee, Placement]:
-        """Returns the placements of the keys that the fence may cover."""
+    def _covered(self, fence: Fence) -> set[Guarantee]:
+        """Returns the guarantees of the keys that the fence may cover."""
         prefix = fence.pattern if fence.kind is FenceKind.PREFIX else ""
         namespaces = self._shard.namespaces
         covered = {namespaces.of(prefix).guarantee} if ":" in prefix else namespaces.guarantees
-        placements = self._ownership.configuration.placements
-        return {guarantee: placed for guarantee, placed in placements.items() if guarantee in covered}
+        return self._ownership.configuration.placements.keys() & covered
 
     async def _peer_version(self, node_id: str, timeout_ms: int) -> int | None:
         try:
@@ -234,13 +225,13 @@ class Invalidations:
 
     async def _send(self, node_id: str, timeout_ms: int) -> int | None:
         """Sends the node the fences that it lacks; returns how many entries it removed, None on failure."""
-        generation = self._generations().get(node_id)
-        if generation is None:
+        process = self._processes().get(node_id)
+        if process is None:
             return None
-        known, last = self._acknowledged.get(node_id, (0, 0))
+        known, last = self._acknowledged.get(node_id, (None, 0))
         last_number = self._last_number
         fences: Sequence[Fence]
-        if known == generation:
+        if known == process:
             fences = [fence for number, fence in self._own.items() if number > last]
         else:
             fences = list(self._shard.fences)
@@ -253,19 +244,17 @@ class Invalidations:
             self._peers.failed(failure, timeout_ms)
             self._agreement.suspect(node_id)
             return None
-        self._acknowledged[node_id] = (generation, last_number)
+        self._acknowledged[node_id] = (process, last_number)
         return removed
 
     def _prune(self) -> None:
         """Forgets fences that all other nodes have, and nodes that have gone."""
-        if len(self._forked) > len(self._shard.fences):  # `Reconciliation.has_gap` covers forgotten fences.
-            self._forked.clear()
-        generations = self._generations()
+        processes = self._processes()
         self._acknowledged = {
-            node_id: state for node_id, state in self._acknowledged.items() if node_id in generations
+            node_id: state for node_id, state in self._acknowledged.items() if node_id in processes
         }
         oldest = min(
-            (self._acknowledged.get(node_id, (0, 0))[1] for node_id in generations), default=self._last_number
+            (self._acknowledged.get(node_id, (0, 0))[1] for node_id in processes), default=self._last_number
         )
         self._own = {
             number: fence

@@ -106,8 +106,6 @@ class Reconciliation:
         self._replicator = replicator
         self._diverged_at = 0
         """The version from which the cluster lacks this node's writes; 0 if it has them all."""
-        self._knows_keys = False
-        """Whether `Replicator.forked` has the keys of all these writes."""
 
     @property
     def is_pending(self) -> bool:
@@ -127,31 +125,29 @@ class Reconciliation:
         """Has all entries offered once the node is a member, because they come from files without a vote."""
         self._diverged_at = SEPARATELY_FOUNDED
 
-    def term_began(self) -> None:
+    def term_began(self) -> int:
+        """Returns the version from which the new term lacks this node's writes; 0 if it has them all."""
         current, own = self._ownership.configuration, self.served_under.placements
         if not self._ownership.joined:
-            return
-        points = [
-            own[each].diverged_at(current.placements[each]) for each in own if each in current.placements
-        ]
-        self._diverged_at = min(filter(None, [self._diverged_at, *points]), default=0)
-        before, self.served_under = self.served_under, current
-        was_minority = any(each.is_minority for each in own.values())
+            return 0
+        points = (own[each].diverged_at(current.placements[each]) for each in own.keys() & current.placements)
+        since = min(filter(None, points), default=0)
+        self._diverged_at = min(filter(None, (self._diverged_at, since)), default=0)
+        self.served_under = current
         if not (self._diverged_at or self._ownership.is_minority):
-            self._knows_keys = False
             self._replicator.forked.clear()
-        elif was_minority:
-            self._knows_keys &= current.keeps_members_of(before)
-        elif not self._diverged_at:
-            self._knows_keys = True
+        return since
 
-    async def deliver(self) -> None:
-        """Offers the pending writes. Raises PeerUnreachable or NotReady; it must then be called again."""
+    async def deliver(self, *, is_restoring: bool) -> None:
+        """Offers the pending writes. Call it until none `is_pending`. Raises PeerUnreachable or NotReady."""
         forked, stranded = self._replicator.forked, self._replicator.stranded
         await self._offer_keys(stranded)
         if since := self._diverged_at:
             await self._offer_keys(forked)
-            if since == SEPARATELY_FOUNDED or forked.has_gap or not self._knows_keys:
+            # The list of keys may be incomplete. Volatile entries are dropped then, but journaled ones stay.
+            if since == SEPARATELY_FOUNDED or Guarantee.DURABLE in self.served_under.placements:
+                if is_restoring:
+                    return
                 await self._offer(self._recent_deletions(since))
                 for _, found in self._shard.store.walk():
                     until = self._ownership.stale_below
@@ -160,7 +156,7 @@ class Reconciliation:
                     )
                     await asyncio.sleep(0)
             forked.clear()
-            self._diverged_at, self._knows_keys = 0, self._ownership.is_minority
+            self._diverged_at = 0
 
     async def _offer_keys(self, hints: Hints) -> None:
         keys = list(hints.times)
@@ -221,6 +217,7 @@ class Reconciliation:
             else:
                 may_create = is_durable and not shard.tombstones.may_be_deleted_since(key, _valid_at(theirs))
             if ours is None and not may_create:
+                shard.block_restore(key)
                 if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
                     shard.leases.settle(key, shard.next_version())
                     changes.append(shard.state_of(key))

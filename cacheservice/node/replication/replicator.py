@@ -18,7 +18,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
+from cacheservice.node.operations import CHECK, Change, bytes_in
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -117,12 +117,12 @@ class Replicator:
     def record_forked(self, changes: Sequence[Change]) -> None:
         """Remembers a replica's writes without a majority, in case their primary stops before the heal.
 
+        Confirmations count too, because a write that began in an earlier term arrives as one.
         Journaled keys are left to the primary: a replica that has dropped its copy would offer a deletion.
         """
         now = self._clock.now_ms()
         for change in changes:
-            is_new = change.kind == WRITE and change.version >= self._ownership.first_version
-            if is_new and not self._shard.namespaces.awaits_disk(change.key):
+            if not self._shard.namespaces.awaits_disk(change.key):
                 self.forked.add(change.key, now)
 
     def requests_to(self, node_ids: Collection[str]) -> list[asyncio.Future[list[int]]]:

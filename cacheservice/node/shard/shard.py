@@ -715,6 +715,8 @@ class Shard:
                 self.remove(key, stored)
             elif self.journal is not None and not self.knows(key):
                 self.journal.missed(key)
+            if not stored:  # A background restore must not add an entry that the primary has replaced.
+                self.tombstones.written(key, version)
             return version
         if has_fences and self.fences.above(key, tags_of(packed) if packed else ()) >= version:
             if current is not None and version_of(current) < version:
@@ -818,6 +820,14 @@ class Shard:
         if self.store.drop(key):
             # Near caches refuse entries below this version, so it must not exceed that of a successor.
             self.changes.key_changed(key, version + 1)
+
+    def block_restore(self, key: str) -> None:
+        """Keeps a background restore from adding a missing key, whose entry would lack a later write.
+
+        Journaled keys are exempt: they are restored before the node serves.
+        """
+        if self.tombstones.is_retaining and not (self.holds(key) or self.namespaces.of(key).journal):
+            self.tombstones.mark_outdated(key, self.next_version())
 
     def reject(self, key: str, version: int) -> None:
         """Drops the predecessor of a replicated entry that violates this node's limits.

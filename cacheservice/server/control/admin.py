@@ -169,7 +169,9 @@ class AdminServicer:
         if not 0 < len(node_ids) <= MAX_FORGOTTEN_NODES:
             raise InvalidArgument.of("node_ids", f"1 to {MAX_FORGOTTEN_NODES:,} ids", str(len(node_ids)))
         before = node.ownership.configuration
-        if running := sorted((node_ids & before.members).difference(before.awaited())):
+        if running := sorted(
+            (node_ids & before.members).difference(before.awaited(), node.agreement.unreachable)
+        ):
             raise FailedPrecondition(
                 f"members that have their data cannot be forgotten: {', '.join(running)}"
             )

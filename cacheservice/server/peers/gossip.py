@@ -35,7 +35,7 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
-from cacheservice.rpc.channel import CallFailed, Channel, stub
+from cacheservice.rpc.channel import CallFailed, Channel, ConnectFailed, stub
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.seeds import Seeds
@@ -170,12 +170,24 @@ class Gossip:
         reached.update(address for address, node_id in zip(asked, found, strict=True) if node_id in node_ids)
         return self._seeds.missing(reached)
 
-    async def _node_id_at(self, seed: str) -> str:
-        """Returns the id of this cluster's node at a seed's address; empty if none responds."""
+    async def seeds_cut_off(self) -> list[str]:
+        """Returns the seeds' addresses that neither respond nor refuse, if they outnumber the members."""
+        reached = {member.address for member in self._core.members if member.is_reachable}
+        asked = [address for address in self._seeds.addresses if address not in reached][:_MAX_SENDS]
+        if len(asked) <= len(reached):
+            return []
+        found = await asyncio.gather(*map(self._node_id_at, asked))
+        silent = [address for address, node_id in zip(asked, found, strict=True) if node_id is None]
+        return silent if len(silent) > len(reached) else []
+
+    async def _node_id_at(self, seed: str) -> str | None:
+        """Returns the id of this cluster's node at an address; empty if there is none, None if unknown."""
         try:
             async with self._channels.for_gossip(seed, keep=False, host=self._seeds.host_of(seed)) as channel:
                 response = await self._call(channel, self._request(""))
-        except (CallFailed, CacheServiceError):
+        except CallFailed as failure:
+            return "" if isinstance(failure, ConnectFailed) and failure.is_refused else None
+        except CacheServiceError:
             return ""
         return response.sender.node_id if response.cluster_id == self._cluster_id else ""
 

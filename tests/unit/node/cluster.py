@@ -61,7 +61,7 @@ class Cluster:
         self._places = {place.node_id: place for place in ring.members}
         self._namespaces, self._max_bytes, self._config = namespaces, max_bytes, config
         self._processes = count(1)
-        self._generations: dict[str, int] = {}
+        self._started: set[str] = set()
         self._tasks: dict[str, list[asyncio.Task[None]]] = {}
 
     async def start(self, *names: str) -> Self:
@@ -74,7 +74,8 @@ class Cluster:
     def add(self, name: str, max_bytes: int = 0) -> Node:
         """Starts an empty node, and announces it."""
         clock = self.clocks[name] = LoopClock()
-        process = self._generations[name] = next(self._processes)
+        process = next(self._processes)
+        self._started.add(name)
         node = self.nodes[name] = Node(
             NodeConfig(name, **self._config),
             Shard(name, Store(max_bytes or self._max_bytes), clock, self._namespaces, Random(process)),
@@ -97,14 +98,10 @@ class Cluster:
     def gossip(self, leaving: Collection[str] = ()) -> None:
         """Tells each node that the nodes it can reach are alive, and that all others are dead."""
         for name, node in self.nodes.items():
-            alive = {
-                other: self._generations[other] for other in sorted(self.nodes) if self.links(name, other)
-            }
+            alive = [other for other in sorted(self.nodes) if self.links(name, other)]
             ring = shared_ring(tuple(self._places[other] for other in alive if other not in leaving))
             node.set_view(
-                ClusterView(
-                    ring, dead=frozenset(self._generations.keys() - alive), membership_generations=alive
-                )
+                ClusterView(ring, dead=frozenset(self._started.difference(alive)), active=frozenset(alive))
             )
 
     def links(self, one: str, other: str) -> bool:
@@ -136,6 +133,16 @@ class Cluster:
         self.cut_off.add(name)
         others = [node for other, node in self.nodes.items() if other not in self.cut_off]
         await self.until(lambda: all(name not in node.ownership.configuration.members for node in others))
+
+    async def split(self, *losers: str) -> None:
+        """Cuts half of the nodes off until both halves serve all keys. The other half will win."""
+        self.cut_off.update(losers)
+        self.gossip()
+        await asyncio.sleep(3)
+        winner = next(node for name, node in self.nodes.items() if name not in losers)
+        while winner.ownership.term < self.nodes[losers[0]].ownership.term:
+            winner.agreement.end_term(winner.ownership.term, winner.node_id)
+            await asyncio.sleep(0.1)
 
     async def heal(self) -> None:
         self.cut_off, self.mute = set(), set()

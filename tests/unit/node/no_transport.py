@@ -14,6 +14,6 @@ class NoTransport(DirectTransport):
 
 async def found_cluster(node: Node) -> Node:
     """Makes the node the only member of a new cluster. It then serves without any background task."""
-    node.set_view(ClusterView(Ring([RingMember(node.node_id)]), membership_generations={node.node_id: 1}))
+    node.set_view(ClusterView(Ring([RingMember(node.node_id)]), active=frozenset({node.node_id})))
     assert await node.agreement._review()
     return node

@@ -56,7 +56,7 @@ KEYS = ["cart:1", "cart:2", "seen:1", "seen:2", "page:1", "page:2"]
 def node_at(clock: ManualClock) -> Node:
     """A node that owns every key, and has no journal yet."""
     shard = Shard("n1", Store(1 << 24), clock, NAMESPACES, Random(1))
-    view = ClusterView(Ring([RingMember("n1")]), membership_generations={"n1": 1})
+    view = ClusterView(Ring([RingMember("n1")]), active=frozenset({"n1"}))
     return Node(NodeConfig("n1"), shard, clock, NoTransport(), view)
 
 

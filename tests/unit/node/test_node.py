@@ -142,7 +142,7 @@ async def test_requests_follow_the_configuration_while_gossip_disagrees() -> Non
     cluster = await Cluster().start("n1", "n2")
     for name, node in cluster.nodes.items():
         alone = Ring(place for place in RING.members if place.node_id == name)
-        node.set_view(ClusterView(alone, membership_generations={name: 1}))
+        node.set_view(ClusterView(alone, active=frozenset({name})))
     for name in cluster.nodes:
         await cluster.one(name, Increment("a"))
     assert await cluster.values("n1", "a") == await cluster.values("n2", "a") == [b"2"]

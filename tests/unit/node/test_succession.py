@@ -64,19 +64,22 @@ def served(draft: Configuration | None) -> set[Guarantee]:
 
 
 @pytest.mark.parametrize(
-    ("present", "alive", "guarantees", "is_contested"),
+    ("present", "known", "guarantees", "is_contested"),
     [
-        pytest.param("abc", "d", {VOLATILE, DURABLE, STRICT}, False, id="majority"),
-        pytest.param("ab", "", {VOLATILE, DURABLE}, False, id="surviving half"),
-        pytest.param("ab", "cd", {VOLATILE}, True, id="contested half"),
-        pytest.param("a", "", {VOLATILE}, False, id="last survivor"),
-        pytest.param("a", "bc", set(), False, id="minority"),
+        pytest.param("abc", {"alive": "d"}, {VOLATILE, DURABLE, STRICT}, False, id="majority"),
+        pytest.param("ab", {"stopped": "cd"}, {VOLATILE, DURABLE}, False, id="surviving half"),
+        pytest.param("ab", {"dead": "cd"}, {VOLATILE}, False, id="half beside silent nodes"),
+        pytest.param("ab", {"alive": "cd"}, {VOLATILE}, True, id="contested half"),
+        pytest.param("a", {"stopped": "bcd"}, {VOLATILE}, False, id="last survivor"),
+        pytest.param("a", {"dead": "bcd"}, set(), False, id="minority"),
+        pytest.param("aef", {"dead": "bcd"}, {VOLATILE}, False, id="minority with replacements"),
+        pytest.param("a", {"forgotten": "bcd"}, {VOLATILE, DURABLE, STRICT}, False, id="operator"),
     ],
 )
 def test_each_guarantee_has_its_quorum(
-    present: str, alive: str, guarantees: set[Guarantee], is_contested: bool
+    present: str, known: dict[str, str], guarantees: set[Guarantee], is_contested: bool
 ) -> None:
-    draft = Nodes("abcd").draft(present, alive=alive)
+    draft = Nodes("abcd").draft(present, **known)
     assert served(draft) == guarantees
     assert bool(draft and draft.volatile.is_contested) == is_contested
 
@@ -130,7 +133,7 @@ def test_new_voters_need_the_old_ones_until_their_term_is_known_to_be_committed(
 
 def test_the_majority_wins_over_a_fork_with_a_later_term() -> None:
     nodes = Nodes("abc")
-    majority, fork = nodes.elect("ab", dead="c"), nodes.elect("c", dead="ab")
+    majority, fork = nodes.elect("ab", dead="c"), nodes.elect("c", dead="ab", stopped="ab")
     assert majority.supersedes(fork)
     merged = nodes.elect("abc").volatile
     assert (majority.volatile.diverged_at(merged), fork.volatile.diverged_at(merged)) == (
@@ -138,6 +141,20 @@ def test_the_majority_wins_over_a_fork_with_a_later_term() -> None:
         fork.first_version,
     )
     assert merged.in_sync("ca") == ["a"]
+
+
+@pytest.mark.parametrize("event", ["none", "restart", "lost member", "overflow"])
+def test_volatile_entries_are_dropped_if_the_losing_half_cannot_list_its_writes(event: str) -> None:
+    nodes = Nodes("abcd")
+    nodes.elect("cd", dead="ab")
+    if event == "restart":
+        nodes.update("c", process=1)
+    elif event == "lost member":
+        nodes.elect("c", dead="ab", stopped="ad")
+    elif event == "overflow":
+        nodes.update("c", progress=Progress(dropped_forked_keys=True))
+    nodes.elect("ab", dead="cd")
+    assert bool(nodes.elect("abc").volatile.disks) == (event == "none")
 
 
 def test_a_survivor_that_was_suspended_distrusts_its_entries() -> None:

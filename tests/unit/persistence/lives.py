@@ -57,7 +57,7 @@ async def life(
     settings = _SETTINGS.model_copy(update={"data_dir": data_dir, "journal": "write", **changed})
     name, clock = settings.node_id, clock or SystemClock()
     shard = Shard(name, Store(int(settings.max_memory)), clock, namespaces_of(settings), Random(1))
-    view = ClusterView(Ring([RingMember(name)]), membership_generations={name: 1})
+    view = ClusterView(Ring([RingMember(name)]), active=frozenset({name}))
     node = Node(NodeConfig(name), shard, clock, NoTransport(), view)
     snapshots = Snapshots(persistence_config(settings), clock, workers)
     try:

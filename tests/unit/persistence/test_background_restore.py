@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -11,7 +10,7 @@ import pytest
 from cacheservice.clock import LOGICAL_BITS, ManualClock
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Set
+from cacheservice.node.operations import ABSENCE, TO_LOAD, Change, Delete, Get, Set
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -37,9 +36,7 @@ MAX_BYTES = 1 << 18
 
 
 def view_of(*names: str) -> ClusterView:
-    return ClusterView(
-        Ring([RingMember(name) for name in names]), membership_generations=dict.fromkeys(names, 1)
-    )
+    return ClusterView(Ring([RingMember(name) for name in names]), active=frozenset(names))
 
 
 class Starting:
@@ -93,8 +90,9 @@ def copy_is_invalid(at: Starting) -> None:
         lambda at: at.shard.merge(at.copy(bytes(MAX_BYTES))),
         lambda at: at.node.replica.restore([at.copy(bytes(MAX_BYTES))]),
         lambda at: at.shard.get(Get(KEYS[0], lease=TO_LOAD)),
+        lambda at: at.shard.merge(Change(KEYS[0], at.shard.next_version(), None, kind=ABSENCE)),
     ],
-    ids=["invalid copy", "large copy", "no room in a handoff", "lease"],
+    ids=["invalid copy", "large copy", "no room in a handoff", "lease", "absence"],
 )
 async def test_a_later_value_counts_that_is_not_stored(happen: Callable[[Starting], object]) -> None:
     at = Starting()
@@ -105,33 +103,14 @@ async def test_a_later_value_counts_that_is_not_stored(happen: Callable[[Startin
     assert late.count == len(KEYS) - 1
 
 
-@pytest.mark.parametrize(
-    "happen",
-    [
-        lambda at: at.clock.advance(MAX_BACKGROUND_MS),
-        lambda at: at.node.set_view(replace(view_of("n1"), dead=frozenset({"n2"}))),
-        lambda at: at.node.set_view(replace(view_of("n1", "n2"), membership_generations={"n1": 2, "n2": 1})),
-    ],
-    ids=["time", "partition", "declared dead"],
-)
-async def test_it_stops_when_in_doubt(happen: Callable[[Starting], object]) -> None:
+async def test_it_stops_at_its_time_limit() -> None:
     at = Starting()
     late = await at.serve()
-    happen(at)
+    at.clock.advance(MAX_BACKGROUND_MS)
     await late.run()
     assert late.stop_reason
     assert not len(at.shard.store)
     assert not at.node.is_restoring
-
-
-async def test_keys_stay_out_that_others_owned_for_a_while() -> None:
-    at = Starting()
-    late = await at.serve()
-    larger = view_of("n1", "n2", "n3")
-    at.node.set_view(larger)
-    at.node.set_view(view_of("n1", "n2"))
-    await late.run()
-    assert set(at.shard.store) == {key for key in KEYS if "n1" in larger.owners(key)} != set(KEYS)
 
 
 async def test_a_tombstone_of_the_snapshot_outlasts_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,7 +55,7 @@ def test_without_spare_replicas_nothing_goes() -> None:
 def test_new_spare_replicas_are_refused_only_until_the_node_has_left() -> None:
     spare_replicas = SpareReplicas(full(Store(200_000), ""), lambda _: False)
     for is_moving in (True, False):
-        spare_replicas.view_changed(is_moving=is_moving)
+        spare_replicas.term_began(is_moving=is_moving)
         assert not spare_replicas.are_refused("new")
         spare_replicas.make_room("new", 1_000)
         assert spare_replicas.are_refused("new") == is_moving

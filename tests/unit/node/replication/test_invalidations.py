@@ -223,12 +223,10 @@ async def test_an_isolated_node_acknowledges_no_invalidation(cluster: Cluster) -
 async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_fence(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await cluster.exclude("n1")
-    cluster.gossip()
-    await cluster.write("n1", "other", b"v")
+    await cluster.split("n1", "n2")
     await invalidate(cluster, "n1", FenceKind.TAG, "t")
     monkeypatch.setattr("cacheservice.node.shard.tombstones.FENCE_MS", 0)
-    assert list(cluster.nodes["n1"].shard.fences) == []
+    assert [*cluster.nodes["n1"].shard.fences, *cluster.nodes["n2"].shard.fences] == []
     await cluster.heal()
     assert held(cluster) == set()
 

@@ -32,9 +32,7 @@ async def change_all_but_the_last(cluster: Cluster, via: str) -> None:
 
 async def partition(cluster: Cluster) -> None:
     await cluster.execute("n1", *(Set(key, b"old") for key in KEYS))
-    await cluster.exclude("n2")
-    cluster.gossip()
-    await asyncio.sleep(2)
+    await cluster.split("n2", "n4")
 
 
 @pytest.mark.parametrize("overflows", [False, True])
@@ -90,7 +88,7 @@ async def test_the_later_write_wins_after_a_partition(
     assert await cluster.values("n4", KEYS) == [b"new", None, None, None, b"first"]
 
 
-async def test_no_replaced_value_returns_if_the_minority_wrote_too_many_keys(cluster: Cluster) -> None:
+async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(cluster: Cluster) -> None:
     cluster.nodes["n2"].replicator.forked._max_bytes = 0
     await partition(cluster)
     await change_all_but_the_last(cluster, "n2")
