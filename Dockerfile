@@ -10,7 +10,7 @@ RUN python -m venv --without-pip /opt/venv \
     && pip --python /opt/venv/bin/python install --only-binary=:all: --require-hashes --requirement requirements.txt
 
 COPY . .
-# With what each key passes compiled (docs/performance.md).
+# With what each key passes compiled (docs/benchmarks/performance.md).
 RUN HATCH_BUILD_HOOKS_ENABLE=true pip wheel --no-deps --wheel-dir /dist .
 RUN pip --python /opt/venv/bin/python install --no-deps /dist/*.whl
 RUN gcc -O2 -shared -fPIC -o /opt/venv/lib/no_trim.so deploy/image/no_trim.c
@@ -32,7 +32,7 @@ RUN python -m compileall -q -j 0 --invalidation-mode unchecked-hash \
         "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" /opt/venv
 
 # With huge pages, storing a value of several megabytes takes a fraction of the time: most of it is page faults.
-# LD_PRELOAD keeps protobuf from pausing the node (docs/memory.md).
+# LD_PRELOAD keeps protobuf from pausing the node (docs/operations/memory.md).
 # A published port is of no use to who listens on the loopback alone.
 ENV PATH=/opt/venv/bin:$PATH \
     GLIBC_TUNABLES=glibc.malloc.hugetlb=1 \

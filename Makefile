@@ -68,7 +68,7 @@ bench: $(if $(NAME),$(VENV)/benchmark build/compiled/made .venv-proto/done .tool
 
 proto: .venv-proto/done ## Generate the stubs in cacheservice/v1 from proto/
 	.venv-proto/bin/python tests/generate_stubs.py cacheservice/v1
-settings: $(VENV)/dev ## Generate the table in docs/settings.md and the schema of the chart's values
+settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and the schema of the chart's values
 	$(BIN)/python -m tests.write_settings
 lock: $(VENV)/dev ## Update the versions and hashes that the image installs
 	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \

@@ -2,7 +2,7 @@
 
     python -m benchmarks proxies [--stops 20] [--callers 32] [--only NAME]
 
-The proxies have the configurations of docs/proxies.md, with other addresses. They must be on the PATH;
+The proxies are configured as in docs/operations/proxies.md, with other addresses. They must be on the PATH;
 those that are missing are left out. The callers use grpcio and generated stubs, and never repeat a call.
 Each proxy is measured a second time in front of plain grpc-go servers, which end by GracefulStop.
 """
@@ -29,7 +29,7 @@ from cacheservice.testing import NodeProcess, free_port
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 
-PAGE = Path(__file__).parents[2] / "docs" / "proxies.md"
+PAGE = Path(__file__).parents[2] / "docs/operations/proxies.md"
 NODES = 3
 CHANNELS = 8
 PAUSE_SECONDS = 0.01

@@ -4,7 +4,7 @@
 
 Three nodes are read 8,000 times a second, in front of an origin that dies at a tenth of that. They come back
 empty; empty, with a limit of the loads a second; warmed from the readers' access log; and with their
-snapshots. Prints what was seen, and draws it (docs/restart.png). The last two pass if the hit ratio is back
+snapshots. Prints and plots the result (docs/images/restart.png). The last two pass if the hit ratio is back
 at 99 % of before within ten seconds of all nodes being ready.
 """
 

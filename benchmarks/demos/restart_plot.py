@@ -14,7 +14,7 @@ from matplotlib import pyplot
 from benchmarks.demos.restart_run import ENOUGH, Recovery
 from benchmarks.demos.stampede_plot import CAPACITY_COLOUR, LATENCY_COLOUR, QUERIES_COLOUR
 
-PICTURE = Path(__file__).resolve().parents[2] / "docs" / "restart.png"
+PICTURE = Path(__file__).resolve().parents[2] / "docs/images/restart.png"
 
 _SHOWN_BEFORE_SECONDS = 5
 

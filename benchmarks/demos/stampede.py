@@ -4,7 +4,7 @@
 
 An origin that takes 5,000 queries a second, a cluster of three nodes, and readers of one key, each in
 processes of their own; first with the cache-aside that one writes by hand, then with get_or_load. Prints what
-was seen, and draws it (docs/stampede.png).
+was seen, and draws it (docs/images/stampede.png).
 """
 
 from __future__ import annotations

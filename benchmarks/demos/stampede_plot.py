@@ -14,7 +14,7 @@ from matplotlib import pyplot
 from benchmarks.demos.stampede_origin import CAPACITY
 from benchmarks.demos.stampede_run import WINDOW_SECONDS, Result, quantile
 
-PICTURE = Path(__file__).resolve().parents[2] / "docs" / "stampede.png"
+PICTURE = Path(__file__).resolve().parents[2] / "docs/images/stampede.png"
 
 QUERIES_COLOUR, LATENCY_COLOUR, CAPACITY_COLOUR = "#d55e00", "#0072b2", "#666666"
 """Told apart by those who see no red or green, too (Okabe and Ito, 2008)."""

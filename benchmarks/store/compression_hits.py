@@ -2,7 +2,7 @@
 
     python -m benchmarks compression_hits [--limit REQUESTS]
 
-Prints a table and writes docs/compression.png, in a quarter of an hour. It wants what store_memory.py and
+Prints a table and writes docs/images/compression.png, in 15 minutes. It wants what store_memory.py and
 store_hits.py want. Each key of the log stands for one record. Both caches get a limit, but count their memory
 differently; so what is compared is by how much the resident memory of each process has grown in the end.
 """
@@ -45,7 +45,7 @@ REQUESTS = 300_000
 CODEC = "json"
 LIMITS = {"cities": (3, 6, 12, 24), "pages": (4, 8, 16, 32)}
 """By kind of record: megabytes for entries."""
-PICTURE = Path(__file__).resolve().parents[2] / "docs" / "compression.png"
+PICTURE = Path(__file__).resolve().parents[2] / "docs/images/compression.png"
 
 
 class Point(NamedTuple):

@@ -1,6 +1,6 @@
 """Draws how the misses of each policy depend on memory: `python -m benchmarks plot [--limit REQUESTS]`.
 
-Writes docs/hit-ratio.png from the recorded logs (see workloads.py), in about ten minutes on one core.
+Writes docs/images/hit-ratio.png from the recorded logs (see workloads.py), in about ten minutes on one core.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cacheservice.store import POLICIES
 
 SHARES = tuple(0.003 * 100 ** (step / 7) for step in range(8))
 """Memory as parts of what all of the log's keys would take: from 0.3 to 30 percent."""
-PICTURE = Path(__file__).resolve().parents[2] / "docs" / "hit-ratio.png"
+PICTURE = Path(__file__).resolve().parents[2] / "docs/images/hit-ratio.png"
 
 COLUMNS = 3
 COLOURS = {

@@ -1,4 +1,4 @@
-"""The recorded logs on which `adaptive` is judged, by family. docs/hit-ratio.md says where each comes from.
+"""The recorded logs on which `adaptive` is judged, by family. docs/benchmarks/hit-ratio.md has the sources.
 
 A family is what one source recorded. Its logs resemble one another, so it is held out as a whole or not at
 all.

@@ -50,7 +50,7 @@ _KUBERNETES_SERVICE_VARIABLE = re.compile(
 """Variables that Kubernetes adds for a Service called cacheservice, or cacheservice-NAME."""
 
 ENTRIES_FACTOR = 1.15
-"""Upper bound of the resident memory for entries, as a multiple of max_memory (docs/memory.md)."""
+"""Upper bound of the resident memory for entries, as a multiple of max_memory (docs/operations/memory.md)."""
 KERNEL_FACTOR = 1.1
 """A container's memory use as a multiple of its process's: kernel socket buffers are charged to it, too."""
 _DEFAULT_BUFFERS = 1 / 8

@@ -148,13 +148,13 @@ class Client(Generic[Value]):
     - `compress_above`: values whose encoded size in bytes exceeds this are compressed if that makes them
       smaller. Clients that read them need this option too, with any number.
     - `expand_values`: receives values compressed as the nodes store them, and decompresses them here, if
-      zstandard is installed. With False, the nodes spend that time (see docs/compression.md).
+      zstandard is installed. With False, the nodes spend that time (see docs/operations/compression.md).
     - `near_cache`: caches the results of `get` and `get_many` in this process. `lookup` always asks a node.
     - `hedged_reads`: asks a second owner too if a read takes longer than 95 % of the fastest node's
       responses, and uses the first response. It may lack the last write if replication is asynchronous or
       that owner was unreachable at the time.
     - `telemetry`: records OpenTelemetry spans and metrics if the application has set up an SDK (see
-      docs/client.md).
+      docs/guides/client.md).
     - `tls`: encrypts all connections. Nodes must present a certificate signed by its CA.
     """
 
@@ -202,7 +202,7 @@ class Client(Generic[Value]):
         traceparent = traceparent_of_call if self._has_telemetry else str
         self.nodes = Nodes(targets, self._timeout, certificates, traceparent, decompresses=expand_values)
         self.hot = KnownHotKeys()
-        """Keys that nodes have recently reported as hot. docs/hot-keys.md explains how they are read."""
+        """Keys that nodes have recently reported as hot; see docs/operations/hot-keys.md."""
         nodes = self.nodes
         self._watch = TopologyWatch(nodes.targets, lambda: nodes.addresses, nodes.at, self._place, zone)
         self._near = NearReads(near_cache, nodes, self._watch.on_ring_mismatch) if near_cache else None
@@ -495,7 +495,7 @@ class Client(Generic[Value]):
 
         The key is a token bucket that refills evenly (GCRA). An allowed request takes `cost` tokens, from 0
         to `burst`; a denied one takes none. `limit` and `burst` are 1 to 2**32 - 1, and `period` is at least
-        0.001. Raises WrongKind if the key holds anything else. See docs/recipes.md.
+        0.001. Raises WrongKind if the key holds anything else. See docs/guides/locks-and-rate-limits.md.
         """
         with self._telemetry.span("rate_limit"):
             request = pb.RateLimitRequest(
@@ -531,7 +531,8 @@ class Client(Generic[Value]):
         the block raises LockBusy after `wait` seconds: 0 tries once, and None waits without a limit. If the
         lock is lost, `lock.held` turns false, `on_lost` is called, and leaving the block raises LockLost.
 
-        Only a strict namespace excludes two holders under partitions and eviction; see docs/recipes.md.
+        Only a strict namespace excludes two holders under partitions and eviction; see
+        docs/guides/locks-and-rate-limits.md.
         """
         return Lock(self, name, ttl, wait, on_lost)
 

@@ -1,4 +1,4 @@
-"""Cache backend for Django. docs/django.md shows its settings beside those of Redis."""
+"""Cache backend for Django. docs/guides/django.md shows its settings beside those of Redis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Region backend for dogpile.cache. docs/dogpile.md shows its settings beside those of Redis."""
+"""Region backend for dogpile.cache. docs/guides/dogpile.md shows its settings beside those of Redis."""
 
 from __future__ import annotations
 

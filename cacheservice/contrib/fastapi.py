@@ -1,4 +1,4 @@
-"""Caches responses of FastAPI and Starlette applications. docs/fastapi.md explains what is cached."""
+"""Caches responses of FastAPI and Starlette applications. docs/guides/fastapi.md explains what is cached."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from math import ceil, log
 class MembershipConfig:
     """Settings of the membership protocol. Times are in milliseconds.
 
-    docs/membership.md describes what the defaults cost and achieve.
+    docs/design/membership.md describes what the defaults cost and achieve.
     """
 
     cluster_id: str = "cacheservice"

@@ -1,1 +1,1 @@
-"""Snapshots and journals, which let a cluster survive a restart of all nodes; see docs/snapshots.md."""
+"""Snapshots and journals, to survive a restart of all nodes; see docs/operations/persistence.md."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class PersistenceConfig:
-    """The node settings that snapshots and journals depend on. docs/settings.md describes them."""
+    """The node settings that snapshots and journals depend on. docs/reference/settings.md describes them."""
 
     cluster_id: str
     node_id: str

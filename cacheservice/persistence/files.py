@@ -60,7 +60,9 @@ _OBSOLETE: Final = ("companions.json", "outlived.json")
 _LOST_AND_FOUND: Final = "lost+found"
 """A root-owned folder at the top of every ext4 volume."""
 _MAX_LISTED: Final = 20
-_NO_RECEIPT: Final = "this node has no receipt for it (docs/snapshots.md#files-that-a-node-cannot-use)"
+_NO_RECEIPT: Final = (
+    "this node has no receipt for it (docs/operations/persistence.md#files-that-a-node-cannot-use)"
+)
 
 _SET_ASIDE: Final = ".unused"
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
@@ -148,7 +150,11 @@ class Inventory:
         for path, reason in self.passed_over.items():
             is_needed = path in self._restorable and number_of(path) >= since
             is_replaced = path in self._restorable and not is_needed
-            why = f"{reason}, and {restored[0].name} is later (docs/backup.md)" if is_replaced else reason
+            why = (
+                f"{reason}, and {restored[0].name} is later (docs/operations/backup.md)"
+                if is_replaced
+                else reason
+            )
             by_reason.setdefault(("reading" if is_needed else "ignoring", why), []).append(path)
         for (action, reason), paths in by_reason.items():
             _log.warning("%s %s, which will not be removed: %s", action, format_list(paths), reason)
@@ -356,7 +362,7 @@ def startup_error(reasons: Mapping[Path, str] | Mapping[str, str]) -> UnusableFi
         f"{format_list(f'{path}: {reason}' for path, reason in reasons.items())}. These files are unchanged. "
         f"Correct the cause (such as file access for user {os.geteuid()}, cluster_id, or the version of "
         "cacheservice). To do without these files, move them out of the folder, or start once with "
-        "--skip-unusable-files true (docs/snapshots.md#files-that-a-node-cannot-use)"
+        "--skip-unusable-files true (docs/operations/persistence.md#files-that-a-node-cannot-use)"
     )
 
 
@@ -381,7 +387,8 @@ def warn_of_other_folders(data_dir: Path, in_use: Collection[str]) -> int:
     if found:
         _log.warning(
             "ignoring %s: a node restores only the folder that is named after its node_id. If node_id, "
-            "the address or the number of workers has changed, docs/backup.md says how to get these entries",
+            "the address or the number of workers has changed, docs/operations/backup.md "
+            "says how to get these entries",
             format_list(found),
         )
     return len(found)

@@ -1,4 +1,4 @@
-"""Implements rpc.server.Server on grpc.aio. docs/transports.md compares it with the builtin server.
+"""Implements rpc.server.Server on grpc.aio. docs/design/transports.md compares it with the builtin server.
 
 Every method is registered as taking a stream of raw bytes. So the caller is checked before a request is read,
 and requests pass the same bounded parser as in the builtin server.

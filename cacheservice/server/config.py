@@ -1,7 +1,7 @@
 """Settings of a node, with their units, defaults and bounds.
 
 Flags take precedence over environment variables (CACHESERVICE_*), then come a TOML file and the defaults
-here. The table in docs/settings.md is generated from this module.
+here. The table in docs/reference/settings.md is generated from this module.
 """
 
 from __future__ import annotations
@@ -565,7 +565,7 @@ def description_of(name: str) -> str:
 
 
 def as_markdown() -> str:
-    """Formats the settings as the table in docs/settings.md."""
+    """Formats the settings as the table in docs/reference/settings.md."""
     rows = ["| flag, variable | default | meaning |", "|---|---|---|"]
     for name, field in Settings.model_fields.items():
         flag = "" if name == "namespaces" else f"`{flag_of(name)}`, "

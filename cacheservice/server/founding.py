@@ -9,7 +9,7 @@ from cacheservice.persistence.threads import in_thread
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 
-_DOCS = "docs/snapshots.md#starting-with-an-empty-folder"
+_DOCS = "docs/operations/persistence.md#starting-with-an-empty-folder"
 
 
 async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:

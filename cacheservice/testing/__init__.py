@@ -1,4 +1,4 @@
-"""Real cache clusters for tests: in the test's own process, or as separate processes. See docs/testing.md.
+"""Real cache clusters for tests: in-process or as separate processes. See docs/guides/testing.md.
 
 The pytest fixtures are in `cacheservice.testing.fixtures`.
 """

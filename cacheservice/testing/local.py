@@ -50,7 +50,7 @@ class LocalCluster:
     `with` runs the nodes in a background thread, where they can serve any client. `async with` runs them on
     the current event loop, so blocking clients must then be called from another thread.
 
-    `settings` apply to all nodes, by their names in docs/settings.md, such as `max_memory="16MiB"`.
+    `settings` apply to all nodes, by their names in docs/reference/settings.md, such as `max_memory="16MiB"`.
     CACHESERVICE_* variables are ignored. Entering the block raises ValueError for invalid settings, and
     TimeoutError if a node is not ready within a minute.
     """

@@ -252,8 +252,8 @@ class ProcessCluster:
     call `stop` or `kill`. All methods block, so async tests should use `asyncio.to_thread`.
 
     Nodes have the production defaults, changed by `flags` of `cacheservice serve` and by `settings`, with
-    their names in docs/settings.md. Logs go to `folder`; by default to a temporary one that is removed when
-    the cluster ends. For `tls`, `source` and `module`, see NodeProcess.
+    their names in docs/reference/settings.md. Logs go to `folder`; by default to a temporary one that is
+    removed when the cluster ends. For `tls`, `source` and `module`, see NodeProcess.
     """
 
     def __init__(

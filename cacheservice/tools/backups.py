@@ -306,8 +306,8 @@ def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:
         return False
 
 
-# File format: a version line, a header, pages of entries, and a footer (see docs/backup.md). The classes
-# below use blocking I/O.
+# File format: a version line, a header, pages of entries, and a footer (see docs/operations/backup.md).
+# The classes below use blocking I/O.
 
 
 class UnusableBackup(Exception):
@@ -463,7 +463,9 @@ def _decompress(data: bytes) -> bytes:
 
 def _check_first_line(line: bytes) -> None:
     if line.startswith((b"cacheservice snap", b"cacheservice jour")):
-        raise UnusableBackup("it is a node's snapshot or journal; docs/backup.md says how to put those back")
+        raise UnusableBackup(
+            "it is a node's snapshot or journal; docs/operations/backup.md says how to put those back"
+        )
     if FIRST_LINE.startswith(line):
         return
     if line.startswith(TITLE):

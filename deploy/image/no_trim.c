@@ -1,4 +1,4 @@
-/* Replaces glibc's malloc_trim, by LD_PRELOAD (docs/memory.md, "Pauses in large heaps").
+/* Replaces glibc's malloc_trim, by LD_PRELOAD (docs/operations/memory.md, "Pauses in large heaps").
 
    The Python package of protobuf calls it for every ten thousand blocks that it frees. That takes microseconds for
    each hole in the heap: after half of a large cache has expired, requests would wait for it several times a second.

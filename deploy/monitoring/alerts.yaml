@@ -1,4 +1,4 @@
-# Alerts for Prometheus, explained in docs/monitoring.md. They expect that all nodes of a cluster, and nothing
+# Alerts for Prometheus, explained in docs/operations/monitoring.md. They expect that all nodes of a cluster, and nothing
 # else, have the job "cacheservice", and that it scrapes them at least every 30 seconds.
 groups:
   - name: cacheservice

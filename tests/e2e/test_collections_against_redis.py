@@ -26,7 +26,7 @@ from tests.unit.node.collections.test_lists import ListMachine
 from tests.unit.node.collections.test_sets import SetMachine
 from tests.unit.node.collections.test_sorted_sets import SortedSetMachine
 
-DOCUMENTATION = Path(__file__).resolve().parents[2] / "docs" / "collections.md"
+DOCUMENTATION = Path(__file__).resolve().parents[2] / "docs/guides/collections.md"
 
 
 class Difference(NamedTuple):

@@ -1,4 +1,4 @@
-"""The proto files, what is generated from them, and what docs/api.md says of them."""
+"""The proto files, what is generated from them, and what docs/reference/grpc-api.md says of them."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def test_nodes_forward_operations_as_clients_send_them() -> None:
 
 
 def test_the_documents_say_which_rpcs_are_served() -> None:
-    """Each rpc stands in the table of docs/api.md."""
-    rows = re.findall(r"^\| `(\w+/\w+)` \|", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE)
+    """Each rpc stands in the table of docs/reference/grpc-api.md."""
+    rows = re.findall(r"^\| `(\w+/\w+)` \|", (ROOT / "docs/reference/grpc-api.md").read_text(), re.MULTILINE)
     expected = {
         f"{service.name}/{method.name}"
         for file in (cache_pb2, collections_pb2, topics_pb2, cluster_pb2, admin_pb2)

@@ -27,7 +27,7 @@ PAGES = [
         ROOT / name
         for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")
     ),
-    *sorted((ROOT / "docs").glob("*.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
 ]
 LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "text"}
 RUN = {"python", "sh", "console"}
@@ -153,7 +153,7 @@ def test_names_stand_in_the_files_that_are_said_to_have_them(page: Path) -> None
 
 
 def test_the_function_in_go_is_the_one_that_is_tested() -> None:
-    document = (ROOT / "docs" / "leases-in-other-languages.md").read_text()
+    document = (ROOT / "docs/guides/other-languages.md").read_text()
     code = (ROOT / "tests" / "e2e" / "go_client" / "get_or_load.go").read_text()
     assert document.count("```go\n") == 1
     assert f"```go\n{code}```\n" in document

@@ -1,4 +1,4 @@
-"""Clients in TypeScript and JavaScript, with the options that docs/api.md names for 64-bit fields."""
+"""Clients in TypeScript and JavaScript, with the options of docs/reference/grpc-api.md for 64-bit fields."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class NearCache:
 
     Only keys under `prefixes` are kept (at most 100 prefixes; if there are none, all keys). Two seconds after
     a write was acknowledged, no other client serves the old value from its near cache any more, whatever
-    fails. Usually it takes only as long as a message; docs/near-cache.md explains why. The copies take at
+    fails. Usually it takes only as long as a message (docs/guides/near-cache.md). The copies take at
     most `max_bytes`, including keys and overhead; the least recently used go first.
     """
 

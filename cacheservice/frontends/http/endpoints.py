@@ -1,4 +1,4 @@
-"""The endpoints of a node's HTTP port; docs/monitoring.md describes them."""
+"""The endpoints of a node's HTTP port; docs/operations/monitoring.md describes them."""
 
 from __future__ import annotations
 

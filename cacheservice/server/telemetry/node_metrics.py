@@ -1,4 +1,4 @@
-"""Defines and collects all metrics of a node; docs/monitoring.md lists them."""
+"""Defines and collects all metrics of a node; docs/operations/monitoring.md lists them."""
 
 from __future__ import annotations
 

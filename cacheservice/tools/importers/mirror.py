@@ -116,7 +116,7 @@ class Mirror:
 
     @property
     def state(self) -> str:
-        """One of refused, stale, disconnected, importing, behind and following; see docs/import.md."""
+        """One of refused, stale, disconnected, importing, behind, following (docs/operations/import.md)."""
         if isinstance(self.problem, SourceRefused):
             return "refused"
         if isinstance(self.problem, SourceStale):

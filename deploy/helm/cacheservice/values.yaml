@@ -1,6 +1,6 @@
 # Number of pods. With null, the StatefulSet starts with one pod, and `kubectl scale` or an autoscaler sets the number;
 # no upgrade or rollback changes it. Give a number only if you scale through this value alone: Helm 4 refuses to
-# overwrite a number that something else has set (docs/kubernetes.md).
+# overwrite a number that something else has set (docs/operations/kubernetes.md).
 replicas: null
 
 # Memory for the entries of one pod, in MiB or GiB. The container's memory limit and the handoff timeouts are
@@ -10,7 +10,7 @@ maxMemory: 1GiB
 # CPU that is reserved for each pod. A node uses one core at most. There is no limit, which would cost latency.
 cpu: 500m
 
-# All other settings, by their names in docs/settings.md in lower case. Pods are replaced one by one after a change.
+# All other settings, by their names in docs/reference/settings.md in lower case. Pods are replaced one by one after a change.
 #   settings:
 #     policy: adaptive
 #     default_ttl_seconds: 3600
@@ -19,11 +19,11 @@ cpu: 500m
 settings:
   policy: lru
   replication_factor: 2
-  # The gRPC server: builtin or grpcio (docs/transports.md).
+  # The gRPC server: builtin or grpcio (docs/design/transports.md).
   # transport: builtin
 
 # A volume for each pod, with snapshots of its entries: the cache has them again after all pods were gone
-# (docs/snapshots.md, which also says how to turn this on for a release that exists).
+# (docs/operations/persistence.md, which also says how to turn this on for a release that exists).
 persistence:
   enabled: false
   # Four times maxMemory: two snapshots, the next one, and a share of the volume that stays free. Like the class, it
@@ -45,7 +45,7 @@ tls:
   secretName: ""
   # Name that the nodes' certificate contains.
   serverName: cacheservice
-  # A secret with access.toml, which says who may do what (docs/security.md). Without one, callers may use all keys;
+  # A secret with access.toml, which says who may do what (docs/operations/security.md). Without one, callers may use all keys;
   # with a secretName of your own, they may then do everything that a node may.
   accessSecret: ""
 
@@ -63,7 +63,7 @@ networkPolicy:
   #       ports: [{port: 4318, protocol: TCP}]
   extraEgress: []
 
-# Port 7710, with /metrics for Prometheus and a page about the cluster (docs/monitoring.md). It has no TLS and asks for no
+# Port 7710, with /metrics for Prometheus and a page about the cluster (docs/operations/monitoring.md). It has no TLS and asks for no
 # password. It shows the names of namespaces and callers, and keys only with settings.http_keys=shown.
 metrics:
   enabled: true

@@ -191,7 +191,7 @@ def test_the_newer_collection_wins(
 
 
 def test_a_later_copy_knows_nothing_of_deletions(old: SyncClient, new: SyncClient, flags: list[str]) -> None:
-    """So docs/upgrades.md asks to delete in both clusters."""
+    """So docs/operations/upgrading.md asks to delete in both clusters."""
     old.set_many(dict.fromkeys(("in old", "in new", "in both"), b"v"))
     copy(flags)
     old.delete_many(["in old", "in both"])

@@ -1,4 +1,4 @@
-"""The exit codes in docs/commands.md. What an incomplete result returns is tested with each command."""
+"""The exit codes in docs/guides/command-line.md. Incomplete results are tested with each command."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]
 
 
 def test_the_table_has_all_commands() -> None:
-    _, _, table = (ROOT / "docs" / "commands.md").read_text().partition("## Exit codes\n")
+    _, _, table = (ROOT / "docs/guides/command-line.md").read_text().partition("## Exit codes\n")
     cells = re.findall(r"^\| (`.+?) \|", table.partition("\n## ")[0], re.MULTILINE)
     assert {name.split()[0] for cell in cells for name in re.findall(r"`([^`]+)`", cell)} == set(COMMANDS)
 

@@ -159,5 +159,5 @@ def test_exactly_the_expected_alerts_fire(tmp_path: Path) -> None:
 
 def test_each_alert_has_a_scenario_and_is_explained() -> None:
     assert {f"Cacheservice{alert}" for each in SCENARIOS.values() for alert in each.fired.split()} == ALERTS
-    document = (DEPLOY.parent / "docs" / "monitoring.md").read_text()
+    document = (DEPLOY.parent / "docs/operations/monitoring.md").read_text()
     assert set(re.findall(r"^\| `(Cacheservice\w+)`", document, re.MULTILINE)) == ALERTS

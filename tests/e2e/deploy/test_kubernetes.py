@@ -36,7 +36,7 @@ OLDEST, NEWEST = "1.30", "1.37"
 STOP_SECONDS = 10
 """What a node may take to stop when it has drained: it says so to others, and finishes its requests."""
 DRAINED_BYTES_A_SECOND = 9 * MiB
-"""Of memory that small entries occupy; docs/kubernetes.md has the measurement."""
+"""Of memory that small entries occupy; docs/operations/kubernetes.md has the measurement."""
 LONGEST_DRAIN_SECONDS = 3600
 """What the setting allows."""
 
@@ -211,8 +211,8 @@ def test_a_changed_setting_replaces_the_pods(tool: Tool, tmp_path: Path) -> None
 
 
 def test_with_a_prefix_everything_has_names_of_its_own(tool: Tool, tmp_path: Path) -> None:
-    """As docs/kubernetes.md describes a second installation. Also its secrets, which the certificates of both
-    would else take from each other."""
+    """As docs/operations/kubernetes.md describes a second installation. Also its secrets, which the
+    certificates of both would else take from each other."""
     prefixed, plain = with_prefix(tool, tmp_path, "blue", K8S / "components/tls"), RENDERED["tls"](tool)
     assert {found["metadata"]["name"][:5] for found in prefixed} == {"blue-"}
     _check_names(prefixed)

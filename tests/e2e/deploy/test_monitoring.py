@@ -1,4 +1,4 @@
-"""What docs/monitoring.md needs of the manifests and the Helm chart."""
+"""What docs/operations/monitoring.md needs of the manifests and the Helm chart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""LocalCluster and ProcessCluster, used as docs/testing.md describes."""
+"""LocalCluster and ProcessCluster, used as docs/guides/testing.md describes."""
 
 from __future__ import annotations
 

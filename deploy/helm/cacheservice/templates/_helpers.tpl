@@ -39,7 +39,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
 {{/*
-The process's memory bound from docs/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
+The process's memory bound from docs/operations/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
 max_memory or 64 MiB by default), and a tenth for kernel memory. In MiB, as a multiple of 64.
 */}}
 {{- define "cacheservice.containerMib" -}}
@@ -53,7 +53,7 @@ max_memory or 64 MiB by default), and a tenth for kernel memory. In MiB, as a mu
 {{- end -}}
 
 {{/*
-Full pods under load hand small entries over at 5 MiB a second (docs/kubernetes.md); in tens of seconds, from half a
+Full pods under load hand small entries over at 5 MiB a second (docs/operations/kubernetes.md); in tens of seconds, from half a
 minute, which a busy machine may need even for few, to an hour.
 */}}
 {{- define "cacheservice.handoffSeconds" -}}

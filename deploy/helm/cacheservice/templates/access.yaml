@@ -1,5 +1,5 @@
 {{- if and .Values.tls.enabled (not .Values.tls.accessSecret) (include "cacheservice.accessSecret" .) }}
-# Access rules; see docs/security.md. Nodes reload them without a restart.
+# Access rules; see docs/operations/security.md. Nodes reload them without a restart.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -1,5 +1,5 @@
 # Port 7710, with /metrics for Prometheus and a page about the cluster
-# (docs/monitoring.md). It has no TLS and asks for no password: the production
+# (docs/operations/monitoring.md). It has no TLS and asks for no password: the production
 # overlay has a NetworkPolicy for it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

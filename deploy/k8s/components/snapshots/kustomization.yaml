@@ -1,5 +1,5 @@
 # A volume for each pod, from which the cache starts again after all pods were
-# gone (docs/snapshots.md). With your own overlay:
+# gone (docs/operations/persistence.md). With your own overlay:
 #   resources: [../production]
 #   components: [../../components/snapshots]
 apiVersion: kustomize.config.k8s.io/v1alpha1

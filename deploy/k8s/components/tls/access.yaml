@@ -1,4 +1,4 @@
-# Access rules; see docs/security.md. Nodes reload them without a restart.
+# Access rules; see docs/operations/security.md. Nodes reload them without a restart.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -23,7 +23,7 @@ from tests.unit.server.telemetry.fetching import Samples, fetch, samples_of
 
 pytestmark = pytest.mark.usefixtures("transport")
 
-DOCUMENT = Path(__file__).resolve().parents[4] / "docs" / "monitoring.md"
+DOCUMENT = Path(__file__).resolve().parents[4] / "docs/operations/monitoring.md"
 LOAD_SECONDS = 0.25
 LARGEST = "cacheservice_namespace_largest_value_bytes"
 CACHE = "cacheservice.v1.CacheService"
