@@ -260,8 +260,8 @@ class Settings(LoadSettings, BaseSettings):
     """When a write is acknowledged: with all, once the primary and every live replica have it; with async,
     once the primary has it. Only plain sets without min_replicas can be asynchronous."""
     min_members: Annotated[int, Field(ge=0, le=10_000)] = 0
-    """Minimum number of nodes in the ring for writes. With fewer, writes are refused, as on the smaller side
-    of a network partition."""
+    """Minimum number of nodes in the ring for writes. With fewer, writes are refused, as in both halves
+    of an evenly split cluster."""
     vnodes: Annotated[int, Field(ge=1, le=4096)] = 256
     """Virtual nodes on the ring for each unit of weight. While nodes have different values, those with more
     own a larger share of the keys."""

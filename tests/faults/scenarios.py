@@ -139,6 +139,7 @@ SCENARIOS = {
     "partition": Scenario(drop_packets(partition, 12), 8, is_partition=True),
     "partition-45": Scenario(drop_packets(partition, 45), 15, is_partition=True),
     "partition-min2": Scenario(drop_packets(partition, 12), 8, ("--min-members", "2"), is_partition=True),
+    "partition-halves": Scenario(drop_packets(partition, 12), 8, hosts=2, is_partition=True),
     "one-link": Scenario(drop_packets(one_link, 10), 5),
     "one-way": Scenario(drop_packets(one_way, 10), 6),
     "skew": Scenario(None, clock_offsets=SKEW),

@@ -69,23 +69,23 @@ def test_old_reads_are_allowed_only_until_shortly_after_a_fault(scenario: str, g
 @pytest.mark.parametrize(
     ("workload", "calls", "allowed_in"),
     [
-        ("register", "set 1, get 0", {"one-way", "partition", "full-kill"}),
-        ("counter", "incr 1, final 0", {"partition", "full-kill"}),
-        ("if_absent", "claim 1, claim 1", {"partition", "full-kill"}),
-        ("if_version", "claim 1, claim 1", {"partition"}),
-        ("queue", "add 1, pop 1, pop 1", {"partition"}),
+        ("register", "set 1, get 0", {"one-way", "partition", "partition-halves", "full-kill"}),
+        ("counter", "incr 1, final 0", {"partition-halves", "full-kill"}),
+        ("if_absent", "claim 1, claim 1", {"partition-halves", "full-kill"}),
+        ("if_version", "claim 1, claim 1", {"partition-halves"}),
+        ("queue", "add 1, pop 1, pop 1", {"partition-halves"}),
         ("counter", "incr 2, final 2", set()),
     ],
 )
 def test_anomalies_that_scenarios_allow(workload: str, calls: str, allowed_in: set[str]) -> None:
     history = [fault(0, 9), *history_of(workload, calls)]
-    names = ("one-way", "partition", "full-kill", "two-kill-journal")
+    names = ("one-way", "partition", "partition-halves", "full-kill", "two-kill-journal")
     assert {name for name in names if passes(history, name)} == allowed_in
     assert not any(passes(history, name, strict=True) for name in names)
 
 
 def test_a_partition_does_not_allow_an_earlier_fork() -> None:
-    assert not passes([*history_of("if_absent", "claim 1, claim 1"), fault(5, 9)], "partition")
+    assert not passes([*history_of("if_absent", "claim 1, claim 1"), fault(5, 9)], "partition-halves")
 
 
 def test_service_must_return_within_ten_seconds() -> None:

@@ -46,7 +46,7 @@ class Verdict:
             return scenario.is_full or not scenario.has_journal
         if scenario.is_full and (kind in _LOSSES or operation.workload == "if_absent"):
             return True  # An evicted key starts anew.
-        return kind in _FORKS and spans_partition
+        return kind in _FORKS and spans_partition and scenario.hosts == 2  # Only equal halves both serve.
 
     def _spans_fault(self, *operations: Operation) -> bool:
         """Whether a fault or its grace period overlaps the time from the first operation to the last."""

@@ -59,7 +59,7 @@ class Story:
         # These few entries take seconds to hand off, and overflow the hints, only under tight limits.
         self.world.handoff_bytes_per_second = random.choice((2_000, 1 << 20))
         max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
-        for number in range(max(NODES[seed % len(NODES)], 3 if kind.is_exact else 2)):
+        for number in range(max(NODES[seed % len(NODES)], kind.min_nodes)):
             self.world.start(f"n{number + 1}").node.replicator.hints._max_bytes = max_hint_bytes
         self._nemesis = Nemesis(self.world, Random(random.random()))
         self._workload = Workload(self.world, Random(random.random()))
@@ -100,6 +100,20 @@ class Story:
         await asyncio.sleep(self._random.uniform(0, seconds))
         await self._together(self._nemesis.join if self._random.random() < 0.3 else self.links)
         await partition
+
+    async def lost_side(self) -> None:
+        """A partition, one of whose sides crashes shortly before it heals."""
+        seconds, nodes = self._random.choice((3, 12, 30)), self.world.nodes
+        partition = asyncio.create_task(self._nemesis.partition(seconds))
+        await asyncio.sleep(seconds - 0.1)
+        minority = {node.node_id for node in self._nemesis.victims}
+        lost = sorted(self._random.choice((minority, nodes.keys() - minority)))
+        for node_id in lost:
+            self.world.crash(node_id)
+        await partition
+        for node_id in lost:
+            await self._pause(2)
+            await self._nemesis.join(node_id)
 
     async def lasting_fault(self) -> None:
         """One long fault, during which the majority must serve."""
@@ -187,15 +201,17 @@ class Kind:
     """Whether read-modify-write must be exact. That needs three nodes, no evictions and no forks."""
     is_strict: bool = False
     max_bytes: int = 1 << 20
+    min_nodes: int = 3
 
 
 KINDS = {
     "stalls": Kind(Story.stalls),
     "links": Kind(Story.links),
     "ring": Kind(Story.ring),
-    "evictions": Kind(Story.ring, is_exact=False, max_bytes=3_000),
-    "overlap": Kind(Story.overlap, is_exact=False),
-    "split": Kind(Story.split, is_exact=False),
+    "evictions": Kind(Story.ring, is_exact=False, min_nodes=2, max_bytes=3_000),
+    "overlap": Kind(Story.overlap, is_exact=False, min_nodes=2),
+    "split": Kind(Story.split, is_exact=False, min_nodes=2),
+    "lost-side": Kind(Story.lost_side, is_exact=False),
     "strict-split": Kind(Story.split, is_strict=True),
     "strict": Kind(Story.overlap, is_strict=True),
     "majority": Kind(Story.lasting_fault, is_strict=True),
