@@ -35,9 +35,9 @@ test-rest: $(VENV)/dev .venv-proto/done .tools/done
 
 unit: $(VENV)/test ## Run the fast tests
 	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
-newest: ## Run the fast unit tests on Python 3.15 (needs micromamba)
+newest: ## Run the fast tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
-	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python $(if $(SOAK),,FAST_TESTS=tests/unit)
+	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python
 compiled: $(BUILD)/made ## Compile the hot path (needs a C compiler), and run its fast and slow tests
 	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 --dist loadgroup -m "not simulation" $(COMPILED_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done ## Run the other slow tests, and the end-to-end tests
