@@ -29,6 +29,11 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
+def split_list(addresses: str) -> list[str]:
+    """Splits comma-separated addresses, ignoring spaces and empty items. Does not validate them."""
+    return [part.strip() for part in addresses.split(",") if part.strip()]
+
+
 def join_address(host: str, port: int) -> str:
     """Joins host and port; the inverse of split_address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, NoReturn, TypeVar
 
 import typer
 
-from cacheservice.address import split_address
+from cacheservice.address import split_address, split_list
 from cacheservice.errors import CacheServiceError, Unavailable
 
 DEFAULT_TARGET = "127.0.0.1:7700"
@@ -59,7 +59,7 @@ def run(work: Awaitable[T], flag: str = "--target") -> T:
 
 def split_targets(target: str, flag: str = "--target") -> list[str]:
     """Parses comma-separated HOST:PORT addresses. Exits with code 2, naming `flag`, if one is invalid."""
-    targets = [part.strip() for part in target.split(",") if part.strip()]
+    targets = split_list(target)
     try:
         for part in targets:
             split_address(part)

@@ -25,6 +25,7 @@ from cacheservice.client.values.results import (
     SetResult,
     Warmed,
 )
+from cacheservice.client.values.typed import PydanticCodec
 
 __all__ = [
     "Client",
@@ -43,6 +44,7 @@ __all__ = [
     "Outcome",
     "PickleCodec",
     "Popped",
+    "PydanticCodec",
     "RateLimitResult",
     "Scan",
     "SetResult",

@@ -11,8 +11,9 @@ from dataclasses import replace
 from functools import partial
 from itertools import starmap
 from types import TracebackType
-from typing import Any, Generic, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
+from cacheservice.address import split_list
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.client.batching.batch import (
     Deadlines,
@@ -38,7 +39,7 @@ from cacheservice.client.collections.loading import CollectionBackend
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.loading.backend import ValueBackend
-from cacheservice.client.loading.decorator import Arguments, Cached, cached
+from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import CachingOptions, consume_exception
 from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.single_flight import SingleFlight
@@ -75,11 +76,15 @@ from cacheservice.client.values.results import (
     SetResult,
     Warmed,
 )
+from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
+from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import topics_pb2
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 Response = TypeVar("Response")
 Routing = Literal["direct", "proxy"]
@@ -138,7 +143,8 @@ class Client(Generic[Value]):
     respond, operations on keys are retried on other nodes; increments, conditional writes and writes of
     collections take effect only once.
 
-    - `targets`: HOST:PORT of one or several nodes. The client learns the others from them.
+    - `targets`: HOST:PORT of one or several nodes, as a list or separated by commas. The client learns the
+      others from them.
     - `routing`: "direct" sends each key to its owner, so all nodes must be reachable from here; "proxy" uses
       only `targets`, which forward.
     - `timeout`: limit for each call in seconds, including all retries.
@@ -157,6 +163,9 @@ class Client(Generic[Value]):
       docs/guides/client.md).
     - `tls`: encrypts all connections. Nodes must present a certificate signed by its CA.
     """
+
+    # A view has the same __dict__ as its client, and so the same connections. Only `_values` is its own.
+    __slots__ = ("__dict__", "__weakref__", "_values")
 
     def __init__(
         self,
@@ -183,7 +192,7 @@ class Client(Generic[Value]):
             )
         check_option("near_cache", near_cache, NearCache)
         check_option("tls", tls, Tls)
-        targets = [targets] if isinstance(targets, str) else targets
+        targets = split_list(targets) if isinstance(targets, str) else targets
         self._options = targets, zone, near_cache, tls, expand_values
         self._is_direct = routing == "direct"
         self._timeout = timeout
@@ -214,7 +223,7 @@ class Client(Generic[Value]):
         self._telemetry = telemetry = ClientTelemetry(nodes.targets[0])
         values = ValueBackend(self._read_leased, self._read_many_leased, self._call_primary, self._execute)
         self.loads = SingleFlight(values, telemetry)
-        self.read_through = ReadThrough(self.loads, self._values, self._remove_undecodable, self._unsaved)
+        self._read_through = ReadThrough(self.loads, self._values, self._remove_undecodable, self._unsaved)
         collections = CollectionBackend(
             lambda key: self._router().read_leased(key), self._call_primary, self._fill_collection
         )
@@ -237,7 +246,7 @@ class Client(Generic[Value]):
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
-        return _copy, (type(self), {name: value for name, value in vars(self).items() if name in _OPTIONS})
+        return _copy, (type(self), {name: getattr(self, name) for name in _OPTIONS})
 
     async def __aenter__(self) -> Self:
         return self
@@ -285,8 +294,41 @@ class Client(Generic[Value]):
 
     @property
     def undecodable_values(self) -> int:
-        """Number of values that this client has read and its codec could not decode. They count as misses."""
-        return self._values.undecodable
+        """Number of values that this client and its views could not decode. They count as misses."""
+        return self._values.counts.undecodable
+
+    @property
+    def read_through(self) -> ReadThrough:
+        """The steps of read-through calls with this client's codec, for SyncClient and the adapters."""
+        return self._read_through.with_values(self._values)
+
+    # Views
+
+    def typed(self, type: TypeForm[T]) -> Client[T]:  # noqa: A002
+        """Returns a view of this client whose values have the given type.
+
+            user = await cache.typed(User).get("user:1")
+
+        The type may be a Pydantic model, a dataclass, `list[User]`, or any other that Pydantic supports;
+        otherwise this raises TypeError. Values of another type or an older schema count as misses. This is
+        `with_codec(PydanticCodec(type))`, except that `bytes` gives a view without a codec.
+        """
+        return self._view(self._values.with_codec(codec_for_type(type)))
+
+    def with_codec(self, codec: Codec[T]) -> Client[T]:
+        """Returns a view of this client that uses another codec. It is cheap enough for a single call.
+
+        A view shares the client's options, connections, near cache and loads. It need not be closed; closing
+        it closes the client.
+        """
+        return self._view(self._values.with_codec(codec))
+
+    def _view(self, values: Values[Any]) -> Client[Any]:
+        if values is self._values:
+            return self
+        view = object.__new__(type(self))
+        view.__dict__, view._values = self.__dict__, values
+        return view
 
     # Single keys
 
@@ -841,11 +883,19 @@ class Client(Generic[Value]):
         tags: Iterable[str] = (),
         cache_if: Callable[[Any], bool] | None = None,
         wait: Duration = None,
-    ) -> Callable[[Callable[Arguments, Awaitable[T]]], Cached[Arguments, Awaitable[T], Awaitable[bool]]]:
+        codec: Codec[Any] | None = None,
+    ) -> Callable[
+        [Callable[Arguments, Awaitable[T]]], Cached[Arguments, Coroutine[Any, Any, T], Awaitable[bool]]
+    ]:
         """Decorator that caches the results of an async function under a key made from its arguments.
 
             @cache.cached("user:{org_id}:{user_id}", ttl=60, tags=("org:{org_id}",))
-            async def user(org_id: int, user_id: int) -> bytes: ...
+            async def user(org_id: int, user_id: int) -> User | None: ...
+
+        Results have the declared return type, on a hit and on a miss, and are stored as by `typed`. A
+        client's JsonCodec is kept for JSON's own types, a MsgspecCodec decodes to the declared type, and any
+        other codec is used unchanged. `codec` overrides this choice. A call raises TypeError if the return
+        type cannot be cached.
 
         Options are those of `get_or_load`, except that a result of None is cached for `ttl` unless
         `absent_ttl` is given. `await user.invalidate(1, 2)` removes the cached result for these arguments.
@@ -866,14 +916,19 @@ class Client(Generic[Value]):
 
         seconds = checked_wait(wait)
 
-        async def read(key: str, tags: tuple[str, ...], call: Callable[[], Awaitable[Any]]) -> Any:
-            tagged = replace(options, tags=tags) if tags else options
-            return await self._loading().get_one(checked_key(key), partial(call_async, call), tagged, seconds)
-
         def decorate(
             function: Callable[Arguments, Awaitable[T]],
-        ) -> Cached[Arguments, Awaitable[T], Awaitable[bool]]:
-            return cached(function, key, tags, ignore, read, lambda key: self.delete(key))
+        ) -> Cached[Arguments, Coroutine[Any, Any, T], Awaitable[bool]]:
+            view = result_view(function, self._values, codec, self._view)
+
+            async def read(key: str, tags: tuple[str, ...], call: Callable[[], Awaitable[Any]]) -> Any:
+                tagged = replace(options, tags=tags) if tags else options
+                load = partial(call_async, call)
+                return await view()._loading().get_one(checked_key(key), load, tagged, seconds)
+
+            wrapper: Cached[Arguments, Any, Awaitable[bool]]
+            wrapper = cached(function, key, tags, ignore, read, lambda key: self.delete(key))
+            return wrapper
 
         return decorate
 
@@ -914,7 +969,7 @@ class Client(Generic[Value]):
             await behind.set("counter:1", b"17")
         """
         cache = CacheAccess(lambda key, value: self.set(key, value, ttl), self._changed, self.delete_many)
-        return self._unsaved.add(WriteBehind(cache, writer, max_pending, max_batch, wait))
+        return self._unsaved.add(WriteBehind(cache, writer, max_pending, max_batch, wait), self._values)
 
     # Invalidation and scans
 
@@ -942,6 +997,26 @@ class Client(Generic[Value]):
                     idempotent=True,
                     extra_seconds=-waited,
                 )
+            return Invalidated(response.removed, tuple(response.unreachable))
+
+    async def flush_all(self) -> Invalidated:
+        """Removes every entry of the cluster, including locks and the keys of other applications.
+
+        This is meant for tests; `invalidate_prefix` removes the keys of one application. If the nodes have an
+        access file, it needs the same rights as `cacheservice flush`.
+        """
+
+        async def flush(node: NodeStubs, timeout: float) -> admin_pb2.FlushResponse:
+            now = asyncio.get_running_loop().time
+            deadline = now() + timeout
+            described = await node.cluster.Describe(cluster_pb2.DescribeRequest(), timeout=timeout)
+            request = admin_pb2.FlushRequest(cluster_id=described.topology.cluster_id)
+            return await node.admin.Flush(request, timeout=deadline - now())
+
+        with self._telemetry.span("flush_all"):
+            waited = await self._await_abandoned(lambda _: True)
+            with self._invalidating():
+                response = await self._call(flush, idempotent=True, extra_seconds=-waited)
             return Invalidated(response.removed, tuple(response.unreachable))
 
     def scan(self, prefix: str = "", *, values: bool = False) -> Scan[Value]:
@@ -1233,12 +1308,15 @@ class Client(Generic[Value]):
     ) -> Any:
         return await self._call(rpc, idempotent=True, first=self._primary(key), extra_seconds=extra_seconds)
 
-    async def _remove_undecodable(self, key: str) -> None:
-        """Removes the entry if this client cannot decode its value."""
+    async def _remove_undecodable(self, key: str, values: Values[Any]) -> None:
+        """Removes the entry if `values` cannot decode it."""
         found = await self._execute(LookupBatch, key, pb.KeyOperation(get=pb.GetRequest(key=key)))
-        if not OUTCOMES[found.outcome].has_value or self._values.can_decode(found.value):
+        outcome = OUTCOMES[found.outcome]
+        is_usable = values.can_decode(found.value) if outcome.has_value else values.allows_absence
+        if is_usable or outcome is Outcome.MISS:
             return
-        delete = pb.DeleteRequest(key=key, if_version=found.version)
+        # A cached absence matches no condition.
+        delete = pb.DeleteRequest(key=key, if_version=found.version if outcome.has_value else None)
         with self._writing((key,)):
             await self._execute(OperationBatch, key, pb.KeyOperation(delete=delete))
 
@@ -1299,7 +1377,9 @@ class Client(Generic[Value]):
 
 def _copy(kind: type[Client[Any]], options: dict[str, Any]) -> Client[Any]:
     client = kind.__new__(kind)
-    vars(client).update(options, _loop=None, _unsaved=UnsavedValues())
+    for name, value in options.items():
+        setattr(client, name, value)
+    client._loop, client._unsaved = None, UnsavedValues()
     client._reset()
     return client
 

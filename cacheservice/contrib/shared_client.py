@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
+from cacheservice.address import split_list
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.load import CachingOptions, Load, running_loads
 from cacheservice.client.loading.read_through import LoadPlan
@@ -73,7 +73,7 @@ class SharedClient:
         str with commas or semicolons between the addresses.
         """
         if isinstance(targets, str):
-            targets = [target.strip() for target in re.split("[;,]", targets) if target.strip()]
+            targets = split_list(targets.replace(";", ","))
         name = repr((list(targets), sorted(options.items())))
         known = _clients.get(name)
         # Without a lock, which a fork could leave locked. A client that loses the race has not connected yet.

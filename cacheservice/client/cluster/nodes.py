@@ -63,7 +63,7 @@ class Nodes:
         With `decompresses`, nodes may send compressed values.
         """
         if not targets:
-            raise ValueError("a client needs the address of at least one node")
+            raise ValueError("a client needs the address (HOST:PORT) of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
         self._timeout = timeout
         self.certificates = certificates

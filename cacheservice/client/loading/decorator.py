@@ -10,7 +10,8 @@ import inspect
 import re
 import sys
 import types
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
@@ -36,6 +37,9 @@ from typing import (
 )
 from uuid import UUID
 
+from cacheservice.client.values.codecs import Codec
+from cacheservice.client.values.typed import allows_none, codec_for_result, follows_annotations, has_type
+from cacheservice.client.values.values import Values
 from cacheservice.errors import LoadFailed
 from cacheservice.limits import MAX_KEY_BYTES
 
@@ -87,6 +91,60 @@ def cached(
     if _is_in_class(function):
         return cast("Cached[Arguments, T, Removed]", CachedMethod(call, function, keys, read, remove))
     return cast("Cached[Arguments, T, Removed]", call)
+
+
+def result_view(
+    function: Callable[..., Any],
+    values: Values[Any],
+    codec: Codec[Any] | None,
+    view: Callable[[Values[Any]], T],
+) -> Callable[[], T]:
+    """Returns a getter of the client's view for the function's results: by `codec`, or else by their type.
+
+    The return type may be defined after the function, so only the getter raises TypeError for a bad one.
+    """
+
+    @functools.cache
+    def get() -> T:
+        return view(_result_values(function, values) if codec is None else values.with_codec(codec))
+
+    with suppress(TypeError):
+        get()
+    return get
+
+
+def _result_values(function: Callable[..., Any], values: Values[Any]) -> Values[Any]:
+    if not follows_annotations(values.codec):
+        return values
+    try:
+        declared = _return_type(function)
+    except (NameError, AttributeError) as error:
+        if has_type(values.codec):
+            return values
+        name = getattr(function, "__qualname__", function)
+        raise TypeError(
+            f"the return type of {name} is unknown at run time ({error}):"
+            " import it at the top of the module, use @cache.typed(TYPE).cached(...), or pass codec="
+        ) from error
+    codec = codec_for_result(declared, values.codec)
+    allows_absence = allows_none(declared, codec)
+    if codec is values.codec and allows_absence:
+        return values
+    return values.with_codec(codec, allows_absence=allows_absence)
+
+
+def _return_type(function: Callable[..., Any]) -> Any:
+    """Evaluates only the return annotation: those of parameters may exist for type checkers alone."""
+    annotation = signature_of(function).return_annotation
+    if annotation is inspect.Signature.empty:
+        return Any
+    while isinstance(function := inspect.unwrap(function), functools.partial):
+        function = function.func
+    module = sys.modules.get(function.__module__)
+    names = getattr(function, "__globals__", getattr(module, "__dict__", {}))
+    holder = types.SimpleNamespace(__annotations__={"return": annotation})
+    declared = get_type_hints(holder, names, {}, include_extras=True)["return"]
+    return get_args(declared)[-1] if get_origin(declared) in (Awaitable, Coroutine) else declared
 
 
 class CachedMethod:

@@ -45,7 +45,7 @@ OPTIONS_CACHE_SIZE = 1_000
 _UNDECODABLE: Final = object()
 
 ManyLoader = Callable[[list[str]], Awaitable[Mapping[str, Any]]]
-_Waits = dict[asyncio.Task[bytes | Load | None], str]
+_Waits = dict[asyncio.Task[Any], str]
 """The keys that other callers are loading, by the task that waits for each."""
 
 
@@ -107,6 +107,16 @@ class LoadPlan:
         return self.found
 
 
+@dataclass(slots=True)
+class _Tasks:
+    """The background work of a client and all its views."""
+
+    refreshing: set[asyncio.Task[Any]] = field(default_factory=set)
+    loading: set[asyncio.Task[Any]] = field(default_factory=set)
+    ending_writes: set[asyncio.Task[Any]] = field(default_factory=set)
+    is_closed: bool = False
+
+
 class ReadThrough:
     """Reads through the cache. `get` does so with an async loader; SyncClient calls the individual steps.
 
@@ -117,18 +127,22 @@ class ReadThrough:
         self,
         loads: SingleFlight,
         values: Values[Any],
-        remove_undecodable: Callable[[str], Awaitable[object]],
+        remove_undecodable: Callable[[str, Values[Any]], Awaitable[object]],
         unsaved: UnsavedValues[WriteBehind] | None = None,
+        tasks: _Tasks | None = None,
     ) -> None:
         self._loads = loads
         self._telemetry = loads.telemetry
         self._remove_undecodable = remove_undecodable
         self._values = values
-        self._refreshing: set[asyncio.Task[Any]] = set()
-        self._loading: set[asyncio.Task[Any]] = set()
-        self._ending_writes: set[asyncio.Task[Any]] = set()
-        self._is_closed = False
+        self._tasks = tasks or _Tasks()
         self._unsaved = unsaved or UnsavedValues()
+
+    def with_values(self, values: Values[Any]) -> ReadThrough:
+        """Returns a ReadThrough for a view. Views share loads as bytes, and each caller decodes its own."""
+        if values is self._values:
+            return self
+        return ReadThrough(self._loads, values, self._remove_undecodable, self._unsaved, self._tasks)
 
     async def get(
         self, keys: list[str], loader: ManyLoader, options: CachingOptions, wait: float | None
@@ -150,9 +164,7 @@ class ReadThrough:
         with self._telemetry.load_span("get_or_load"):
             acquired = await self._loads.acquire_one(key)
             if isinstance(acquired, LeasedRead):
-                value = (
-                    None if acquired.value is None else self._values.read(key, acquired.value, _UNDECODABLE)
-                )
+                value = self._decode(key, acquired.value)
                 if value is not _UNDECODABLE:
                     return value
                 plan = await self._replace_undecodable(LoadPlan({}, [], [], [], [], [key]))
@@ -173,8 +185,8 @@ class ReadThrough:
     async def _get(
         self, plan: LoadPlan, loader: ManyLoader, options: CachingOptions, wait: float | None
     ) -> dict[str, Any]:
-        if plan.refreshes and len(self._refreshing) < MAX_REFRESHES:
-            self._spawn(self._refreshing, self._refresh(plan.refreshes, loader, options))
+        if plan.refreshes and len(self._tasks.refreshing) < MAX_REFRESHES:
+            self._spawn(self._tasks.refreshing, self._refresh(plan.refreshes, loader, options))
         else:
             plan.due += plan.refreshes
         if plan.awaited:
@@ -207,10 +219,10 @@ class ReadThrough:
         except GeneratorExit:
             raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            await shield_quietly(self._spawn(self._ending_writes, self.abort_write(load, key, remove)))
+            await shield_quietly(self._spawn(self._tasks.ending_writes, self.abort_write(load, key, remove)))
             raise
         await shield_quietly(
-            self._spawn(self._ending_writes, self.end_write(load, key, value, options, remove))
+            self._spawn(self._tasks.ending_writes, self.end_write(load, key, value, options, remove))
         )
 
     async def begin(self, keys: list[str]) -> LoadPlan:
@@ -245,7 +257,7 @@ class ReadThrough:
 
     async def _remove(self, key: str) -> None:
         try:
-            await self._remove_undecodable(key)
+            await self._remove_undecodable(key, self._values)
         except CacheServiceError as error:
             _log.debug("could not remove the cached value of %s: %s", format_key(key), error)
 
@@ -281,7 +293,22 @@ class ReadThrough:
                 task.cancel()
 
     def _waits(self, plan: LoadPlan, seconds: float | None) -> _Waits:
-        return {asyncio.create_task(self._loads.wait(key, seconds)): key for key in plan.awaited}
+        return {asyncio.create_task(self._wait_for(key, seconds)): key for key in plan.awaited}
+
+    async def _wait_for(self, key: str, seconds: float | None) -> Any:
+        """Waits for another caller's load. Returns the decoded value, or a Load for this caller to run.
+
+        If the value has another codec or schema, one caller loads again without caching, and the rest wait.
+        """
+        now = asyncio.get_running_loop().time
+        deadline = None if seconds is None else now() + seconds
+        while not isinstance(result := await self._loads.wait(key, seconds), Load):
+            if (value := self._decode(key, result)) is not _UNDECODABLE:
+                return value
+            if loads := self._loads.unleased((key,)).loads:
+                return loads[0]
+            seconds = None if deadline is None else max(0.0, deadline - now())
+        return result
 
     async def _next(self, plan: LoadPlan, waits: _Waits) -> list[Load]:
         """Removes the next finished tasks from `waits`. Returns the loads that this caller inherits."""
@@ -297,8 +324,8 @@ class ReadThrough:
                 continue
             if isinstance(result, Load):
                 inherited.append(result)
-            elif not self._put(plan, key, result):
-                inherited += self._loads.unleased((key,)).loads
+            else:
+                plan.found[key] = result
         return inherited
 
     async def settle(
@@ -325,8 +352,16 @@ class ReadThrough:
         await self._loads.finish(loads, encoded, options, cached)
         return read
 
+    def _decode(self, key: str, data: bytes | None) -> Any:
+        """Returns the value, None for an absence, or _UNDECODABLE."""
+        if data is None:
+            return None if self._values.allows_absence else _UNDECODABLE
+        return self._values.read(key, data, _UNDECODABLE)
+
     def _decode_loaded(self, key: str, data: bytes | None) -> Any:
-        value = None if data is None else self._values.read(key, data, _UNDECODABLE)
+        if data is None and not self._values.allows_absence:
+            raise InvalidArgument.of("value", "of the function's return type", f"None for {format_key(key)}")
+        value = self._decode(key, data)
         if value is _UNDECODABLE:
             bound = "a value that the codec can decode again"
             raise InvalidArgument.of("value", bound, f"an undecodable one for {format_key(key)}")
@@ -392,10 +427,10 @@ class ReadThrough:
                 await queue.close()
             except (DeadlineExceeded, WrongFunction, RuntimeError) as error:  # RuntimeError: wrong loop.
                 _log.error("closing a client with values that are not saved: %s", error)
-        if self._ending_writes:
-            await asyncio.wait(self._ending_writes)
-        self._is_closed = True
-        tasks = [*self._refreshing, *self._loading]
+        if self._tasks.ending_writes:
+            await asyncio.wait(self._tasks.ending_writes)
+        self._tasks.is_closed = True
+        tasks = [*self._tasks.refreshing, *self._tasks.loading]
         for task in tasks:
             task.cancel()
         if tasks:
@@ -404,7 +439,7 @@ class ReadThrough:
 
     def _put(self, plan: LoadPlan, key: str, data: bytes | None) -> bool:
         """Decodes the value and adds it to `plan.found`. Returns False if it cannot be decoded."""
-        value = None if data is None else self._values.read(key, data, _UNDECODABLE)
+        value = self._decode(key, data)
         if value is _UNDECODABLE:
             return False
         plan.found[key] = value
@@ -415,7 +450,7 @@ class ReadThrough:
     ) -> None:
         if not loads:
             return
-        loading = self._spawn(self._loading, self._run_loader(loads, loader, options))
+        loading = self._spawn(self._tasks.loading, self._run_loader(loads, loader, options))
         try:
             # The load continues if this caller is cancelled, because others may be waiting for it.
             plan.found |= await shield_quietly(loading)
@@ -424,7 +459,7 @@ class ReadThrough:
                 for load in loads:
                     load.is_orphaned = True
                 raise
-            if not self._is_closed:
+            if not self._tasks.is_closed:
                 raise  # The loader has waited for something else that was cancelled.
             plan.errors.append(Unavailable("the client was closed"))
         except Exception as error:
@@ -433,8 +468,8 @@ class ReadThrough:
     async def _run_loader(
         self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions
     ) -> dict[str, Any]:
-        unsaved, keys = self._unsaved.split([load.key for load in loads])
         try:
+            unsaved, keys = self._unsaved.split([load.key for load in loads], self._values)
             with running_loads(loads):
                 values = merged(await loader(keys) if keys else {}, unsaved)
         except Exception as error:

@@ -21,6 +21,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.results import SetResult
+from cacheservice.client.values.values import Values
 from cacheservice.error_copies import copy_error
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, OutcomeUnknown, Unavailable
 
@@ -311,10 +312,10 @@ class UnsavedValues(Generic[Queue]):
     """The write-behind queues of one client, whose values take precedence over the origin's. Thread-safe."""
 
     def __init__(self) -> None:
-        self._queues: list[ref[Queue]] = []
+        self._queues: dict[ref[Queue], Values[Any]] = {}
 
-    def add(self, queue: Queue) -> Queue:
-        self._queues.append(ref(queue, self._queues.remove))
+    def add(self, queue: Queue, values: Values[Any]) -> Queue:
+        self._queues[ref(queue, self._queues.pop)] = values
         return queue
 
     def queues(self) -> list[Queue]:
@@ -323,11 +324,17 @@ class UnsavedValues(Generic[Queue]):
     def queues_with(self, key: str) -> list[Queue]:
         return [queue for queue in self.queues() if queue.unsaved((key,))]
 
-    def split(self, keys: list[str]) -> tuple[dict[str, Any], list[str]]:
-        """Returns the unsaved values of the keys, and the other keys, which have to be loaded."""
+    def split(self, keys: list[str], reader: Values[Any]) -> tuple[dict[str, Any], list[str]]:
+        """Returns the unsaved values of the keys, and the other keys, which have to be loaded.
+
+        A value that was queued with another codec is decoded as if it had been read from the cache.
+        """
         unsaved: dict[str, Any] = {}
-        for queue in self.queues():
-            unsaved |= queue.unsaved(keys)
+        for reference, writer in self._queues.copy().items():
+            found = {} if (queue := reference()) is None else queue.unsaved(keys)
+            if writer.codec is not reader.codec:
+                found = reader.read_many({key: writer.encode(key, value) for key, value in found.items()})
+            unsaved |= found
         return unsaved, [key for key in keys if key not in unsaved]
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 from weakref import finalize
 
 from cacheservice.certificates import Tls
@@ -19,7 +19,7 @@ from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
-from cacheservice.client.loading.decorator import Arguments, Cached, cached
+from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.warming import Warming
@@ -51,9 +51,13 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.keys import checked_key, checked_keys, distinct
 from cacheservice.client.values.results import Invalidated, Lookup, RateLimitResult, SetResult, Warmed
+from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded
 from cacheservice.otel import sdk
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 Default = TypeVar("Default")
 T = TypeVar("T")
@@ -73,6 +77,9 @@ class SyncClient(Generic[Value]):
     Parent and child may both go on using it after os.fork. Before the fork it waits for calls in flight and
     closes its connections; each process then opens its own.
     """
+
+    # A view has the same __dict__ as its client, and so the same connections. Only the slots are its own.
+    __slots__ = ("__dict__", "__weakref__", "_parent", "_values")
 
     def __init__(
         self,
@@ -106,6 +113,8 @@ class SyncClient(Generic[Value]):
             tls=tls,
         )
         self._values = Values(codec, compress_above)
+        self._parent: SyncClient[Any] | None = None
+        """The client of which this is a view. The reference keeps its background thread alive."""
         self.target = self._new_client().nodes.targets[0]
         self._cached_prefixes = cached_prefixes(near_cache)
         self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
@@ -120,7 +129,7 @@ class SyncClient(Generic[Value]):
     def __reduce__(self) -> tuple[Callable[[], SyncClient[Value]], tuple[()]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
         factory = self._new_client
-        return partial(type(self), *factory.args, **factory.keywords), ()
+        return partial(type(self), *factory.args, **factory.keywords | {"codec": self._values.codec}), ()
 
     def __enter__(self) -> SyncClient[Value]:
         return self
@@ -145,6 +154,26 @@ class SyncClient(Generic[Value]):
             background, self._background = self._background, None
             if background is not None:
                 forking.close(background)
+
+    def typed(self, type: TypeForm[T]) -> SyncClient[T]:  # noqa: A002
+        """Returns a view of this client whose values have the given type; see `Client.typed`."""
+        return self._view(self._values.with_codec(codec_for_type(type)))
+
+    def with_codec(self, codec: Codec[T]) -> SyncClient[T]:
+        """Returns a view of this client that uses another codec; see `Client.with_codec`."""
+        return self._view(self._values.with_codec(codec))
+
+    def _view(self, values: Values[Any]) -> SyncClient[Any]:
+        if values is self._values:
+            return self
+        view = object.__new__(type(self))
+        view.__dict__, view._values, view._parent = self.__dict__, values, self._parent or self
+        return view
+
+    def _in_view(self, work: Callable[[Client[Value]], T]) -> Callable[[Client[Any]], T]:
+        """Wraps `work` so that it receives the background thread's Client with this view's codec."""
+        values = self._values
+        return lambda cache: work(cache._view(values))
 
     @overload
     def get(self, key: str, *, read_preference: ReadPreference | None = None) -> Value | None: ...
@@ -339,6 +368,7 @@ class SyncClient(Generic[Value]):
         tags: Iterable[str] = (),
         cache_if: Callable[[Any], bool] | None = None,
         wait: Duration = None,
+        codec: Codec[Any] | None = None,
     ) -> Callable[[Callable[Arguments, T]], Cached[Arguments, T, bool]]:
         """Decorator that caches the results of a function under a key made from its arguments.
 
@@ -351,11 +381,13 @@ class SyncClient(Generic[Value]):
 
         seconds = checked_wait(wait)
 
-        def read(key: str, tags: tuple[str, ...], call: Callable[[], Any]) -> Any:
-            load = partial(call_sync, call)
-            return self._load_one(checked_key(key), load, replace(options, tags=tags), seconds)
-
         def decorate(function: Callable[Arguments, T]) -> Cached[Arguments, T, bool]:
+            view = result_view(function, self._values, codec, self._view)
+
+            def read(key: str, tags: tuple[str, ...], call: Callable[[], Any]) -> Any:
+                load = partial(call_sync, call)
+                return view()._load_one(checked_key(key), load, replace(options, tags=tags), seconds)
+
             return cached(function, key, tags, ignore, read, self.delete)
 
         return decorate
@@ -400,7 +432,7 @@ class SyncClient(Generic[Value]):
             lambda versions: self.acall(lambda cache: cache._changed(versions)),
             lambda keys: self.acall(lambda cache: cache.delete_many(keys)),
         )
-        return self._unsaved.add(SyncWriteBehind(access, writer, max_pending, max_batch, wait))
+        return self._unsaved.add(SyncWriteBehind(access, writer, max_pending, max_batch, wait), self._values)
 
     def touch(self, key: str, ttl: Duration) -> bool:
         """Sets the entry to expire `ttl` seconds from now. Returns whether the entry exists."""
@@ -425,6 +457,10 @@ class SyncClient(Generic[Value]):
     def invalidate_prefix(self, prefix: str) -> Invalidated:
         """Removes all entries whose key starts with `prefix`, on all nodes."""
         return self._run(lambda cache: cache.invalidate_prefix(prefix))
+
+    def flush_all(self) -> Invalidated:
+        """Removes every entry of the cluster, for tests; see `Client.flush_all`."""
+        return self._run(lambda cache: cache.flush_all())
 
     def scan(self, prefix: str = "", *, values: bool = False) -> SyncScan[Value]:
         """Iterates over the entries whose key starts with `prefix`; with their values if `values`."""
@@ -491,7 +527,7 @@ class SyncClient(Generic[Value]):
     ) -> T:
         """Runs `work` with the underlying asyncio Client, like `call`, but is awaitable in any event loop."""
         while True:
-            call = AwaitedCall(work, is_wait=is_repeatable)
+            call = AwaitedCall(work if self._parent is None else self._in_view(work), is_wait=is_repeatable)
             self._begin(call)
             try:
                 return await call.wait()
@@ -515,7 +551,7 @@ class SyncClient(Generic[Value]):
         self, loader: Callable[[builtins.list[str]], Mapping[str, Any]], keys: builtins.list[str]
     ) -> Mapping[str, Any]:
         """Calls the loader, except for keys whose newest values are still in a write-behind queue."""
-        unsaved, others = self._unsaved.split(keys)
+        unsaved, others = self._unsaved.split(keys, self._values)
         return merged(loader(others) if others else {}, unsaved)
 
     def _step(self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
@@ -523,7 +559,7 @@ class SyncClient(Generic[Value]):
 
     def _run(self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         while True:
-            call = ThreadCall(start, is_wait=is_wait)
+            call = ThreadCall(start if self._parent is None else self._in_view(start), is_wait=is_wait)
             self._begin(call)
             try:
                 return call.result()
@@ -549,6 +585,6 @@ class SyncClient(Generic[Value]):
                 self._background = background
                 if self._finalizer is not None:
                     self._finalizer.detach()
-                self._finalizer = finalize(self, background.stop_soon)
+                self._finalizer = finalize(self._parent or self, background.stop_soon)
                 self._finalizer.atexit = False
             return background

@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Generic, Self
 
 from cacheservice.client.client import Client
+from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.topics import Subscription, TopicGap, TopicMessage, checked_timeout, no_message
 from cacheservice.client.values.arguments import Duration
 from cacheservice.client.values.codecs import Value
@@ -27,7 +28,8 @@ class SyncSubscription(Generic[Value]):
         self.topic = topic
         self._run = run
         self._timeout = checked_timeout(timeout)
-        self._client: Client[Value] | None = None
+        self._nodes: Nodes | None = None
+        """The connections that the subscription uses."""
         self._subscription: Subscription[Value] | None = None
         self._is_closed = False
 
@@ -74,11 +76,11 @@ class SyncSubscription(Generic[Value]):
 
     def _current(self, client: Client[Value]) -> Subscription[Value]:
         """Returns the subscription, which is replaced after the process was forked or the client closed."""
-        if self._subscription is None or self._client is not client:
+        if self._subscription is None or self._nodes is not client.nodes:
             subscription = client.subscribe(self.topic)
             if self._subscription is not None:
                 subscription.resume_from(self._subscription)
-            self._client, self._subscription = client, subscription
+            self._nodes, self._subscription = client.nodes, subscription
         return self._subscription
 
     async def _begin(self, client: Client[Value]) -> None:
@@ -91,5 +93,5 @@ class SyncSubscription(Generic[Value]):
         return subscription
 
     async def _close(self, client: Client[Value]) -> None:
-        if self._subscription is not None and self._client is client:
+        if self._subscription is not None and self._nodes is client.nodes:
             self._subscription.close()

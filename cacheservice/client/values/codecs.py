@@ -68,12 +68,12 @@ class MsgspecCodec(Generic[Decoded]):
             from msgspec import msgpack
         except ImportError as error:
             raise ImportError("MsgspecCodec needs msgspec: pip install 'cacheservice[msgspec]'") from error
-        self._type = type
+        self.type = type
         self._encoder = msgpack.Encoder()
         self._decoder: Any = msgpack.Decoder(Any if type is None else type)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return MsgspecCodec, (self._type,)
+        return MsgspecCodec, (self.type,)
 
     def encode(self, value: Decoded) -> bytes:
         data: bytes = self._encoder.encode(value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from inspect import getattr_static, isfunction
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -55,6 +56,12 @@ _log = logging.getLogger(__name__)
 Default = TypeVar("Default")
 
 
+@dataclass(slots=True)
+class _Counts:
+    undecodable: int = 0
+    """Number of values read so far, by a client and its views, that could not be decoded."""
+
+
 class Values(Generic[Value]):
     """Encodes values with the codec and compresses large ones (above `compress_above` bytes), and back.
 
@@ -65,14 +72,23 @@ class Values(Generic[Value]):
     def __init__(self, codec: Codec[Value] | None, compress_above: int | None) -> None:
         if isinstance(codec, type) and isfunction(getattr_static(codec, "encode", None)):
             raise TypeError(f"codec must be an object, not a class: {codec.__name__}()")
+        if codec is not None and not (hasattr(codec, "encode") and hasattr(codec, "decode")):
+            raise TypeError(f"codec must have `encode` and `decode`; for a type, use cache.typed({codec!r})")
         self.is_plain = codec is None and compress_above is None
         """Whether values are stored unchanged, so that `decode` can be skipped."""
-        self.undecodable = 0
-        """Number of values read so far that could not be decoded."""
-        self._codec = codec
+        self.allows_absence = True
+        """Whether a read-through call may return None. If not, a cached absence counts as undecodable."""
+        self.counts = _Counts()
+        self.codec = codec
         self._compress_above = (
             None if compress_above is None else checked_uint64("compress_above", compress_above)
         )
+
+    def with_codec(self, codec: Codec[Any] | None, *, allows_absence: bool = True) -> Values[Any]:
+        """Returns the conversion for a view: another codec, with the same compression and counts."""
+        values = Values(codec, self._compress_above)
+        values.counts, values.allows_absence = self.counts, allows_absence
+        return values
 
     def encode(self, key: str, value: Value) -> bytes:
         """Encodes a value.
@@ -80,12 +96,12 @@ class Values(Generic[Value]):
         Raises TypeError if there is no codec and the value is not bytes, and InvalidArgument if the codec
         fails.
         """
-        if self._codec is not None:
-            data = self._encode_by(self._codec, key, value)
+        if self.codec is not None:
+            data = self._encode_by(self.codec, key, value)
         elif isinstance(value, bytes):
             data = value
         else:
-            hint = "with codec=JsonCodec(), or another codec, a client takes other values"
+            hint = "with codec=JsonCodec(), or through cache.typed(TYPE), a client takes other values"
             raise TypeError(f"a value must be bytes, not {type(value).__name__}; {hint}")
         return data if self._compress_above is None else compress(data, self._compress_above)
 
@@ -94,10 +110,10 @@ class Values(Generic[Value]):
         value: Any
         try:
             value = data if self._compress_above is None else decompress(data)
-            if self._codec is not None:
-                value = self._codec.decode(value)
+            if self.codec is not None:
+                value = self.codec.decode(value)
         except Exception as error:
-            by = "decompression" if self._codec is None else type(self._codec).__name__
+            by = "decompression" if self.codec is None else type(self.codec).__name__
             raise UndecodableValue(
                 f"the value of {format_key(key)} cannot be decoded by {by}: {_describe_error(error)}", key=key
             ) from error
@@ -119,8 +135,8 @@ class Values(Generic[Value]):
         try:
             return self.decode(key, data)
         except UndecodableValue as error:
-            self.undecodable += 1
-            level = logging.WARNING if self.undecodable == 1 else logging.DEBUG
+            self.counts.undecodable += 1
+            level = logging.WARNING if self.counts.undecodable == 1 else logging.DEBUG
             _log.log(level, "%s; undecodable values count as misses", error)
             return default
 

@@ -21,7 +21,15 @@ from cacheservice.contrib.fastapi import ResponseCache
 PROGRAM = Path(__file__).parent / "typed_program.py"
 COLLECTIONS = (SortedSet, Hash, ValueList, UnsortedSet)
 """Those for threads have the same methods."""
-INTERNAL = {"scan_page", "placement", "allows_direct_reads", "node_addresses", "deserializer", "validate_key"}
+INTERNAL = {
+    "scan_page",
+    "placement",
+    "read_through",
+    "allows_direct_reads",
+    "node_addresses",
+    "deserializer",
+    "validate_key",
+}
 """What only our own code calls, or that of a framework."""
 
 

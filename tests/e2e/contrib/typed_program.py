@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import assert_type
 from uuid import UUID
@@ -10,7 +12,7 @@ from uuid import UUID
 from dogpile.cache import make_region
 from fastapi import Depends, FastAPI
 
-from cacheservice import Client, JsonCodec, NearCache, SyncClient, Tls
+from cacheservice import Client, JsonCodec, NearCache, PydanticCodec, SyncClient, Tls
 from cacheservice.client import (
     CollectionWrite,
     Incremented,
@@ -85,6 +87,38 @@ async def with_asyncio() -> None:
         await user(1)
         assert_type(await user.invalidate(1), bool)
     await cache.close()
+
+
+@dataclass
+class User:
+    name: str
+
+
+async def with_types(cache: Client, blocking: SyncClient) -> None:
+    """Each `type: ignore` marks a mistake that mypy must find: it reports unused ones."""
+    assert_type(await cache.typed(User).get("a"), User | None)
+    assert_type(await cache.typed(list[User]).get_many(["a"]), dict[str, list[User]])
+    assert_type(cache.typed(User | None), Client[User | None])
+    assert_type(cache.with_codec(PydanticCodec(User)), Client[User])
+    assert_type(blocking.typed(User).list("a").range(), list[User])
+    assert_type(blocking.with_codec(PydanticCodec(User)).get("a"), User | None)
+    await cache.typed(User).set("a", b"Ada")  # type: ignore[arg-type]
+    blocking.typed(User).set("a", b"Ada")  # type: ignore[arg-type]
+
+    @cache.cached("user:{name}")
+    async def user(name: str) -> User | None:
+        return User(name)
+
+    @blocking.cached("team:{name}")
+    def team(name: str) -> list[User]:
+        return [User(name)]
+
+    assert_type(await asyncio.create_task(user("Ada")), User | None)
+    assert_type(team("Ada"), list[User])
+    await user(1)  # type: ignore[arg-type]
+    team.invalidate(1)  # type: ignore[arg-type]
+    assert_type(await cache.flush_all(), Invalidated)
+    assert_type(blocking.flush_all(), Invalidated)
 
 
 async def load_scores(key: str) -> dict[int, float]:

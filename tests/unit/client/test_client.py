@@ -37,8 +37,8 @@ pytest_generate_tests = in_ways(*DIRECT, *PROXY)
 
 
 def test_public_names() -> None:
-    names = ["Client", "Codec", "JsonCodec", "MsgspecCodec", "NearCache", "PickleCodec", "SyncClient", "Tls"]
-    names += ["TopicGap", "TopicMessage"]
+    names = ["Client", "Codec", "JsonCodec", "MsgspecCodec", "NearCache", "PickleCodec", "PydanticCodec"]
+    names += ["SyncClient", "Tls", "TopicGap", "TopicMessage"]
     assert cacheservice.__all__ == names
     for name in names:
         assert getattr(cacheservice, name) is getattr(client, name)
@@ -388,7 +388,7 @@ async def test_a_conditional_write_that_was_done_on_too_few_nodes_is_not_done_ag
     assert sum(servicer.calls for servicer, _ in nodes) == 1
 
 
-@pytest.mark.parametrize("target", ["", "localhost", "a:b", "a:1,b:2", "host:99999"])
+@pytest.mark.parametrize("target", ["", "localhost", "a:b", "a:1,b", "host:99999"])
 def test_targets_are_checked(target: str) -> None:
     with pytest.raises(ValueError, match="HOST:PORT"):
         Client(target)

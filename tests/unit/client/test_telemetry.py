@@ -71,6 +71,7 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     assert application.names()[-2:] == ["delete", "write_through"]
     await cache.publish("topic", b"1")
     await cache.rate_limit("rate", 1, 1)
+    await cache.flush_all()
     methods = {name for name, _ in getmembers(Client, iscoroutinefunction) if not name.startswith("_")}
     assert methods - {*application.names()} == {"close", "scan_page", "warm"}, "a new method needs a span"
     sizes = {span.name: attributes(span).get("cacheservice.keys") for span in application.spans()}

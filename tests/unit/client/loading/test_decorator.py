@@ -61,8 +61,8 @@ async def test_a_key_that_names_no_parameter_is_reported_at_once(cache: Client) 
             return bytes(user_id)
 
 
-async def test_annotations_may_name_types_that_only_type_checkers_import(cache: Client) -> None:
-    source = "async def user(user_id: int) -> Unknown: return b'Ada'"
+async def test_parameters_may_have_types_that_only_type_checkers_import(cache: Client) -> None:
+    source = "async def user(user_id: Unknown) -> bytes: return b'Ada'"
     if sys.version_info < (3, 14):  # Annotations are not yet lazy by default.
         source = f"from __future__ import annotations\n{source}"
     names: dict[str, Any] = {}

@@ -1,0 +1,241 @@
+"""Typed views and typed `cached` functions of both clients."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from pydantic import BaseModel
+
+from cacheservice import Client, JsonCodec, MsgspecCodec, NearCache, PickleCodec, SyncClient, TopicMessage
+from cacheservice.errors import InvalidArgument, Unavailable
+from cacheservice.testing import LocalCluster
+from tests.unit.client.conftest import Connect
+
+if TYPE_CHECKING:
+    from decimal import Decimal
+
+
+@dataclass
+class User:
+    name: str
+    seen: datetime | None = None
+
+
+class Pet(BaseModel):
+    name: str
+
+
+ADA = User("Ada", datetime(2030, 1, 2, tzinfo=UTC))
+REX = Pet(name="Rex")
+
+
+async def load_user(_: str) -> User:
+    return ADA
+
+
+async def load_pet(_: str) -> Pet:
+    return REX
+
+
+@pytest.fixture
+def blocking() -> Iterator[SyncClient]:
+    with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as client:
+        yield client
+
+
+async def test_views_share_the_connections_but_not_the_codec(cache: Client) -> None:
+    users = cache.typed(User)
+    await users.set("a", ADA)
+    assert await users.get("a") == ADA
+    stored: Any = await cache.with_codec(JsonCodec()).get("a")
+    assert stored["value"]["name"] == "Ada"
+    assert await users.typed(bytes).get("a") == await cache.get("a")
+    assert await cache.typed(Pet).get("a") is None
+    assert cache.undecodable_values == 1
+    async with pickle.loads(pickle.dumps(users)) as copy:
+        assert await copy.get("a") == ADA
+    await cache.close()
+    with pytest.raises(Unavailable, match="closed"):
+        await users.get("a")
+
+
+def test_a_view_that_reconnects_in_a_new_loop_leaves_the_clients_codec(blocking: SyncClient) -> None:
+    cache = Client(blocking.target, timeout=60)
+
+    async def use() -> None:
+        async with cache:
+            assert await cache.typed(User).get_or_load("a", load_user) == ADA
+            assert await cache.get_or_load("b", lambda _: asyncio.sleep(0, b"raw")) == b"raw"
+
+    for _ in range(2):
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            runner.run(use())
+
+
+def test_a_blocking_view_applies_to_all_methods(blocking: SyncClient) -> None:
+    blocking.typed(User).set("a", ADA)
+    assert blocking._finalizer is not None
+    assert blocking._finalizer.alive, "dropping the view must not end the client's thread"
+    users = blocking.typed(User)
+    users.set_many({"b": ADA})
+    users.write_through("c", ADA, lambda *_: None)
+    with users.write_behind(len) as behind:
+        behind.set("d", ADA)
+    assert users.get_or_load("e", lambda _: ADA) == users.get("a") == users.lookup("a").value == ADA
+    assert users.get_many([*"abcde"]) == dict.fromkeys("abcde", ADA)
+    assert [entry.value for entry in users.scan(values=True)] == [ADA] * 5
+    users.list("list").push(ADA)
+    assert users.list("list").range() == [ADA]
+    with users.subscribe("topic") as messages:
+        users.publish("topic", ADA)
+        message = next(messages)
+        assert isinstance(message, TopicMessage)
+        assert message.value == ADA
+    with pickle.loads(pickle.dumps(users)) as copy:
+        assert copy.get("a") == ADA
+    assert isinstance(blocking.get("a"), bytes)
+    assert blocking.typed(Pet).get_or_load("a", lambda _: REX) == REX
+    assert blocking.flush_all().removed == 6
+
+
+async def test_the_near_cache_gives_each_reader_its_own_object(address: str, connect: Connect) -> None:
+    cache = await connect(address, near_cache=NearCache())
+    users = cache.typed(User)
+    await users.set("a", ADA)
+    assert cache._near is not None
+    while cache._near.copies.get("a") is None:
+        await users.get("a")
+    (await users.get("a", User(""))).name = "changed"
+    assert await users.get("a") == ADA
+    assert await cache.typed(Pet).get("a") is None
+    assert await cache.typed(Pet).get_or_load("a", load_pet) == REX
+    assert await users.get("a") is None
+    await cache.flush_all()
+    assert await cache.get("a") is None
+
+
+async def test_callers_that_wait_for_a_load_of_another_type_share_a_new_one(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loading, waiting = asyncio.Event(), asyncio.Semaphore(0)
+    wait, loads = cache.loads.wait, []
+
+    async def counted_wait(key: str, seconds: float | None) -> Any:
+        waiting.release()
+        return await wait(key, seconds)
+
+    @cache.cached("a")
+    async def user() -> User:
+        loading.set()
+        for _ in range(3):
+            await waiting.acquire()
+        return ADA
+
+    @cache.cached("a")
+    async def pet() -> Pet:
+        loads.append(REX)
+        return REX
+
+    monkeypatch.setattr(cache.loads, "wait", counted_wait)
+    first = asyncio.create_task(user())
+    await loading.wait()
+    assert list(await asyncio.gather(first, pet(), pet(), pet())) == [ADA, REX, REX, REX]
+    assert loads == [REX]
+
+
+async def test_an_unsaved_value_reaches_only_views_that_can_decode_it(cache: Client) -> None:
+    saved = asyncio.Event()
+    async with cache.typed(User).write_behind(lambda _: saved.wait()) as behind:
+        try:
+            await behind.set("a", User("unsaved"))
+            assert await cache.typed(Pet).get_or_load("a", load_pet) == REX
+            assert await cache.typed(User | None).get_or_load("a", load_user) == User("unsaved")
+        finally:
+            saved.set()
+
+
+@pytest.mark.parametrize("codec", [None, JsonCodec(), MsgspecCodec(), PickleCodec()])
+async def test_cached_returns_the_declared_type(address: str, connect: Connect, codec: Any) -> None:
+    cache = await connect(address, codec=codec)
+    results = [{1: (ADA, None)}]
+
+    @cache.cached("a:{price}")
+    async def users(price: Decimal | None) -> dict[int, tuple[User, None]]:
+        assert price is None
+        return results.pop()
+
+    assert await users(None) == await users(None) == {1: (ADA, None)}
+
+
+def test_cached_shares_its_entries_with_a_view(blocking: SyncClient) -> None:
+    rows = {1: REX, 2: None}
+
+    @blocking.cached("pet:{number}", ttl=3_600)
+    def pet(number: int) -> Pet | None:
+        return rows.pop(number)
+
+    assert [pet(1), pet(1), pet(2), pet(2)] == [REX, REX, None, None]
+    assert blocking.typed(Pet).get("pet:1") == REX
+
+
+def test_cached_returns_none_only_if_it_is_declared(blocking: SyncClient) -> None:
+    rows: dict[int, Any] = {1: REX, 2: None}
+    blocking.get_or_load("pet:1", lambda _: None, absent_ttl=3_600)
+
+    @blocking.cached("pet:{number}")
+    def pet(number: int) -> Pet:
+        row: Pet = rows.pop(number)
+        return row
+
+    assert pet(1) == pet(1) == REX
+    with pytest.raises(InvalidArgument, match="return type"):
+        pet(2)
+
+
+def test_cached_keeps_a_codec_that_the_application_chose(blocking: SyncClient) -> None:
+    class Padded(JsonCodec):
+        def encode(self, value: Any) -> bytes:
+            return b" " + super().encode(value)
+
+    def as_list() -> list[int]:
+        return [1]
+
+    def as_tuple() -> tuple[int]:
+        return (1,)
+
+    blocking.with_codec(JsonCodec()).cached("a")(as_list)()
+    blocking.with_codec(Padded()).cached("b")(as_tuple)()
+    blocking.cached("c", codec=JsonCodec())(as_tuple)()
+    assert blocking.get_many([*"abc"]) == {"a": b"[1]", "b": b" [1]", "c": b"[1]"}
+
+
+def test_a_return_type_may_be_defined_later(blocking: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    @dataclass
+    class Later:
+        pass
+
+    def make() -> Later:
+        return Later()
+
+    function = blocking.cached("a")(make)
+    with pytest.raises(TypeError, match=r"unknown at run time.*Later"):
+        function()
+    assert blocking.typed(Later).cached("a")(make)() == Later()
+    monkeypatch.setitem(globals(), "Later", Later)
+    assert function() == Later()
+
+
+@pytest.mark.parametrize("routing", ["direct", "proxy"])
+async def test_flush_all_empties_all_nodes(connect: Connect, routing: str) -> None:
+    async with LocalCluster(2, replication_factor=1, cluster_id="shop") as cluster:
+        cache = await connect(", ".join(cluster.addresses) + ",", routing=routing)
+        assert list(cache.nodes.targets) == cluster.addresses
+        await cache.set_many({f"{number}:a": b"" for number in range(20)})
+        assert await cache.flush_all() == (20, ())
+        assert [entry async for entry in cache.scan()] == []
