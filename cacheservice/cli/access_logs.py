@@ -27,7 +27,7 @@ from typing import Annotated, Any, ParamSpec, TypeVar
 
 import typer
 import uvloop
-from pydantic import ByteSize, TypeAdapter, ValidationError
+from pydantic import ByteSize, TypeAdapter
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
@@ -37,6 +37,7 @@ from cacheservice.cli.output import (
     STOPPED_MESSAGE,
     Json,
     Target,
+    Ttl,
     fail,
     pluralize,
     print_json,
@@ -47,12 +48,12 @@ from cacheservice.cli.output import (
 from cacheservice.cli.tables import print_table
 from cacheservice.client import Client, Codec, JsonCodec, MsgspecCodec, PickleCodec, Warmed
 from cacheservice.errors import CacheServiceError, EntryTooLarge, LoadFailed, Overloaded
-from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.shard.stats.space_saving import SpaceSaving
 from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack
 from cacheservice.tools.traces.formats import FORMATS, read_trace
 from cacheservice.tools.traces.keys import MAX_SIZE
 from cacheservice.tools.traces.request import Request
+from cacheservice.units import normalize_size
 
 TraceOption = Annotated[
     Path, typer.Option("--trace", help="The access log.", exists=True, dir_okay=False, readable=True)
@@ -215,8 +216,8 @@ def _store_entry(store: Store, key: str, packed: bytes, now: int) -> None:
 
 def _parse_memory(text: str) -> int:
     try:
-        size = TypeAdapter(ByteSize).validate_python(text)
-    except ValidationError:
+        size = TypeAdapter(ByteSize).validate_python(normalize_size(text))
+    except ValueError:
         raise typer.BadParameter(f"{text!r} is not a size such as 64MiB", param_hint="--max-memory") from None
     if size < _MIN_MEMORY_BYTES:
         raise typer.BadParameter(
@@ -495,15 +496,7 @@ def warm(
     limit: Annotated[
         int, typer.Option("--limit", min=1, max=10_000_000, help="Maximum number of keys.")
     ] = 10_000,
-    ttl: Annotated[
-        float,
-        typer.Option(
-            "--ttl",
-            min=0,
-            max=MAX_TTL_SECONDS,
-            help="Time to live in seconds; 0 for the namespace's default.",
-        ),
-    ] = 0,
+    ttl: Ttl = 0,
     codec: Annotated[
         CodecOption | None,
         typer.Option("--codec", help="Codec of your clients. By default, values are bytes."),

@@ -1,11 +1,13 @@
-"""Commands that inspect and manage the nodes of a cluster: members, ring, drain, forget and snapshot."""
+"""Commands that inspect and manage nodes: ping, members, ring, drain, forget and snapshot."""
 
 from __future__ import annotations
 
 import asyncio
 import json as jsonlib
+import sys
 from collections.abc import AsyncIterator
 from datetime import datetime
+from time import perf_counter
 from typing import Annotated, Any
 
 import typer
@@ -21,6 +23,7 @@ from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
+    duration_option,
     fail,
     pluralize,
     print_json,
@@ -37,16 +40,73 @@ from cacheservice.v1.admin_pb2 import (
     ForgetResponse,
     SnapshotRequest,
 )
-from cacheservice.v1.cluster_pb2 import Member, MemberState, Topology, WatchTopologyRequest
+from cacheservice.v1.cluster_pb2 import (
+    DescribeRequest,
+    Member,
+    MemberState,
+    Topology,
+    WatchTopologyRequest,
+)
 from cacheservice.wire import from_call
 
 _MEMBER_COLUMNS = ("node_id", "address", "state", "zone", "failure_domain", "weight", "version", "reason")
 _STATE_PREFIX = "MEMBER_STATE_"
 _RETRY_SECONDS = 1.0
 
+_PING_TIMEOUT_SECONDS = 5.0
 _FORGET_TIMEOUT_SECONDS = 60.0
 _SNAPSHOT_TIMEOUT_SECONDS = 3_600.0
 """Time that each node has to write all its entries."""
+
+
+@with_tls_flags
+def ping(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
+    """Check that each target responds, and show its state and the round-trip time.
+
+    The exit code is 1 if a target did not respond.
+    """
+    addresses = split_targets(target)
+
+    async def work() -> list[dict[str, Any]]:
+        return await asyncio.gather(*map(_ping, addresses))
+
+    replies = run(work())
+    if json:
+        print_json({"targets": replies})
+    for reply in replies:
+        if "error" in reply:
+            print(f"error: {reply['address']}: {reply['error']}", file=sys.stderr)
+        elif not json:
+            print(
+                "PONG from {node_id} at {address} in {ms:.1f} ms ({state}, cluster {cluster_id})".format(
+                    **reply
+                )
+            )
+    if any("error" in reply for reply in replies):
+        raise typer.Exit(1)
+
+
+async def _ping(address: str) -> dict[str, Any]:
+    async with open_client([address]) as client:
+        try:
+            # The first call also connects.
+            for _ in range(2):
+                started_at = perf_counter()
+                response = await client.nodes.at(address).cluster.Describe(
+                    DescribeRequest(), timeout=_PING_TIMEOUT_SECONDS
+                )
+        except CallFailed as failure:
+            error = from_call(*failure.status)
+            return {"address": address, "error": f"{error.reason}: {error.message}"}
+        ms, topology = (perf_counter() - started_at) * 1_000, response.topology
+    states = {member.node_id: state_of(member) for member in topology.members}
+    return {
+        "address": address,
+        "node_id": topology.node_id,
+        "cluster_id": topology.cluster_id,
+        "state": states.get(topology.node_id, "unknown"),
+        "ms": round(ms, 3),
+    }
 
 
 @with_tls_flags
@@ -191,7 +251,7 @@ def ring(
 def drain(
     deadline: Annotated[
         float,
-        typer.Option("--deadline", help="Time limit in seconds; 0 for the node's drain_seconds."),
+        duration_option("--deadline", "Time limit, such as 2m; 0 for the node's drain_seconds."),
     ] = 0,
     target: Annotated[
         str, typer.Option("--target", envvar="CACHESERVICE_TARGET", help="HOST:PORT of the node.")

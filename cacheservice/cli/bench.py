@@ -21,6 +21,8 @@ from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
+    Ttl,
+    duration_option,
     fail,
     pluralize,
     print_json,
@@ -29,7 +31,7 @@ from cacheservice.cli.output import (
 )
 from cacheservice.cli.tables import print_table
 from cacheservice.client.client import MAX_TIMEOUT_SECONDS
-from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
+from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.tools.loadgen.histogram import PERCENTILES, Histogram
 from cacheservice.tools.loadgen.plan import GET, MAX_VALUE_BYTES, Plan, Trace, entry_count
 from cacheservice.tools.loadgen.processes import LoadProgress, ProcessEnded, generate
@@ -82,11 +84,11 @@ def bench(
         ),
     ] = None,
     seconds: Annotated[
-        float, typer.Option("--seconds", min=0.1, max=_MAX_SECONDS, help="Duration of the measurement.")
+        float, duration_option("--seconds", "Duration of the measurement.", 0.1, _MAX_SECONDS)
     ] = 10,
     warm_up: Annotated[
         float,
-        typer.Option("--warm-up", min=0, max=_MAX_SECONDS, help="Seconds of load before the measurement."),
+        duration_option("--warm-up", "Duration of the load before the measurement.", 0, _MAX_SECONDS),
     ] = 1,
     processes: Annotated[
         int, typer.Option("--processes", min=1, max=64, help="Client processes that share the load.")
@@ -135,15 +137,7 @@ def bench(
     size: Annotated[
         str, typer.Option("--size", help="Size of the values in bytes, or a range MIN-MAX.")
     ] = "100",
-    ttl: Annotated[
-        float,
-        typer.Option(
-            "--ttl",
-            min=0,
-            max=MAX_TTL_SECONDS,
-            help="Time to live in seconds; 0 for the namespace's default.",
-        ),
-    ] = 3_600,
+    ttl: Ttl = 3_600,
     get_or_load: Annotated[
         bool,
         typer.Option("--get-or-load", help="Use get_or_load instead of get, so that misses are written."),
@@ -156,9 +150,7 @@ def bench(
     ] = RoutingOption.direct,
     timeout: Annotated[
         float,
-        typer.Option(
-            "--timeout", min=0.001, max=MAX_TIMEOUT_SECONDS, help="Timeout of an operation in seconds."
-        ),
+        duration_option("--timeout", "Timeout of an operation, such as 500ms.", 0.001, MAX_TIMEOUT_SECONDS),
     ] = 1,
     plot: Annotated[
         Path | None,
@@ -176,9 +168,8 @@ def bench(
             _reject_option("--batch", "a log has operations of one key: must be 1 with --trace")
     if zipf_alpha is not None and distribution is not Distribution.zipf:
         _reject_option("--zipf-alpha", "requires --distribution zipf")
-    for name, value in (("--rate", rate), ("--seconds", seconds), ("--warm-up", warm_up), ("--ttl", ttl)):
-        if value is not None and not math.isfinite(value):
-            _reject_option(name, f"{value} is not a finite number")
+    if rate is not None and not math.isfinite(rate):
+        _reject_option("--rate", f"{rate} is not a finite number")
     if processes > (callers := callers or (_CALLERS if rate is None else _OPEN_CALLERS)):
         _reject_option("--processes", f"{processes} processes need as many callers, not {callers}")
     _check_prefix(prefix)

@@ -1,4 +1,4 @@
-"""Commands for entries: get, set, delete, touch, incr, invalidate, flush, scan and watch."""
+"""Commands for entries: get, inspect, set, delete, touch, incr, invalidate, flush, scan and watch."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json as jsonlib
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any
 
@@ -17,25 +18,30 @@ from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
+    Ttl,
+    duration_parser,
+    fail,
+    hint,
     pluralize,
     print_json,
     printable,
     run,
     split_targets,
-    value_json,
 )
-from cacheservice.client import EntryInfo, Invalidated, Lookup, SetResult
-from cacheservice.errors import InvalidArgument, ResourceExhausted
+from cacheservice.cli.redis_hints import pattern_hint
+from cacheservice.cli.values import Collection, cell_text, expand, read_collection, terminal_text, value_json
+from cacheservice.client import Client, EntryInfo, Invalidated, Lookup, Outcome, SetResult
+from cacheservice.errors import InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.units import format_duration
 from cacheservice.v1.admin_pb2 import FlushRequest
 from cacheservice.v1.cache_pb2 import Gap, WatchRequest, WatchResponse
 from cacheservice.wire import from_call
 
 Key = Annotated[str, typer.Argument(help="The key.")]
-Ttl = Annotated[
-    float, typer.Option("--ttl", help="Time to live in seconds; 0 for the namespace's default, or no expiry.")
-]
+Raw = Annotated[bool, typer.Option("--raw", help="Do not decompress values that a client has compressed.")]
 
+_FLUSH = "flush --cluster-id ID"
 _SCAN_TIMEOUT_SECONDS = 60.0
 """Timeout of scans and invalidations, which visit every entry and may wait for unreachable nodes."""
 
@@ -44,20 +50,39 @@ _FATAL_WATCH_ERRORS = (InvalidArgument, ResourceExhausted)
 
 
 @with_tls_flags
-def get(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
-    """Print the value of a key. If there is no entry, print nothing; the exit code is still 0."""
+def get(key: Key, raw: Raw = False, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
+    """Print the value of a key, or the elements of a hash, list, set or sorted set, one per line.
 
-    async def work() -> Lookup:
+    A pipe gets the value's exact bytes; on a terminal, binary data is escaped. The exit code is 0 even if the
+    key does not exist.
+    """
+
+    async def work() -> Lookup | Collection:
         async with open_client(split_targets(target)) as client:
-            return await client.lookup(key)
+            try:
+                return await client.lookup(key)
+            except WrongKind as error:
+                return await read_collection(client, key, error.metadata["found"], raw=raw)
 
     found = run(work())
+    if isinstance(found, Lookup):
+        _print_value(key, found, raw, json)
+    elif json:
+        print_json({"key": key, "outcome": Outcome.HIT.value, **found.as_json()})
+    elif found.rows:
+        print("\n".join(found.lines("\t")))
+    else:
+        print(f"{key!r} is an empty {found.kind.replace('_', ' ')}", file=sys.stderr)
+
+
+def _print_value(key: str, found: Lookup, raw: bool, json: bool) -> None:
+    value = None if found.value is None else expand(found.value, raw=raw)
     if json:
         print_json(
             {
                 "key": key,
                 "outcome": found.outcome.value,
-                **({} if found.value is None else value_json(found.value)),
+                **({} if value is None else value_json(value)),
                 "bytes": found.size,
                 "held_bytes": found.held_size,
                 "version": str(found.version),
@@ -68,12 +93,63 @@ def get(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
                 "from_replica": found.from_replica,
             }
         )
-    elif found.value is None:
-        print(f"there is no entry {key!r}", file=sys.stderr)
+    elif found.outcome is Outcome.ABSENT:
+        print(f"{key!r} is cached as not existing in the database", file=sys.stderr)
+    elif value is None:
+        _print_miss(key)
+    elif sys.stdout.isatty():
+        print(terminal_text(value))
     else:
-        # A pipe gets exactly the value. On a terminal, a newline keeps the prompt on its own line.
-        sys.stdout.buffer.write(found.value + (b"\n" if sys.stdout.isatty() else b""))
+        sys.stdout.buffer.write(value)
         sys.stdout.flush()
+
+
+def _print_miss(key: str) -> None:
+    print(f"there is no entry {key!r}", file=sys.stderr)
+    hint(pattern_hint(key, "scan"))
+
+
+@with_tls_flags
+def inspect(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
+    """Show an entry's type, size, time to live and tags.
+
+    This scans the cluster for the key, so it is slower than get, and does not count as a read. The exit code
+    is 1 if the entry may be on a node that could not be reached.
+    """
+    if not key:
+        raise typer.BadParameter("the key must not be empty")
+
+    async def work() -> EntryInfo | None:
+        async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
+            found = client.scan(key)
+            async for entry in found:
+                if entry.key == key:
+                    return entry
+            _exit_if_unreachable(found.unreachable)
+            return None
+
+    entry = run(work())
+    if json:
+        print_json(entry and _entry_json(entry))
+    elif entry is None:
+        _print_miss(key)
+    else:
+        for name, text in _entry_facts(entry).items():
+            print(f"{name:<9}{text}")
+
+
+def _entry_facts(entry: EntryInfo) -> dict[str, str]:
+    compressed = f" ({entry.held_size:,} in memory)" if 0 < entry.held_size < entry.size else ""
+    stale = f", then served stale for {format_duration(entry.stale)}" if entry.stale else ""
+    expires = f"in {format_duration(entry.ttl)}{stale}" if entry.ttl else "never"
+    return {
+        "type": "cached absence" if entry.absent else entry.collection.replace("_", " ") or "value",
+        "size": pluralize(entry.size, "byte") + compressed,
+        "expires": f"{format_duration(entry.expired)} ago{stale}" if entry.expired else expires,
+        "written": f"{format_duration(entry.age)} ago",
+        "tags": ", ".join(map(printable, entry.tags)) or "(none)",
+        "version": str(entry.version),
+    }
 
 
 @with_tls_flags
@@ -81,6 +157,9 @@ def set_(
     key: Key,
     value: Annotated[str, typer.Argument(help="The value; - reads it from standard input.")],
     ttl: Ttl = 0,
+    tags: Annotated[
+        list[str] | None, typer.Option("--tag", help="A tag for `invalidate --tag`. Can be repeated.")
+    ] = None,
     if_absent: Annotated[
         bool, typer.Option("--if-absent", help="Write only if the key has no entry.")
     ] = False,
@@ -101,7 +180,13 @@ def set_(
     async def work() -> SetResult:
         async with open_client(split_targets(target)) as client:
             return await client.set(
-                key, content, ttl, if_absent=if_absent, if_present=if_present, if_version=if_version
+                key,
+                content,
+                ttl,
+                tags=tags or (),
+                if_absent=if_absent,
+                if_present=if_present,
+                if_version=if_version,
             )
 
     done = run(work())
@@ -128,23 +213,36 @@ def delete(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> Non
         print_json({"deleted": deleted})
     else:
         print("deleted" if deleted else "not found")
+    if not deleted:
+        hint(pattern_hint(key, "invalidate --prefix", _FLUSH))
 
 
 @with_tls_flags
 def touch(
     key: Key,
     ttl: Annotated[
-        float,
-        typer.Argument(help="New time to live in seconds; 0 for the namespace's default, or no expiry."),
-    ],
+        float | None,
+        typer.Argument(parser=duration_parser(), help="New time to live, such as 30 (seconds) or 5m."),
+    ] = None,
+    persist: Annotated[
+        bool, typer.Option("--persist", help="Remove the expiry, or reset it to the namespace's default.")
+    ] = False,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
     """Set an entry's remaining time to live."""
+    if ttl == 0:
+        fail(
+            "unlike in Redis, a time to live of 0 does not delete an entry: "
+            "use `cacheservice delete` for that, or --persist to make the entry permanent",
+            code=2,
+        )
+    if persist == (ttl is not None):
+        raise typer.BadParameter("give either a time to live or --persist")
 
     async def work() -> bool:
         async with open_client(split_targets(target)) as client:
-            return await client.touch(key, ttl or None)
+            return await client.touch(key, ttl)
 
     touched = run(work())
     if json:
@@ -198,13 +296,20 @@ def invalidate(
                 return await client.invalidate_tag(tag)
             return await client.invalidate_prefix(prefix or "")
 
-    _print_removed(run(work()), json)
+    done = run(work())
+    if not done.removed:
+        hint(pattern_hint(prefix or "", "invalidate --prefix", _FLUSH) or _tag_hint(tag))
+    _print_removed(done, json)
+
+
+def _tag_hint(tag: str | None) -> str:
+    return "* is not a wildcard here; a tag must match exactly" if tag and "*" in tag else ""
 
 
 @with_tls_flags
 def flush(
     cluster_id: Annotated[
-        str, typer.Option("--cluster-id", help="The id of the cluster, as a confirmation.")
+        str, typer.Option("--cluster-id", help="The cluster's id, as a confirmation. `ping` shows it.")
     ],
     target: Target = DEFAULT_TARGET,
     json: Json = False,
@@ -228,7 +333,10 @@ def scan(
         str | None, typer.Argument(metavar="[PREFIX]", help="The same as --prefix.", show_default=False)
     ] = None,
     prefix: Annotated[str | None, typer.Option("--prefix", help="List only keys with this prefix.")] = None,
-    values: Annotated[bool, typer.Option("--values", help="Print the values too.")] = False,
+    tag: Annotated[str | None, typer.Option("--tag", help="List only entries with this tag.")] = None,
+    values: Annotated[bool, typer.Option("--values", help="Add a column with the value.")] = False,
+    tags: Annotated[bool, typer.Option("--show-tags", help="Add a column with the tags.")] = False,
+    raw: Raw = False,
     limit: Annotated[int | None, typer.Option("--limit", min=1, help="Maximum number of entries.")] = None,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
@@ -241,18 +349,42 @@ def scan(
     if None not in (key_prefix, prefix):
         raise typer.BadParameter("it was given twice", param_hint="--prefix")
 
+    start = prefix or key_prefix or ""
+
     async def work() -> tuple[str, ...]:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
-            found = client.scan(prefix or key_prefix or "", values=values)
+            found = client.scan(start, values=values)
             shown = 0
             async for entry in found:
-                print(jsonlib.dumps(_entry_json(entry), ensure_ascii=False) if json else _entry_line(entry))
+                if tag is not None and tag not in entry.tags:
+                    continue
+                if not shown and not json and sys.stdout.isatty():
+                    print("key\tbytes\tttl\tversion" + "\ttags" * tags + "\tvalue" * values)
+                content = await _content(client, entry, raw) if values else None
+                if json:
+                    print(jsonlib.dumps(_entry_json(entry, content), ensure_ascii=False))
+                else:
+                    print(_entry_line(entry, content, tags))
                 shown += 1
                 if shown == limit:
                     break
+            if not shown:
+                hint(pattern_hint(start, "scan") or _tag_hint(tag))
+                hint("scan takes a key prefix, not a cursor; try `cacheservice scan`" if start == "0" else "")
             return found.unreachable
 
-    unreachable = run(work())
+    _exit_if_unreachable(run(work()))
+
+
+async def _content(client: Client, entry: EntryInfo, raw: bool) -> bytes | Collection | None:
+    """Returns a scanned entry's value or elements; None for an absence, or a collection replaced since."""
+    if entry.collection:
+        with suppress(WrongKind):
+            return await read_collection(client, entry.key, entry.collection, raw=raw)
+    return None if entry.value is None else expand(entry.value, raw=raw)
+
+
+def _exit_if_unreachable(unreachable: Sequence[str]) -> None:
     for node_id in unreachable:
         print(f"{node_id} could not be reached; some of its entries may be missing", file=sys.stderr)
     if unreachable:
@@ -270,17 +402,20 @@ def _print_removed(done: Invalidated, json: bool) -> None:
         raise typer.Exit(1)
 
 
-def _entry_line(entry: EntryInfo) -> str:
-    cells = [printable(entry.key), f"{entry.size}", f"{entry.ttl:g}", f"{entry.version}"]
-    if entry.collection:
+def _entry_line(entry: EntryInfo, content: bytes | Collection | None, tags: bool) -> str:
+    cells = [printable(entry.key), f"{entry.size}", f"{entry.ttl:.12g}", f"{entry.version}"]
+    if tags:
+        cells.append(",".join(map(printable, entry.tags)))
+    if isinstance(content, Collection):
+        cells.append(f"({content.kind}) {', '.join(content.lines('='))}")
+    elif content is not None:
+        cells.append(cell_text(content))
+    elif entry.collection:
         cells.append(f"({entry.collection})")
-    elif entry.value is not None:
-        [text] = value_json(entry.value).values()
-        cells.append(printable(text))
     return "\t".join(cells)
 
 
-def _entry_json(entry: EntryInfo) -> dict[str, Any]:
+def _entry_json(entry: EntryInfo, content: bytes | Collection | None = None) -> dict[str, Any]:
     return {
         "key": entry.key,
         "bytes": entry.size,
@@ -288,11 +423,14 @@ def _entry_json(entry: EntryInfo) -> dict[str, Any]:
         "ttl_seconds": entry.ttl,
         "version": str(entry.version),
         "age_seconds": entry.age,
+        "expired_seconds": entry.expired,
+        "absent": entry.absent,
         "stale_seconds": entry.stale,
         "load_seconds": entry.load,
         "tags": list(entry.tags),
         **({"collection": entry.collection} if entry.collection else {}),
-        **({} if entry.value is None else value_json(entry.value)),
+        **(content.as_json() if isinstance(content, Collection) else {}),
+        **(value_json(content) if isinstance(content, bytes) else {}),
     }
 
 
@@ -306,6 +444,8 @@ def watch(
     json: Json = False,
 ) -> None:
     """Print writes, removals and invalidations on all nodes until Ctrl-C, one line per node and event."""
+    for prefix in prefixes or ():
+        hint(pattern_hint(prefix, "watch"))
 
     async def work() -> None:
         async for message in _watch_events(split_targets(target), prefixes or []):

@@ -13,40 +13,54 @@ import typer
 from typer.core import TyperGroup
 
 from cacheservice.address import may_have_password
+from cacheservice.cli.redis_hints import command_hint, usage_hint
 
 _CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
-_COMMANDS = {
-    "serve": "serve.serve",
-    "cluster": "cluster.cluster",
-    "get": "entries.get",
-    "set": "entries.set_",
-    "delete": "entries.delete",
-    "touch": "entries.touch",
-    "incr": "entries.incr",
-    "scan": "entries.scan",
-    "invalidate": "entries.invalidate",
-    "flush": "entries.flush",
-    "watch": "entries.watch",
-    "members": "admin.members",
-    "ring": "admin.ring",
-    "stats": "stats.stats",
-    "hotkeys": "stats.hotkeys",
-    "bigkeys": "stats.bigkeys",
-    "top": "stats.top",
-    "drain": "admin.drain",
-    "forget": "admin.forget",
-    "snapshot": "admin.snapshot",
-    "backup": "backups.backup",
-    "restore": "backups.restore",
-    "import": "transfer.import_",
-    "mirror": "transfer.mirror",
-    "copy": "transfer.copy",
-    "warm": "access_logs.warm",
-    "simulate": "access_logs.simulate",
-    "replay": "access_logs.replay",
-    "bench": "bench.bench",
+_SECTIONS = {
+    "Run nodes": {
+        "serve": ("serve.serve", "Run a node."),
+        "cluster": ("cluster.cluster", "Run a cluster on this machine, to try things out."),
+    },
+    "Read and write": {
+        "get": ("entries.get", "Print a value, hash, list, set or sorted set."),
+        "inspect": ("entries.inspect", "Show an entry's type, size, time to live and tags."),
+        "set": ("entries.set_", "Write a value."),
+        "delete": ("entries.delete", "Delete an entry."),
+        "touch": ("entries.touch", "Change an entry's time to live."),
+        "incr": ("entries.incr", "Add to a counter."),
+        "scan": ("entries.scan", "List entries, by prefix or tag."),
+        "invalidate": ("entries.invalidate", "Delete entries by prefix or tag."),
+        "flush": ("entries.flush", "Delete all entries."),
+    },
+    "Monitor": {
+        "ping": ("admin.ping", "Check that a node responds."),
+        "members": ("admin.members", "List the nodes and their states."),
+        "ring": ("admin.ring", "Show which nodes hold which keys."),
+        "stats": ("stats.stats", "Show the statistics of all nodes."),
+        "top": ("stats.top", "Show load, memory and hit ratio, live."),
+        "watch": ("entries.watch", "Print writes and deletions as they happen."),
+        "hotkeys": ("stats.hotkeys", "Show the most used keys."),
+        "bigkeys": ("stats.bigkeys", "Show the keys with the largest values."),
+    },
+    "Manage nodes and data": {
+        "drain": ("admin.drain", "Move a node's entries away, and take it out of the cluster."),
+        "forget": ("admin.forget", "Stop waiting for nodes that are lost for good."),
+        "snapshot": ("admin.snapshot", "Make each node save its entries to its disk."),
+        "backup": ("backups.backup", "Write all entries to a file."),
+        "restore": ("backups.restore", "Load a backup into a cluster."),
+        "import": ("transfer.import_", "Import entries from Redis, Valkey or memcached."),
+        "mirror": ("transfer.mirror", "Import from Redis or Valkey, and follow its changes."),
+        "copy": ("transfer.copy", "Copy entries to another cluster."),
+        "warm": ("access_logs.warm", "Preload the most read keys from your database."),
+    },
+    "Measure": {
+        "simulate": ("access_logs.simulate", "Estimate the hit ratio for an access log, without a cluster."),
+        "replay": ("access_logs.replay", "Replay an access log against a cluster."),
+        "bench": ("bench.bench", "Measure throughput and latency."),
+    },
 }
-"""MODULE.FUNCTION in this package, by command name."""
+"""The sections of --help. Each command has its MODULE.FUNCTION in this package, and a summary."""
+_COMMANDS = {name: path for section in _SECTIONS.values() for name, (path, _) in section.items()}
 _WITH_PASSWORDS = ("import", "mirror")
 """The commands whose arguments may contain a password."""
 _ARGUMENTS = "cacheservice.arguments"
@@ -86,6 +100,19 @@ class Group(TyperGroup):
         ctx.meta[_ARGUMENTS] = list(args)
         return super().parse_args(ctx, args)
 
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
+        width = max(map(len, _COMMANDS))
+        for title, commands in _SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Accepts a command in any case, and names the equivalent of a Redis command."""
+        name, *rest = args
+        if not ctx.resilient_parsing and (advice := command_hint(name)):
+            ctx.fail(f"No such command {name!r}. {advice}")
+        return super().resolve_command(ctx, [name.lower(), *rest] if name.lower() in _COMMANDS else args)
+
     def invoke(self, ctx: Any) -> Any:
         """Runs the subcommand, and removes passwords from the arguments that a usage error quotes."""
         try:
@@ -96,6 +123,8 @@ class Group(TyperGroup):
                 error.message = re.sub(r"(?s)(extra argument\S*) \(.*", r"\1", error.message)
             if ctx.invoked_subcommand in (None, *_WITH_PASSWORDS):
                 error.message = _without_passwords(error.message, ctx.meta[_ARGUMENTS])
+            elif advice := usage_hint(ctx.invoked_subcommand, ctx.meta[_ARGUMENTS][1:]):
+                raise _UsageError(f"{error.format_message()}\n{advice}", error.ctx) from None
             raise
 
 
@@ -108,7 +137,7 @@ def _without_passwords(message: str, arguments: list[str]) -> str:
 
 app = typer.Typer(
     help="A self-hosted gRPC cache cluster.",
-    add_completion=False,
+    epilog="Run `cacheservice COMMAND --help` for a command's options.",
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     context_settings=_CONTEXT,
@@ -131,6 +160,12 @@ def common(
     if context.invoked_subcommand is None:
         print(context.get_help())
         raise typer.Exit(2)
+
+
+def preload(name: str) -> None:
+    """Imports the modules of a command, if there is one of this name."""
+    if name in _COMMANDS:
+        import_module(f"cacheservice.cli.{_COMMANDS[name].partition('.')[0]}")
 
 
 def main() -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from base64 import b64encode
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, Final, NoReturn, TypeVar
 
 import typer
 
 from cacheservice.address import split_address, split_list
 from cacheservice.errors import CacheServiceError, Unavailable
+from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.units import A_DURATION, format_duration, parse_duration
 
 DEFAULT_TARGET = "127.0.0.1:7700"
 
@@ -21,7 +22,8 @@ Target = Annotated[
     typer.Option(
         "--target",
         envvar="CACHESERVICE_TARGET",
-        help="HOST:PORT of one node, or of several separated by commas.",
+        metavar="HOST:PORT",
+        help="Address of one node, or of several separated by commas.",
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
@@ -38,6 +40,42 @@ def fail(message: str, code: int = 1) -> NoReturn:
     """Prints the message to stderr and exits."""
     print(f"error: {message}", file=sys.stderr)
     raise typer.Exit(code)
+
+
+def hint(message: str) -> None:
+    """Prints advice to stderr, unless it is empty."""
+    if message:
+        print(f"hint: {message}", file=sys.stderr)
+
+
+def duration_parser(low: float = 0, high: float = MAX_TTL_SECONDS) -> Callable[[str], float]:
+    """Returns a parser for arguments such as 30 or 5m, which gives seconds from `low` to `high`."""
+
+    def duration(text: str) -> float:
+        try:
+            seconds = parse_duration(str(text))
+        except ValueError:
+            raise typer.BadParameter(f"must be {A_DURATION}, got {text!r}") from None
+        if not low <= seconds <= high:
+            raise typer.BadParameter(
+                f"must be from {format_duration(low)} to {format_duration(high)}, got {text}"
+            )
+        return seconds
+
+    return duration
+
+
+def duration_option(flag: str, meaning: str, low: float = 0, high: float = MAX_TTL_SECONDS) -> Any:
+    """Declares a flag that takes a duration from `low` to `high` seconds."""
+    return typer.Option(flag, parser=duration_parser(low, high), metavar="DURATION", help=meaning)
+
+
+Ttl = Annotated[
+    float,
+    duration_option(
+        "--ttl", "Time to live, such as 30 (seconds) or 5m; 0 for the namespace's default, or no expiry."
+    ),
+]
 
 
 def run(work: Awaitable[T], flag: str = "--target") -> T:
@@ -83,11 +121,3 @@ def printable(text: str) -> str:
     Line breaks in keys would break a table, and escape sequences would be executed by the terminal.
     """
     return text if text.isprintable() else json.dumps(text)
-
-
-def value_json(value: bytes) -> dict[str, str]:
-    """Represents a value in JSON: as text if it is valid UTF-8, otherwise in base64."""
-    try:
-        return {"value": value.decode()}
-    except UnicodeDecodeError:
-        return {"value_base64": b64encode(value).decode()}

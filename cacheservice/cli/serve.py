@@ -6,48 +6,38 @@ import asyncio
 import inspect
 import logging
 import os
-import re
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from difflib import get_close_matches
 from pathlib import Path, PurePosixPath
-from tomllib import TOMLDecodeError
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 import typer
 import uvloop
-from pydantic import BaseModel, ByteSize, ValidationError
-from pydantic_settings import SettingsError
+from pydantic import BaseModel, ByteSize
 
 from cacheservice.address import join_address, split_address
 from cacheservice.cli.log import configure_logging
 from cacheservice.cli.output import fail
+from cacheservice.cli.settings import InvalidSettings, load_settings, unknown_variables
 from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.errors import NodeIdTaken
 from cacheservice.server.config import (
-    INSTEAD_OF_HOST,
     MIN_BUFFER_BYTES,
     MIN_MEMORY,
+    SIZES,
+    LoadSettings,
     MiB,
     Settings,
+    default_of,
     description_of,
 )
 from cacheservice.server.process.memory import SLACK_BYTES, configure_allocator
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
-from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
+from cacheservice.setting_names import ENV_PREFIX, flag_of
 
 _log = logging.getLogger(__name__)
-
-_CLIENT_VARIABLES = ("TARGET", "TLS_TOKEN")
-"""Environment variables, without their prefix, that client commands read and that are not node settings."""
-_SIMILARITY = 0.75
-_KUBERNETES_SERVICE_VARIABLE = re.compile(
-    r"(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT_\d+_(?:TCP|UDP|SCTP)(?:_(?:PROTO|PORT|ADDR))?)=.*"
-    r"|(?:\w+_)?PORT=\w+://.*"
-)
-"""Variables that Kubernetes adds for a Service called cacheservice, or cacheservice-NAME."""
 
 ENTRIES_FACTOR = 1.15
 """Upper bound of the resident memory for entries, as a multiple of max_memory (docs/operations/memory.md)."""
@@ -64,7 +54,8 @@ _STOP_SLACK_SECONDS = 15.0
 def serve(**flags: str | None) -> None:
     """Run a node, or several workers, until SIGTERM or Ctrl-C.
 
-    All settings can also be given as environment variables or in a TOML file.
+    Each flag, such as --max-memory, can also be an environment variable (CACHESERVICE_MAX_MEMORY) or a line
+    in the --config file (max_memory). A SIZE is written as 512MiB or 2Gi, a DURATION as 30 (seconds) or 5m.
     """
     settings, warnings = _load_settings(flags)
     configure_allocator()
@@ -81,29 +72,13 @@ def serve(**flags: str | None) -> None:
 
 def _load_settings(flags: Mapping[str, str | None]) -> tuple[Settings, list[str]]:
     """Returns the settings and warnings about them. Exits with code 2 if some cannot be used."""
-    unknown = unknown_variables(os.environ)
-    if any(name.upper() == variable_of("host") and os.environ[name] for name in unknown):
-        fail(f"{variable_of('host')} is not a setting: {INSTEAD_OF_HOST}", code=2)
-    if misspelt := [
-        f"{name} is not a setting; did you mean {suggestion}?"
-        for name, suggestion in unknown.items()
-        if suggestion
-    ]:
-        fail("; ".join(misspelt), code=2)
     try:
-        settings = Settings(**{name: value for name, value in flags.items() if value is not None})  # type: ignore[arg-type]
+        settings = load_settings({name: value for name, value in flags.items() if value is not None})
         settings, warning = resolve_max_memory(settings, container_limit(), machine_memory())
-    except ValidationError as error:
-        fail(format_validation_error(error), code=2)
-    except (SettingsError, TOMLDecodeError, OSError, MemoryTooSmall) as error:
-        fail(str(error), code=2)
-    ignored = [f"{name} is not a setting, and has no effect" for name in unknown]
+    except (InvalidSettings, OSError, MemoryTooSmall) as error:
+        fail(str(error).replace("\n", "\nerror: "), code=2)
+    ignored = [f"{name} is not a setting, and has no effect" for name in unknown_variables(os.environ)]
     return settings, [*ignored, warning] if warning else ignored
-
-
-def format_validation_error(error: ValidationError, *, within: tuple[str, ...] = ()) -> str:
-    """Describes which settings are invalid and why. `within` is the path to them in the validated object."""
-    return "; ".join(_format_error_detail(detail, len(within)) for detail in error.errors())
 
 
 def run_node(
@@ -121,18 +96,24 @@ def run_node(
     uvloop.run(serve_node(settings, siblings, on_start, parent_started_us))
 
 
-def _format_error_detail(detail: Any, depth: int) -> str:
-    where = ".".join(str(part) for part in detail["loc"][depth:])
-    message = detail["msg"].removeprefix("Value error, ")
-    got = f" (got {detail['input']!r})" if not message.startswith(repr(detail["input"])) else ""
-    return f"{where}: {message}{got}" if where else message
+def _option(name: str) -> Any:
+    annotation = Settings.model_fields[name].annotation
+    choices = get_args(annotation) if get_origin(annotation) is Literal else ()
+    unit = "SIZE" if name in SIZES else "DURATION" if name.endswith("_seconds") else "VALUE"
+    default = default_of(name)
+    return typer.Option(
+        flag_of(name),
+        metavar="|".join(choices) or unit,
+        help=description_of(name) + (f"  [default: {default}]" if default else ""),
+        autocompletion=(lambda: list(choices)) if choices else None,
+    )
 
 
 def _flags() -> inspect.Signature:
     """Creates a text flag for each setting. `Settings` parses and checks the values, and refuses --host."""
     options = {
-        name: typer.Option(flag_of(name), help=description_of(name))
-        for name in Settings.model_fields
+        name: _option(name)
+        for name in sorted(Settings.model_fields, key=lambda name: name in LoadSettings.model_fields)
         if name != "namespaces"
     }
     options["host"] = typer.Option("--host", hidden=True)
@@ -150,21 +131,6 @@ def _flags() -> inspect.Signature:
 
 
 serve.__signature__ = _flags()  # type: ignore[attr-defined]
-
-
-def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Maps each unknown CACHESERVICE_ variable to the most similar setting's variable, or to ""."""
-    known = [name.upper() for name in Settings.model_fields]
-    found: dict[str, str] = {}
-    for variable, value in environment.items():
-        prefix, name = variable[: len(ENV_PREFIX)].upper(), variable[len(ENV_PREFIX) :].upper()
-        if prefix != ENV_PREFIX or name in (*known, *_CLIENT_VARIABLES):
-            continue
-        if _KUBERNETES_SERVICE_VARIABLE.fullmatch(f"{name}={value}"):
-            continue
-        similar = get_close_matches(name, known, 1, _SIMILARITY)
-        found[variable] = f"{ENV_PREFIX}{similar[0]}" if similar else ""
-    return found
 
 
 class MemoryTooSmall(ValueError):

@@ -29,11 +29,13 @@ from cacheservice.cli.connecting import (
     query_all_nodes,
     with_tls_flags,
 )
+from cacheservice.cli.keyboard import until_quit
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     KeysLimit,
     Target,
+    duration_option,
     fail,
     pluralize,
     print_json,
@@ -58,7 +60,7 @@ from cacheservice.v1.cluster_pb2 import Topology
 _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
 _NAMESPACES_SHOWN = 10
 _BIG_KEYS_SHOWN = 5
-_CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "loading saved")
+_CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "database time saved")
 _SLOW_CALLS_PER_REASON = 5
 """Maximum number of slow calls that are shown for each reason."""
 _NON_COUNTER_FIELDS = ("node_id", "parts", "namespaces", "callers", "slow_calls")
@@ -71,16 +73,16 @@ _NAMESPACE_COLUMNS = (
     "hits",
     "misses",
     "hit ratio",
-    "loading saved",
+    "database time saved",
 )
 _PART_COLUMNS = (
     "node",
-    "part",
+    "namespace",
     "policy",
     "full",
     "hit ratio",
-    "with half the memory",
-    "with twice",
+    "at 0.5x memory",
+    "at 2x memory",
     "evicted",
     "expired",
 )
@@ -100,15 +102,15 @@ _TOP_NODE_COLUMNS = (
     "entries",
     "reads/s",
     "hit ratio",
-    "with half the memory",
-    "with twice",
+    "at 0.5x memory",
+    "at 2x memory",
     "writes/s",
     "evicted/s",
     "ring",
     "to hand off",
 )
-_TOP_NAMESPACE_COLUMNS = ("namespace", "entries", "MiB", "reads/s", "hit ratio", "loads saved")
-_TOP_CALLER_COLUMNS = ("caller", "reads/s", "hit ratio", "loads saved")
+_TOP_NAMESPACE_COLUMNS = ("namespace", "entries", "MiB", "reads/s", "hit ratio", "concurrent queries saved")
+_TOP_CALLER_COLUMNS = ("caller", "reads/s", "hit ratio", "concurrent queries saved")
 
 SLOW_CALL_COLUMNS = ("slow call", "node", "namespace", "caller", "ms", "seconds ago", "ms spent on")
 _PACKAGE = "cacheservice.v1."
@@ -151,7 +153,7 @@ def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     if any(response.slow_calls for response in found):
         print()
         print_table(SLOW_CALL_COLUMNS, slow_call_rows(found, _SLOW_CALLS_PER_REASON))
-    print(f"hit ratio of the stores: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
+    print(f"overall hit ratio: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
     exit_if_incomplete(failures)
 
 
@@ -293,7 +295,7 @@ def hotkeys(
         )
         for key, by_node in keys
     ]
-    print_table(("key", "reads" if hours else "operations a second", "nodes"), rows)
+    print_table(("key", "reads" if hours else "operations/s", "nodes"), rows)
     exit_if_incomplete(failures)
 
 
@@ -372,7 +374,7 @@ class ClusterReport:
 @with_tls_flags
 def top(
     interval: Annotated[
-        float, typer.Option("--interval", min=0.5, max=3_600, help="Seconds between two reports.")
+        float, duration_option("--interval", "Time between reports, such as 5s.", 0.5, 3_600)
     ] = 2.0,
     count: Annotated[
         int, typer.Option("--count", min=0, help="Stop after this many reports; 0 means never.")
@@ -382,12 +384,12 @@ def top(
     ] = 10,
     target: Target = DEFAULT_TARGET,
 ) -> None:
-    """Show the load, memory and savings of the cluster, until Ctrl-C.
+    """Show the load, memory and savings of the cluster, live. Press q to quit.
 
     The first report shows averages since the nodes started; later reports cover one interval.
     """
     try:
-        run(_run_top(split_targets(target), interval, count, limit))
+        run(until_quit(_run_top(split_targets(target), interval, count, limit)))
     except KeyboardInterrupt:
         raise typer.Exit from None
 
@@ -400,7 +402,7 @@ async def _run_top(targets: list[str], interval: float, count: int, limit: int) 
         show: Callable[[Group], None] = console.print
         if console.is_terminal:
             screen = stack.enter_context(Live(console=console, screen=True, auto_refresh=False))
-            show = partial(screen.update, refresh=True)
+            show = partial(_update_screen, screen)
         async for report in reports(targets, interval, limit):
             if before is None and not report.stats:
                 stack.close()  # The message would vanish with the screen.
@@ -410,6 +412,10 @@ async def _run_top(targets: list[str], interval: float, count: int, limit: int) 
             shown += 1
             if shown == count:
                 return
+
+
+def _update_screen(screen: Live, content: Group) -> None:
+    screen.update(Group(content, Text("Press q to quit.", "dim")), refresh=True)
 
 
 async def reports(targets: list[str], interval: float, limit: int) -> AsyncGenerator[ClusterReport]:
@@ -505,7 +511,7 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
     hot = [(key, round(sum(rates.values()))) for key, rates in hottest[:limit]]
     title = f"{now.topology.cluster_id} at {time.strftime('%H:%M:%S')}: {pluralize(len(now.stats), 'node')}"
     return Group(
-        Text(f"{title}; without the cache, {namespaces.saved_seconds:,.1f} more loads would run at any time"),
+        Text(f"{title}; {_savings(namespaces.saved_seconds)}"),
         FoldedTable(_TOP_NODE_COLUMNS, nodes),
         *(Text(f"{node_id} did not respond: {why}") for node_id, why in now.failures.items()),
         Text(),
@@ -516,6 +522,17 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
         Text(),
         *((build_table(("big key", "bytes"), now.big), Text()) if now.big else ()),
         *((FoldedTable(SLOW_CALL_COLUMNS, slow), Text()) if slow else ()),
+    )
+
+
+def _savings(queries: float) -> str:
+    """`queries` is the load time saved per second, which by Little's law is a number of concurrent loads."""
+    if not queries:
+        return "no database time saved"
+    if queries < 1:
+        return f"saves about {queries * 1_000:,.0f} ms of database time per second"
+    return (
+        f"saves about {pluralize(round(queries), 'concurrent database query', 'concurrent database queries')}"
     )
 
 

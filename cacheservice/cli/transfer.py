@@ -29,6 +29,7 @@ from cacheservice.cli.output import (
     STOPPED_MESSAGE,
     Json,
     Target,
+    duration_option,
     fail,
     pluralize,
     print_json,
@@ -261,7 +262,7 @@ def mirror(
     rename: MapOption = None,
     rate: Annotated[int | None, RATE_OPTION] = None,
     interval: Annotated[
-        float, typer.Option("--interval", min=0.1, max=3_600, help="Seconds between two reports.")
+        float, duration_option("--interval", "Time between reports, such as 5s.", 0.1, 3_600)
     ] = 10.0,
     target: Target = DEFAULT_TARGET,
     json: Json = False,

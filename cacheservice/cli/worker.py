@@ -14,7 +14,8 @@ from typing import NoReturn
 
 from pydantic import ValidationError
 
-from cacheservice.cli.serve import WorkerConfig, format_validation_error, run_node
+from cacheservice.cli.serve import WorkerConfig, run_node
+from cacheservice.cli.settings import format_validation_error
 from cacheservice.cli.supervisor import EXIT_NO_RESTART
 from cacheservice.errors import NodeIdTaken
 from cacheservice.persistence.files import UnusableFiles

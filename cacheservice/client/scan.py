@@ -62,6 +62,7 @@ class _Pages(Generic[Value]):
             self._values.read(entry.key, entry.value, None) if has_value else None,
             entry.collection,
             entry.held_bytes,
+            entry.expired_seconds,
         )
 
 

@@ -6,9 +6,13 @@ here. The table in docs/reference/settings.md is generated from this module.
 
 from __future__ import annotations
 
+import ast
 import re
 import resource
 import secrets
+from contextlib import suppress
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from socket import gethostname
 from typing import Annotated, Literal
@@ -35,6 +39,7 @@ from cacheservice.address import is_wildcard, join_address, split_address
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_TTL_SECONDS
 from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
+from cacheservice.units import normalize_size, parse_duration
 
 KiB = 1024
 MiB = 1024 * KiB
@@ -86,6 +91,7 @@ def _split_list(value: object) -> object:
 
 
 Address = Annotated[str, AfterValidator(_as_address)]
+Size = Annotated[ByteSize, BeforeValidator(normalize_size)]
 Seconds = Annotated[float, Field(ge=0, le=MAX_TTL_SECONDS, allow_inf_nan=False)]
 Name = Annotated[str, Field(min_length=1, max_length=MAX_NAME_LENGTH, pattern=r"^[A-Za-z0-9._-]+$")]
 
@@ -103,7 +109,7 @@ Compressing = Literal["off", "dictionary"]
 class LoadSettings(BaseModel):
     """Settings for read-through loading: leases, stale values, early refresh and negative caching."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
+    model_config = ConfigDict(frozen=True, extra="forbid")
 
     stale_seconds: Seconds = 0
     """How long after its expiry an entry is still served as stale while one caller refreshes it. Applies to
@@ -120,10 +126,23 @@ class LoadSettings(BaseModel):
     """How long a caller may take to load a value before another one may load it. Clients renew this lease
     while they load."""
     retry_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 10
-    """How long nobody may load a value whose load has failed twice in a row."""
+    """How long loads of a key are paused after two failures in a row."""
     max_loads_per_second: Annotated[float, Field(ge=0, le=1_000_000, allow_inf_nan=False)] = 0
     """Maximum number of loads that may start per second, in the whole cluster. Further loads wait; 0 for no
     limit."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _parse_durations(cls, given: object) -> object:
+        """Lets every setting in seconds take a duration such as "5m"."""
+        if not isinstance(given, dict):
+            return given
+        parsed = dict(given)
+        for name, value in given.items():
+            if name.endswith("_seconds") and isinstance(value, str):
+                with suppress(ValueError):  # The field reports it.
+                    parsed[name] = parse_duration(value)
+        return parsed
 
 
 class NamespaceSettings(LoadSettings):
@@ -177,7 +196,6 @@ class Settings(LoadSettings, BaseSettings):
         env_ignore_empty=True,
         frozen=True,
         extra="forbid",
-        use_attribute_docstrings=True,
         nested_model_default_partial_update=False,
     )
 
@@ -206,12 +224,12 @@ class Settings(LoadSettings, BaseSettings):
     """CA certificates that sign the certificates of nodes and clients, as PEM."""
     tls_client_auth: Literal["require", "optional", "none"] = "require"
     """Whether callers must present a certificate signed by tls_ca. With none, or with optional and without an
-    access_file, everybody who can reach the port can do everything that a node can."""
+    access_file, anyone who can connect has full access."""
     tls_server_name: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
     """Name that all nodes' certificates contain, if they do not contain the nodes' addresses."""
     access_file: FilePath | None = None
     """TOML file that grants rights to callers, identified by certificate or token. It is reloaded when it
-    changes. Without it, every caller has all rights. Requires TLS."""
+    changes. Without it, every caller has full access. Requires TLS."""
     health_listen: Address | None = None
     """HOST:PORT of an additional port that serves health checks only, without TLS: for probes that do not
     support TLS or have no certificate."""
@@ -233,15 +251,15 @@ class Settings(LoadSettings, BaseSettings):
     http_listen, and divide max_memory equally; all other settings apply to each worker."""
     weight: Annotated[int, Field(ge=1, le=100)] = 1
     """The node's share of the keys, relative to other nodes."""
-    max_memory: Annotated[ByteSize, Field(ge=MIN_MEMORY)] = ByteSize(256 * MiB)
+    max_memory: Annotated[Size, Field(ge=MIN_MEMORY)] = ByteSize(256 * MiB)
     """Memory for entries, including keys and overhead, for instance 256MiB; with several workers, their
     total. Each process uses at most 1.15 times its part of this, plus 64 MiB, plus max_buffer_memory. In a
     container with a memory limit, the default is derived from that limit."""
-    max_buffer_memory: Annotated[ByteSize, Field(ge=MIN_MEMORY)] | None = None
+    max_buffer_memory: Annotated[Size, Field(ge=MIN_MEMORY)] | None = None
     """Memory for requests and responses in flight, in each worker. Requests beyond it wait, or are refused
     with RESOURCE_EXHAUSTED; entries are never evicted for them. The default is an eighth of max_memory, but
     at least 64MiB."""
-    max_connection_memory: Annotated[ByteSize, Field(ge=MIN_MEMORY // 4)] | None = None
+    max_connection_memory: Annotated[Size, Field(ge=MIN_MEMORY // 4)] | None = None
     """Maximum part of max_buffer_memory that one connection may use; by default half of it."""
     policy: Policy = "lru"
     """Eviction policy: lru, lfu, fifo, s3fifo, or adaptive, which is hardly ever worse than lru and usually
@@ -265,12 +283,12 @@ class Settings(LoadSettings, BaseSettings):
     vnodes: Annotated[int, Field(ge=1, le=4096)] = 256
     """Virtual nodes on the ring for each unit of weight. While nodes have different values, those with more
     own a larger share of the keys."""
-    max_value_bytes: Annotated[ByteSize, Field(ge=1, le=256 * MiB)] = ByteSize(8 * MiB)
+    max_value_bytes: Annotated[Size, Field(ge=1, le=256 * MiB)] = ByteSize(8 * MiB)
     """Maximum size of a value. Larger ones are refused."""
-    max_collection_bytes: Annotated[ByteSize, Field(ge=1 * KiB, le=MAX_COLLECTION_BYTES)] = ByteSize(MiB)
+    max_collection_bytes: Annotated[Size, Field(ge=1 * KiB, le=MAX_COLLECTION_BYTES)] = ByteSize(MiB)
     """Maximum size of a sorted set, hash, list or set. Writes that would exceed it are refused. If
     max_value_bytes is less, that applies."""
-    max_message_bytes: Annotated[ByteSize, Field(ge=64 * KiB, le=1024 * MiB)] = ByteSize(32 * MiB)
+    max_message_bytes: Annotated[Size, Field(ge=64 * KiB, le=1024 * MiB)] = ByteSize(32 * MiB)
     """Maximum size of a request or response. Larger requests are refused, and values that do not fit into a
     response are left out. This limits the memory that one call can take."""
     max_in_flight: Annotated[int, Field(ge=1, le=100_000)] = 2_000
@@ -298,7 +316,7 @@ class Settings(LoadSettings, BaseSettings):
     ready, the next node can be stopped without losing entries."""
     drain_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 60.0
     """How long a stopping node may take to hand off its entries to other nodes."""
-    handoff_rate: Annotated[ByteSize, Field(ge=64 * KiB)] = ByteSize(64 * MiB)
+    handoff_rate: Annotated[Size, Field(ge=64 * KiB)] = ByteSize(64 * MiB)
     """Maximum rate at which a node sends entries to others after the ring has changed, in bytes per second,
     for instance 64MiB."""
     data_dir: Path | None = None
@@ -339,7 +357,7 @@ class Settings(LoadSettings, BaseSettings):
     Settings that a namespace leaves out have their defaults, not the node's values, except for policy,
     consistency, replication, journal and compression."""
     config: FilePath | None = None
-    """Path of a TOML file with settings, by their names in this table in lower case, without the prefix."""
+    """Path of a TOML file with settings, such as max_memory = "4GiB". Flags and variables override it."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     """Minimum level of messages that are logged to stderr."""
     log_format: Literal["text", "json"] = "text"
@@ -366,7 +384,7 @@ class Settings(LoadSettings, BaseSettings):
         if self.workers > 1:
             _check_workers(self)
         if any(not name or ":" in name for name in self.namespaces):
-            raise ValueError("the name of a namespace must not be empty, nor have a ':' in it")
+            raise ValueError("the names of namespaces must not be empty or contain ':'")
         _check_strict(self)
         _check_journal(self)
         _check_transport(self)
@@ -451,6 +469,10 @@ class Settings(LoadSettings, BaseSettings):
         return (init_settings, env_settings, TomlConfigSettingsSource(settings_cls, file))
 
 
+SIZES = frozenset(name for name in Settings.model_fields if name.endswith(("_memory", "_bytes", "_rate")))
+"""Names of the settings that are in bytes."""
+
+
 def _node_id_for(address: str) -> str:
     """Derives a unique node_id from the address; for a wildcard, from the name of the machine.
 
@@ -523,7 +545,7 @@ def _check_advertise(settings: Settings) -> None:
     host, _ = split_address(settings.advertise or settings.listen)
     has_others = bool(settings.seeds) or settings.workers > 1
     if is_wildcard(host) and (settings.advertise or has_others):
-        raise ValueError(f"advertise must be an address that the others can call, not {host}")
+        raise ValueError(f"advertise must be an address that other nodes can connect to, not {host}")
 
 
 def _check_workers(settings: Settings) -> None:
@@ -559,17 +581,36 @@ def _overlap(one: str | None, other: str | None, count: int) -> bool:
     return may_be_same and abs(port - other_port) < count
 
 
+def default_of(name: str) -> str:
+    """The setting's default as one would write it; "" if it has none, or derives it from other settings."""
+    default = Settings.model_fields[name].default
+    if isinstance(default, ByteSize):
+        return default.human_readable().replace(".0", "")
+    return "" if default in (None, "", (), {}) else str(default).lower().removesuffix(".0")
+
+
 def description_of(name: str) -> str:
     """Description of the setting, on one line."""
-    return " ".join((Settings.model_fields[name].description or "").split())
+    return " ".join(_docstrings()[name].split())
+
+
+@cache
+def _docstrings() -> dict[str, str]:
+    """Reads the settings' docstrings. pydantic's use_attribute_docstrings would slow every start."""
+    found = {}
+    for model in ast.parse(Path(__file__).read_bytes()).body:
+        if isinstance(model, ast.ClassDef) and model.name in (LoadSettings.__name__, Settings.__name__):
+            for pair in pairwise(model.body):
+                match pair:
+                    case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                        found[name] = text
+    return found
 
 
 def as_markdown() -> str:
     """Formats the settings as the table in docs/reference/settings.md."""
     rows = ["| flag, variable | default | meaning |", "|---|---|---|"]
-    for name, field in Settings.model_fields.items():
+    for name in Settings.model_fields:
         flag = "" if name == "namespaces" else f"`{flag_of(name)}`, "
-        default = field.default.human_readable() if isinstance(field.default, ByteSize) else field.default
-        shown = "" if default in (None, "", (), {}) else default
-        rows.append(f"| {flag}`{variable_of(name)}` | {shown} | {description_of(name)} |")
+        rows.append(f"| {flag}`{variable_of(name)}` | {default_of(name)} | {description_of(name)} |")
     return "\n".join(rows) + "\n"

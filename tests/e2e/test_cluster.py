@@ -351,7 +351,7 @@ def test_commands(shared_cluster: ProcessCluster) -> None:
     ("arguments", "code", "words"),
     [
         (["get", ""], 1, "key must be 1 to 1024 bytes"),
-        (["set", "k", "v", "--ttl", "nan"], 1, "ttl must be"),
+        (["set", "k", "v", "--ttl", "nan"], 2, "'--ttl': must be from 0s to"),
         (
             ["get", "k", "--target", "127.0.0.1:1"],
             1,
@@ -387,9 +387,9 @@ def test_failing_commands(
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        (["--max-memory", "3"], 2, "max_memory"),
+        (["--max-memory", "3"], 2, "--max-memory must be at least 1MiB"),
         (["--listen", "0.0.0.0:0", "--seeds", "n1:7700"], 2, "advertise"),
-        (["--config", __file__], 2, ""),
+        (["--config", __file__], 2, "test_cluster.py is not valid TOML"),
         (["--listen", "a..b:0"], 1, "cannot listen"),
     ],
 )

@@ -134,3 +134,5 @@ class EntryInfo(Generic[Value]):
     """sorted_set, hash, list or set if the entry is such a collection."""
     held_size: int = 0
     """Size of the value in the node's memory, in bytes: less than `size` if it is stored compressed."""
+    expired: float = 0.0
+    """Seconds since the entry expired, if it is kept to be served stale; otherwise 0."""

@@ -29,6 +29,7 @@ from cacheservice.node.budgets import Accounts
 from cacheservice.node.shard.quotas import Quota
 from cacheservice.server.codecs.columns import MAX_DISTINCT_ERRORS
 from cacheservice.server.codecs.watch import MAX_PREFIXES
+from cacheservice.server.config import Size
 
 _log = logging.getLogger(__name__)
 
@@ -135,7 +136,7 @@ class _Application(_Identity):
     write: Prefixes = ()
     invalidate: Prefixes = ()
     requests_per_second: Annotated[int, Field(ge=0, le=10**9)] = 0
-    max_memory: ByteSize = ByteSize(0)
+    max_memory: Size = ByteSize(0)
 
     @model_validator(mode="after")
     def _check_quota(self) -> Self:

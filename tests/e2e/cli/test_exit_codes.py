@@ -32,6 +32,7 @@ def test_the_table_has_all_commands() -> None:
     "command",
     [
         ["get", "missing"],
+        ["inspect", "missing"],
         ["delete", "missing"],
         ["touch", "missing", "9"],
         ["set", "missing", "v", "--if-present"],
@@ -55,6 +56,8 @@ def test_a_miss_is_a_result_too(target: tuple[str, str], command: list[str]) -> 
     [
         *(["get", "k"], ["set", "k", "v"], ["delete", "k"], ["touch", "k", "9"], ["incr", "k"]),
         *(
+            ["ping"],
+            ["inspect", "k"],
             ["members"],
             ["members", "--watch"],
             ["ring"],

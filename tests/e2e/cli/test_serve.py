@@ -19,8 +19,8 @@ from cacheservice.cli.serve import (
     max_memory_for_limit,
     process_bytes,
     resolve_max_memory,
-    unknown_variables,
 )
+from cacheservice.cli.settings import unknown_variables
 from cacheservice.server.config import MiB, Settings
 
 GiB = 1024 * MiB
@@ -55,17 +55,6 @@ def test_variables_that_are_no_settings_are_found(variable: str, meant: str) -> 
     assert unknown_variables({variable: "7"}) == ({} if known else {variable: meant})
 
 
-@pytest.mark.parametrize("source", ["flag", "variable", "file"])
-def test_host_is_refused_with_both_settings_that_may_be_meant(tmp_path: Path, source: str) -> None:
-    file = tmp_path / "node.toml"
-    file.write_text('host = "0.0.0.0"')
-    arguments = {"flag": ["--host", "0.0.0.0"], "variable": [], "file": ["--config", str(file)]}[source]
-    done = serve(*arguments, CACHESERVICE_HOST="0.0.0.0" if source == "variable" else "")
-    assert done.returncode == 2
-    assert "--listen" in done.stderr
-    assert "--failure-domain" in done.stderr
-
-
 def test_variables_that_kubernetes_adds_for_services_are_not_meant() -> None:
     """As a pod without `enableServiceLinks: false` finds them, for two Services."""
     added = {
@@ -85,12 +74,7 @@ def test_variables_that_kubernetes_adds_for_services_are_not_meant() -> None:
     assert names.isdisjoint(Settings.model_fields)
 
 
-def test_a_misspelt_variable_stops_the_start_and_another_one_is_reported() -> None:
-    refused = serve(CACHESERVICE_MAX_MEMROY="1GiB")
-    assert (refused.returncode, refused.stderr) == (
-        2,
-        "error: CACHESERVICE_MAX_MEMROY is not a setting; did you mean CACHESERVICE_MAX_MEMORY?\n",
-    )
+def test_an_unknown_variable_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         told = serve(
             "--listen",

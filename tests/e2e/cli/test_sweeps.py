@@ -86,7 +86,7 @@ def test_scan_with_values(cache: SyncClient, target: tuple[str, str]) -> None:
     lines = cli("scan", "cli:", "--values", *target).stdout.splitlines()
     assert sorted((line.split("\t")[0], line.split("\t")[4]) for line in lines) == [
         ('"cli:lines\\n"', '"one\\ntwo"'),
-        ("cli:binary", "/wA="),
+        ("cli:binary", r'"\xff\x00"'),
         ("cli:ключ", "значение"),
     ]
     rows = [
@@ -132,7 +132,7 @@ def test_flush_removes_everything_if_the_cluster_is_named(cache: SyncClient, tar
         (["scan", "--limit", "0"], 2, "--limit"),
         (["scan", "a", "--prefix", "b"], 2, "--prefix"),
         (["scan", "x" * 2_000], 1, "prefix must be"),
-        (["drain", "--deadline", "-1"], 1, "deadline_seconds must be"),
+        (["drain", "--deadline", "-1"], 2, "'--deadline': must be from 0s"),
         (["drain", "--target", "127.0.0.1:1,127.0.0.1:2"], 2, "drain is for one node"),
         (["drain", "--target", "127.0.0.1:1"], 1, "UNAVAILABLE"),
     ],
@@ -228,7 +228,7 @@ def test_stats_report_what_the_cache_has_saved(own_cluster: ProcessCluster) -> N
     slow = [each for each in told if each["namespace"] == "slow"]
     assert [sum(each[name] for each in slow) for name in ("hits", "misses", "saved_seconds")] == [3, 1, 270]
     printed = cli("stats", *target).stdout
-    assert "with twice" in printed
+    assert "at 2x memory" in printed
     assert ["billing", "3", "0", "100.0%", "4.5", "min"] in map(str.split, printed.splitlines())
     line = next(line for line in printed.splitlines() if line.startswith("slow "))
     assert line.split()[1] == "2"
