@@ -29,8 +29,8 @@ def rows(restart: Restart, seen: Recovery) -> dict[str, str]:
     return {
         "hit ratio before": f"{seen.before:.2%}",
         "all nodes ready after": f"{seen.ready:.1f} s",
-        "99 % of that ratio again": "not yet" if recovered is None else f"{recovered:.1f} s later",
-        f"  within {GOAL_SECONDS} s": verdict if restart.has_goal else "",
+        "99 % of that ratio after": "not yet" if recovered is None else f"{recovered:.1f} s",
+        f"  within {GOAL_SECONDS} s of ready": verdict if restart.has_goal else "",
         "origin queries": f"{len(seen.queries):,}",
         "  in a second, most": f"{max(seen.queries_by_second):,}",
         "failed reads": f"{sum(seen.failed):,}",

@@ -38,12 +38,12 @@ def draw(results: Mapping[str, Recovery], capacity: int, path: Path) -> None:
         below.bar([second + 0.5 for second in range(len(queries))], queries, width=1, color=QUERIES_COLOUR)
         below.axhline(capacity, color=CAPACITY_COLOUR, linestyle="--", linewidth=1)
         for panel in (above, below):
-            panel.axvspan(0, seen.ready, color="#eeeeee")
+            panel.axvspan(0, seen.ready, color="#eeeeee", zorder=0)
             panel.set_xlim(-_SHOWN_BEFORE_SECONDS, len(queries))
             panel.grid(which="major", color="#dddddd", linewidth=0.6)
             panel.set_axisbelow(True)
     grid[0][0].set_ylabel("hits, % of all reads\n(dashed: 99 % of before)")
-    grid[1][0].set_ylabel("origin queries a second\n(dashed: all it can bear)")
+    grid[1][0].set_ylabel("database queries per second\n(dashed: its capacity)")
     figure.supxlabel("seconds since all nodes were killed (grey: until all were ready again)", fontsize=10)
     path.parent.mkdir(exist_ok=True)
     figure.savefig(path, dpi=110)
@@ -51,4 +51,4 @@ def draw(results: Mapping[str, Recovery], capacity: int, path: Path) -> None:
 
 
 def _recovered(seen: Recovery) -> str:
-    return "not recovered" if seen.recovered is None else f"recovered after {seen.recovered:.1f} s"
+    return "not recovered" if seen.recovered is None else f"recovered {seen.recovered:.1f} s after the crash"

@@ -109,15 +109,15 @@ class Recovery:
 
     @property
     def recovered(self) -> float | None:
-        """When the hit ratio was back for good, in seconds since the nodes were ready; None for never."""
+        """When the hit ratio was back for good, in seconds since the nodes were killed; None for never."""
         enough = ENOUGH * self.before
         low = [time for time, ratio in zip(self.times, self.ratios, strict=True) if ratio < enough]
         at = max(low, default=0.0) + WINDOW_SECONDS / 2
-        return None if at > self.times[-1] else max(0.0, at - self.ready)
+        return None if at > self.times[-1] else max(0.0, at)
 
     @property
     def meets_goal(self) -> bool:
-        return self.recovered is not None and self.recovered <= GOAL_SECONDS
+        return self.recovered is not None and self.recovered - self.ready <= GOAL_SECONDS
 
     def failed_between(self, begin: float, end: float) -> int:
         return sum(count for time, count in zip(self.times, self.failed, strict=True) if begin <= time < end)

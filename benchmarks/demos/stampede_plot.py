@@ -32,7 +32,7 @@ def draw(results: Mapping[str, Result], path: Path) -> None:
         above.axhline(CAPACITY * WINDOW_SECONDS, color=CAPACITY_COLOUR, linestyle="--", linewidth=1)
         above.set_yscale("log", nonpositive="clip")
         above.set_ylim(0.5, 2_000)
-        above.set_title(f"{name}\n{len(result.queries):,} queries", fontsize=11)
+        above.set_title(f"{name}\ndatabase queries: {len(result.queries):,}", fontsize=11)
         below.plot(
             times,
             [quantile(latencies, 0.99) for latencies in result.latencies_ms],
@@ -42,9 +42,10 @@ def draw(results: Mapping[str, Result], path: Path) -> None:
         below.set_yscale("log")
         for panel in (above, below):
             panel.grid(which="major", color="#dddddd", linewidth=0.6)
+            panel.yaxis.set_major_formatter("{x:,g}")
             panel.set_axisbelow(True)
-    grid[0][0].set_ylabel("origin queries in 0.1 s\n(dashed: all it can answer)")
-    grid[1][0].set_ylabel("readers' p99 in 0.1 s, ms")
+    grid[0][0].set_ylabel("database queries per 0.1 s\n(dashed: its capacity)")
+    grid[1][0].set_ylabel("p99 latency of reads, ms")
     figure.supxlabel("seconds", fontsize=10)
     path.parent.mkdir(exist_ok=True)
     figure.savefig(path, dpi=110)

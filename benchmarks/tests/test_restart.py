@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 
 from benchmarks.demos.restart_readers import WINDOW_SECONDS
-from benchmarks.demos.restart_run import RESTARTS, Restart, SteadyLoad, run
+from benchmarks.demos.restart_run import RESTARTS, Recovery, Restart, SteadyLoad, run
 
 LOAD = SteadyLoad(rate=1_000.0, keys=300, before=6.0, after=40.0)
 
@@ -30,3 +30,10 @@ async def test_a_cluster_that_was_killed_does_not_flood_its_origin(restart: Rest
     for seconds, queries in enumerate(so_far, 1):
         assert queries <= 1.5 * LOAD.capacity * seconds
     assert (len(seen.queries) < LOAD.keys / 4) is restart.has_snapshots
+
+
+def test_the_recovery_time_includes_the_outage() -> None:
+    hits, failed = [9, 0, 0, 9, 9], [0, 9, 9, 0, 0]
+    times = [(window - 0.5) * WINDOW_SECONDS for window in range(5)]
+    seen = Recovery(3 * WINDOW_SECONDS, times, hits, [0] * 5, failed, [])
+    assert seen.recovered == 2 * WINDOW_SECONDS
