@@ -20,12 +20,14 @@ each = (for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-direc
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench proto settings lock wheels tools clean
+.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench proto settings lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
+demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for their status page
+	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT)
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
 test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 for longer runs)
 # The compiler and mypy use the time in which tests of real processes wait. Two test runs never share the cores.

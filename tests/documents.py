@@ -202,7 +202,10 @@ class Reader:
 
             def is_ready(process: subprocess.Popen[bytes] = process, log: Path = log) -> bool:
                 assert process.poll() is None, f"{block} ended:\n{log.read_text()}"
-                return re.search(r" ready node=|nodes? ready, ", log.read_text()) is not None
+                return (
+                    re.search(r" ready node=|nodes? ready, |median latency\n +1 ", log.read_text())
+                    is not None
+                )
 
             wait_until(is_ready, f"{block} is ready")
             if output:

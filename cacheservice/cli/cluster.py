@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import signal
 import sys
 import tempfile
-from base64 import b64encode
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, BinaryIO
 
 import typer
 
-from cacheservice.cli.output import fail, pluralize
+from cacheservice import ring
+from cacheservice.cli.output import DEFAULT_TARGET, fail, pluralize
 from cacheservice.cli.supervisor import describe_exit
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
@@ -24,6 +25,7 @@ from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE
 
 HOST = "127.0.0.1"
 
+_HTTP_PORT_OFFSET = 10
 _SLOW_SECONDS = 30.0
 _READY_SECONDS = 600.0
 """Startup timeout. It is generous because a node that cannot start exits: a slow one only lacks CPU time."""
@@ -31,15 +33,20 @@ _LONGEST_CALL_SECONDS = 10.0
 _STOP_SECONDS = 15.0
 _POLL_SECONDS = 0.05
 _SHOWN_LOG_LINES = 10
+_UNCOMPILED = """\
+These nodes run uncompiled Python, so do not benchmark them: the compiled build in the
+container image is about 1.5 times as fast for single keys, and 3 to 4 times for batches.
+"""
 
 
 class ChildNode:
     """A node in a child process, and its log file."""
 
-    def __init__(self, cluster_id: str, node_id: str, address: str, log: Path) -> None:
+    def __init__(self, cluster_id: str, node_id: str, port: int, http_port: int, log: Path) -> None:
         self.cluster_id = cluster_id
         self.node_id = node_id
-        self.address = address
+        self.address = f"{HOST}:{port}"
+        self.http_address = f"{HOST}:{http_port}"
         self.log = log
         self.process: asyncio.subprocess.Process | None = None
 
@@ -72,7 +79,11 @@ def cluster(
     base_port: Annotated[
         int,
         typer.Option(
-            "--base-port", min=1, max=65_000, help="Port of the first node; the others use the next ones."
+            "--base-port",
+            min=1,
+            max=65_000,
+            help="Port of the first node; the others use the next ones. "
+            f"Their status pages begin {_HTTP_PORT_OFFSET} ports higher, or after the last node.",
         ),
     ] = 7700,
     max_memory: Annotated[
@@ -83,8 +94,9 @@ def cluster(
     with tempfile.TemporaryDirectory(prefix="cacheservice-") as folder:
         # A unique id keeps two clusters on one machine apart, whatever their ports.
         cluster_id = f"local-{Path(folder).name.rpartition('-')[2]}"
+        http_offset = max(_HTTP_PORT_OFFSET, nodes)
         children = [
-            ChildNode(cluster_id, f"n{number}", f"{HOST}:{port}", Path(folder) / f"n{number}.log")
+            ChildNode(cluster_id, f"n{number}", port, port + http_offset, Path(folder) / f"n{number}.log")
             for number, port in enumerate(range(base_port, base_port + nodes), 1)
         ]
         if not asyncio.run(_run(children, max_memory)):
@@ -107,7 +119,7 @@ async def _run(nodes: list[ChildNode], max_memory: str) -> bool:
         watchers = [asyncio.create_task(_report_exit(node, nodes, stopped)) for node in nodes]
         await stopped.wait()
         any_running = any(node.exit_code is None for node in nodes)
-        print("\nstopping ...", flush=True)
+        print("\nStopping the nodes ...", flush=True)
         await _stop(nodes)
         await asyncio.gather(*watchers)
         return any_running
@@ -120,6 +132,7 @@ async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) ->
         *(sys.executable, "-m", "cacheservice", "serve"),
         *("--node-id", node.node_id, "--listen", node.address, "--seeds", seeds),
         *("--cluster-id", node.cluster_id, "--max-memory", max_memory),
+        *("--http-listen", node.http_address, "--http-keys", "shown"),
         env={name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=log,
@@ -136,9 +149,12 @@ async def _all_ready(nodes: list[ChildNode], stopped: asyncio.Event) -> bool:
         for node in waiting:
             if node.exit_code is not None:
                 print(
-                    f"error: {node.node_id} ended {describe_exit(node.exit_code)}:\n{node.log_tail()}",
+                    f"error: {node.node_id} could not start. It ended {describe_exit(node.exit_code)}:\n"
+                    f"{node.log_tail()}",
                     file=sys.stderr,
                 )
+                if os.strerror(errno.EADDRINUSE).lower() in node.log_tail().lower():
+                    print("Choose other ports with --base-port, or: make run BASE_PORT=8700", file=sys.stderr)
                 return False
         timeout = min(1 + (clock() - started_at) / 10, _LONGEST_CALL_SECONDS)
         while waiting and await _sees_all_members(waiting[0], len(nodes), timeout):
@@ -174,7 +190,9 @@ async def _report_exit(node: ChildNode, nodes: list[ChildNode], stopped: asyncio
     if stopped.is_set():
         return
     left = [other.node_id for other in nodes if other.exit_code is None]
-    print(f"{node.node_id} ended {describe_exit(code)}; left: {', '.join(left) or 'none'}", flush=True)
+    print(
+        f"{node.node_id} ended {describe_exit(code)}. Still running: {', '.join(left) or 'none'}", flush=True
+    )
     if not left:
         stopped.set()
 
@@ -189,26 +207,26 @@ async def _stop(nodes: list[ChildNode]) -> None:
         for node in nodes:
             node.stop(signal.SIGKILL)
         await asyncio.gather(*(node.wait() for node in nodes))
-        fail("some nodes had to be killed")
+        fail("some nodes did not stop in time, and were killed")
 
 
 def _print_welcome(nodes: list[ChildNode]) -> None:
-    first, last = nodes[0].address, nodes[-1].address
-    value = b64encode(b"Ada").decode()
-    service = "cacheservice.v1.CacheService"
-    command = _command()
+    first, command = nodes[0], _command()
+    target = "" if first.address == DEFAULT_TARGET else f" --target {first.address}"
+    build_note = _UNCOMPILED if ring.__file__.endswith(".py") else ""
     print(
         f"""
-{pluralize(len(nodes), "node")} ready, logs in {nodes[0].log.parent}. Try (values are base64 in JSON):
+Status page: http://{first.http_address}
 
-  grpcurl -plaintext -d '{{"key": "user:1", "value": "{value}", "ttl_seconds": 60}}' {first} {service}/Set
-  grpcurl -plaintext -d '{{"key": "user:1"}}' {last} {service}/Get
-  grpcurl -plaintext {first} cacheservice.v1.ClusterService/Describe
+{pluralize(len(nodes), "node")} ready, with logs in {first.log.parent}. Try these in another terminal:
 
-  {command} get user:1 --target {last}
-  {command} members --target {first}
+  Simulate a service with a slow database:  {command} demo{target}
+  Write a value:                            {command} set user:1 Ada{target}
+  Read it:                                  {command} get user:1{target}
+  List the gRPC services:                   grpcurl -plaintext {first.address} list
+  Crash a node:                             kill -9 {nodes[-1].process_id}
 
-Ctrl-C stops them.""",
+{build_note}Ctrl-C stops the nodes and discards their data.""",
         flush=True,
     )
 

@@ -20,6 +20,7 @@ _SECTIONS = {
     "Run nodes": {
         "serve": ("serve.serve", "Run a node."),
         "cluster": ("cluster.cluster", "Run a cluster on this machine, to try things out."),
+        "demo": ("demo.demo", "Simulate a service with a slow database, to see what the cache saves."),
     },
     "Read and write": {
         "get": ("entries.get", "Print a value, hash, list, set or sorted set."),

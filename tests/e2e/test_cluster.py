@@ -14,6 +14,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from random import Random
+from urllib.request import urlopen
 
 import pytest
 from typer.testing import CliRunner, Result
@@ -414,6 +415,7 @@ def test_a_second_cluster_on_the_same_ports_does_not_pass_for_the_first(
     result = cli("cluster", "--nodes", "1", "--base-port", port)
     assert (result.returncode, result.stdout) == (1, "")
     assert "Address already in use" in result.stderr
+    assert "BASE_PORT" in result.stderr
 
 
 def test_binary_values_go_through_pipes_unchanged(shared_cluster: ProcessCluster) -> None:
@@ -448,7 +450,7 @@ def test_of_two_processes_of_one_name_the_first_stays(tmp_path: Path) -> None:
 
 
 def test_the_embedded_cluster(tmp_path: Path) -> None:
-    base = free_port(2)
+    base = free_port(12)
     command = [sys.executable, "-m", "cacheservice", "cluster", "--nodes", "2", "--base-port", str(base)]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     child = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
@@ -461,6 +463,10 @@ def test_the_embedded_cluster(tmp_path: Path) -> None:
                 break
         assert [line.partition(" at ")[0] for line in sorted(lines[:2])] == ["n1 ready", "n2 ready"]
         assert any("grpcurl -plaintext" in line for line in lines)
+        assert any("uncompiled" in line for line in lines)
+        [page] = [line.split()[-1] for line in lines if line.startswith("Status page:")]
+        with urlopen(page, timeout=60) as response:
+            assert b"Database time saved" in response.read()
         wait_until(
             lambda: cli("members", "--target", f"127.0.0.1:{base}").stdout.count("alive") == 2, "both alive"
         )

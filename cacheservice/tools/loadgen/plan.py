@@ -48,6 +48,8 @@ class Plan:
     """Minimum and maximum size of a value; all sizes in between are equally likely."""
     ttl: float = 0.0
     get_or_load: bool = False
+    load_seconds: float = 0.0
+    """Time that the loader of `get_or_load` waits, like a query to a database."""
     fill: bool = True
     seed: int = 1
     prefix: str = "bench:"

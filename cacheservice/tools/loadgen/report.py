@@ -26,6 +26,8 @@ class Interval:
     """Delays between the moments when operations were due and when they started."""
     misses: int = 0
     """Number of keys for which gets found no value, or had to load it."""
+    loads: int = 0
+    """Number of calls of the loader, including refreshes in the background."""
     failed: Counter[str] = field(default_factory=Counter)
     """Number of failed operations by kind."""
     errors: Counter[str] = field(default_factory=Counter)
@@ -61,6 +63,9 @@ class Second:
     p99: float
     max: float
     failed: int
+    count: int
+    """Number of operations, including failed ones."""
+    loads: int
 
 
 class Report:
@@ -128,4 +133,7 @@ class Report:
         failed = sum(interval.failed.total() for interval in together)
         before = self.series[-1].ended if self.series else 0.0
         rate = (histogram.count - failed) / seconds
-        self.series.append(Second(before + seconds, rate, p50, p99, histogram.max, failed))
+        loads = sum(interval.loads for interval in together)
+        self.series.append(
+            Second(before + seconds, rate, p50, p99, histogram.max, failed, histogram.count, loads)
+        )

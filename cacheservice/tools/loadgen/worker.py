@@ -92,7 +92,11 @@ class _Worker:
                 tls=self._plan.tls,
             ) as client:
                 runner = RequestRunner(
-                    client, clock, _max_value_bytes(self._share), get_or_load=self._plan.get_or_load
+                    client,
+                    clock,
+                    _max_value_bytes(self._share),
+                    get_or_load=self._plan.get_or_load,
+                    load_seconds=self._plan.load_seconds,
                 )
                 await self._send(await self._fill(runner) if self._plan.fill else Ready(0, ""))
                 await self._go.wait()
@@ -237,12 +241,19 @@ class RequestRunner:
     """
 
     def __init__(
-        self, client: Client, clock: PacingClock, max_bytes: int, *, get_or_load: bool = False
+        self,
+        client: Client,
+        clock: PacingClock,
+        max_bytes: int,
+        *,
+        get_or_load: bool = False,
+        load_seconds: float = 0.0,
     ) -> None:
         self.interval = Interval()
         self._client = client
         self._clock = clock
         self._is_plain = not get_or_load
+        self._load_seconds = load_seconds
         # Random content, so that compression cannot make it smaller.
         self._content = Random(0).randbytes(max_bytes)
 
@@ -295,11 +306,13 @@ class RequestRunner:
 
         async def load(missing: list[str]) -> Mapping[str, bytes]:
             loaded.update(missing)
+            self.interval.loads += 1
+            if self._load_seconds:
+                await asyncio.sleep(self._load_seconds)
             return dict.fromkeys(missing, self._content[:size])
 
         async def load_one(key: str) -> bytes:
-            loaded.add(key)
-            return self._content[:size]
+            return (await load([key]))[key]
 
         if len(keys) == 1:
             await self._client.get_or_load(keys[0], load_one, ttl=ttl)

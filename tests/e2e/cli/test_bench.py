@@ -294,3 +294,13 @@ def test_wrong_usage(arguments: list[str], code: int, words: str) -> None:
     assert (done.exit_code, done.stdout) == (code, "")
     assert words in done.stderr
     assert done.exception is None or isinstance(done.exception, SystemExit)
+
+
+def test_the_demo_counts_its_queries_and_the_node_counts_the_time_saved(node: NodeProcess) -> None:
+    done = CliRunner().invoke(app, ["demo", "--target", node.address, "--seconds", "2"])
+    assert done.exit_code == 0, done.output
+    [queries] = re.findall(r"needed (\d+) database quer", done.stdout)
+    with SyncClient(node.address, timeout=60) as cache:
+        assert 0 < len(cache.get_many([entry.key for entry in cache.scan("demo:")])) <= int(queries)
+    [usage] = [each for each in node.stats().namespaces if each.namespace == "demo"]
+    assert usage.saved_seconds > 0.09
