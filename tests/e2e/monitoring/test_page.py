@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import re
+import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
@@ -18,11 +19,14 @@ from playwright.async_api import Page, expect
 from cacheservice.client import Client
 from cacheservice.latency import CallWaits
 from cacheservice.server.app import NodeServer
+from cacheservice.testing import NodeProcess, free_port
 from cacheservice.v1 import cache_pb2 as pb
 from tests.e2e.monitoring.conftest import WAIT_MS
+from tests.e2e.processes import wait_settled
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import fetch
 
+RED = "rgb(180, 35, 24)"
 HOSTILE = "<img src=x onerror=document.title='hurt'>"
 
 
@@ -93,14 +97,14 @@ async def test_a_browser_shows_it_and_sorts_by_any_column(stack: AsyncExitStack,
     await expect(browser_page.locator("#nodes tbody tr")).to_have_count(2)
     await expect(browser_page.locator("#big tbody tr")).to_have_count(10)
     slowest = await browser_page.locator("#slow tbody tr").first.locator("td").all_text_contents()
-    assert slowest[:5] == ["CacheService/Touch", "n1", "user", HOSTILE, "300,000 ms"]
-    assert slowest[5] == "queue 300,000 ms"
+    assert slowest[:5] == ["CacheService/Touch", "n1", "user", HOSTILE, "300,000\xa0ms"]
+    assert slowest[5] == "queue 300,000\xa0ms"
     namespaces = browser_page.locator("#namespaces tbody td:first-child")
     assert set(await namespaces.all_text_contents()) == {"user", "shop", HOSTILE}
     for column, order in (("entries", ["user", "shop", HOSTILE]), ("namespace", [HOSTILE, "shop", "user"])):
         await browser_page.get_by_role("table").nth(1).get_by_role("button", name=column, exact=True).click()
         await expect(namespaces).to_have_text(order)
-    assert await browser_page.title() == "shop-cache - cacheservice"
+    await expect(browser_page).to_have_title("shop-cache - cacheservice")
     assert errors == []
 
 
@@ -108,7 +112,7 @@ async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute
     stack: AsyncExitStack, browser_page: Page
 ) -> None:
     """Twelve hits have saved half a second each. The browser's time passes only when it is told to."""
-    first, _ = await cluster(stack, http_keys="shown")
+    first, second = await cluster(stack, http_keys="shown")
     cache = await stack.enter_async_context(Client(address_of(first), timeout=60, routing="proxy"))
 
     async def shows(*keys: str, seconds_later: int, saved: str, ratio: str) -> None:
@@ -127,16 +131,30 @@ async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute
     members = (await report_of(first))["members"]
     shares = [f"{member['node_id']} {100 * member['share']:.1f} %" for member in members]
     await expect(browser_page.locator("#ring span")).to_have_text(shares)
-    curve = [re.compile(r"^[\d.]+ %half$"), re.compile(r"^75\.0 %as now$"), re.compile(r"^[\d.]+ %twice$")]
+    curve = [
+        re.compile(r"^[\d.]+\s%half$"),
+        re.compile(r"^75\.0\s%current$"),
+        re.compile(r"^[\d.]+\s%double$"),
+    ]
     await expect(browser_page.locator("#curve div")).to_have_text(curve)
     await shows("shop:1", "missing:1", seconds_later=40, saved="0.5 s", ratio="50.0 %")
     # The first report is now more than a minute old.
     await shows(*["shop:1"] * 20, seconds_later=40, saved="10 s", ratio="100.0 %")
     await expect(browser_page.locator("#hot tbody td").first).to_have_text("shop:1")
+    # The hits of a node still count when it is gone.
+    await shows(
+        *[f"user:{number}" for number in range(20)],
+        "missing:1",
+        seconds_later=5,
+        saved="10 s",
+        ratio="97.6 %",
+    )
+    await second.stop()
+    await shows("missing:1", seconds_later=5, saved="10 s", ratio="95.2 %")
 
 
-async def test_the_picture_shows_what_each_service_saves(
-    stack: AsyncExitStack, browser_page: Page, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+async def test_the_page_shows_what_each_service_saves(
+    stack: AsyncExitStack, browser_page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = {"max_memory": "8MiB", "http_keys": "shown"}
     first = await started(stack, zone="eu-1", http_listen="127.0.0.1:0", **settings)
@@ -163,7 +181,7 @@ async def test_the_picture_shows_what_each_service_saves(
     await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
     await browser_page.locator("#callers").get_by_role("button").first.click()
     await expect(browser_page.locator("#callers")).to_contain_text("login")
-    await browser_page.screenshot(path=os.environ.get("SCREENSHOT", tmp_path / "page.png"), full_page=True)
+    await expect(browser_page.locator("#loads")).to_contain_text("concurrent database quer")
 
 
 async def test_a_phone_shows_all_of_it_without_scrolling_sideways(
@@ -176,3 +194,61 @@ async def test_a_phone_shows_all_of_it_without_scrolling_sideways(
     await expect(browser_page.locator("#hidden-keys")).to_be_visible()
     await expect(browser_page.locator("#hot-keys")).to_be_hidden()
     assert await browser_page.evaluate("document.documentElement.scrollWidth") == 360
+    text = await browser_page.locator("main").inner_text()
+    assert set(re.findall(r"\d(\s)(?:%|(?:bytes|.iB|ms|s|min)\b)", text)) == {"\N{NO-BREAK SPACE}"}
+
+
+async def test_a_killed_node_is_shown_in_words_and_in_red(
+    stack: AsyncExitStack, browser_page: Page, tmp_path: Path
+) -> None:
+    first = await started(stack, node_id="n1", http_listen="127.0.0.1:0")
+    victim = NodeProcess(tmp_path, "n2", "--seeds", address_of(first))
+    stack.callback(victim.kill)
+    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await asyncio.to_thread(victim.wait_ready)
+    banner = browser_page.get_by_role("status")
+    await expect(banner).to_have_text("All 2 nodes are up.", timeout=3 * WAIT_MS)
+
+    victim.kill()
+    await expect(banner).to_have_text(re.compile(r"n2 is (not responding|down)\. 1 of 2 nodes is up"))
+    await expect(banner).to_have_css("background-color", RED)
+    await expect(browser_page.locator("#nodes [data-name=state]").last).to_have_css("color", RED)
+
+    await browser_page.context.set_offline(True)
+    await expect(banner).to_contain_text("The figures below are out of date")
+
+
+@pytest.mark.soak
+async def test_the_demo_fails_no_read_when_a_node_is_killed(
+    stack: AsyncExitStack, browser_page: Page, tmp_path: Path
+) -> None:
+    """Also takes the documentation's screenshots, into the folder SCREENSHOTS."""
+    pictures = Path(os.environ.get("SCREENSHOTS", tmp_path))
+    target, page = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    nodes = [NodeProcess(tmp_path, "n1", "--http-listen", page, "--http-keys", "shown", listen=target)]
+    nodes += [NodeProcess(tmp_path, name, "--seeds", target) for name in ("n2", "n3")]
+    for node in nodes:
+        stack.callback(node.kill)
+    wait_settled(nodes)
+    command = (sys.executable, "-m", "cacheservice", "demo", "--target", target, "--seconds", "75")
+    demo = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, env={**os.environ, "OTEL_SERVICE_NAME": "shop"}
+    )
+    stack.push_async_callback(demo.communicate)
+
+    async def reach(second: int) -> None:
+        assert demo.stdout
+        await demo.stdout.readuntil(b"\n%7d " % second)
+
+    await reach(15)
+    await browser_page.set_viewport_size({"width": 1_100, "height": 700})
+    await browser_page.goto(f"http://{page}/")
+    await reach(35)
+    await browser_page.screenshot(path=pictures / "page.png", full_page=True)
+    nodes[2].kill()
+    await expect(browser_page.get_by_role("status")).to_have_text("n3 is down. 2 of 3 nodes are up.")
+    await reach(60)
+    bottom = await browser_page.locator("#nodes").evaluate("table => table.getBoundingClientRect().bottom")
+    await browser_page.set_viewport_size({"width": 1_100, "height": round(bottom) + 27})
+    await browser_page.screenshot(path=pictures / "page-node-down.png")
+    assert await demo.wait() == 0
