@@ -143,7 +143,7 @@ class Reader:
         if block.mark == "background":
             self._start(block)
         elif block.file:
-            (self._folder / block.file).write_text(block.code)
+            (self._folder / block.file).write_text(self._here(block.code))
         elif block.language == "python":
             self._run_program(block)
         elif block.language == "console":

@@ -219,6 +219,7 @@ async def test_a_killed_node_is_shown_in_words_and_in_red(
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(300)
 async def test_the_demo_fails_no_read_when_a_node_is_killed(
     stack: AsyncExitStack, browser_page: Page, tmp_path: Path
 ) -> None:
