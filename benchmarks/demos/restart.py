@@ -49,6 +49,8 @@ def main() -> None:
     parser.add_argument("--only", choices=[restart.name for restart in RESTARTS], help="one way to start")
     parser.add_argument("--picture", type=Path, default=PICTURE, help="where to draw it")
     options = parser.parse_args()
+    if options.rate < 1_000:
+        parser.error("--rate must be at least 1000, at which the database has one worker")
     load = SteadyLoad(options.rate, options.keys, options.alpha)
     results: dict[str, Recovery] = {}
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
