@@ -444,21 +444,20 @@ class Client(Generic[Value]):
                 return written
             if [if_absent, if_present, if_version is not None].count(True) > 1:
                 raise ValueError("only one of if_absent, if_present and if_version may be given")
-            request = pb.SetRequest(
-                key=key,
-                value=data,
-                ttl_seconds=ttl_ms / 1_000,
-                stale_seconds=stale_ms / 1_000,
-                tags=checked_texts("tags", tags, "tag"),
-                min_replicas=checked_uint32("min_replicas", min_replicas),
-            )
+            operation = pb.KeyOperation()
+            request = operation.set  # Filled in place, because protobuf copies a message that is passed in.
+            request.key, request.value = key, data
+            request.ttl_seconds, request.stale_seconds = ttl_ms / 1_000, stale_ms / 1_000
+            request.min_replicas = checked_uint32("min_replicas", min_replicas)
+            if tags != ():
+                request.tags.extend(checked_texts("tags", tags, "tag"))
             if if_absent:
                 request.if_absent = True
             if if_present:
                 request.if_present = True
             if if_version is not None:
                 request.if_version = checked_uint64("if_version", if_version)
-            return await self._set(request, len(data))
+            return await self._set(operation, len(data))
         except BaseException as error:
             if span is not None:
                 span.set_error(error)
@@ -686,7 +685,7 @@ class Client(Generic[Value]):
                     return await router.write_many(part, data, ttl_ms, deadlines)
                 request = pb.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
                 extra_seconds = router.seconds_left(deadlines) - self._timeout
-                return {part[0]: await self._set(request, len(data[0]), extra_seconds=extra_seconds)}
+                return {part[0]: await self._set(pb.KeyOperation(set=request), len(data[0]), extra_seconds)}
 
             oversized = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
             batched = (
@@ -1344,14 +1343,13 @@ class Client(Generic[Value]):
         placement = self._watch.placement
         return None if placement is None else placement.owners(key)[0]
 
-    async def _set(self, request: pb.SetRequest, size: int, extra_seconds: float = 0) -> SetResult:
+    async def _set(self, operation: pb.KeyOperation, size: int, extra_seconds: float = 0) -> SetResult:
         """Sends a write whose value has `size` bytes. `extra_seconds` is added to the client's timeout."""
+        request = operation.set
         key = request.key
         kind = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
         with self._writing((key,)):
-            response = await self._execute(
-                kind, key, pb.KeyOperation(set=request), size, extra_seconds=extra_seconds
-            )
+            response = await self._execute(kind, key, operation, size, extra_seconds)
         return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
 
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:

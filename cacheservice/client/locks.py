@@ -54,7 +54,7 @@ _MAX_WRITES = 3
 class LockCalls(Protocol):
     """The methods of Client that locks use."""
 
-    async def _set(self, request: pb.SetRequest, size: int) -> SetResult: ...
+    async def _set(self, operation: pb.KeyOperation, size: int) -> SetResult: ...
 
     async def _version_with(self, key: str, value: bytes) -> int: ...
 
@@ -149,7 +149,7 @@ class Claim:
             valid_until = monotonic() + self._ttl * (1 - MAX_DRIFT)
             self._unanswered_writes += 1
             with suppress(OutcomeUnknown):
-                written = await cache._set(request, len(self._holder))
+                written = await cache._set(pb.KeyOperation(set=request), len(self._holder))
                 self._unanswered_writes -= 1
                 if written:
                     self._version = written.version

@@ -531,19 +531,15 @@ def is_idempotent(operation: Operation) -> bool:
 
     If an attempt of any other operation may have been executed, it can be retried only with a request id.
     """
-    match operation:
-        case Increment() | RateLimit():
-            return False
-        case Set():
-            return not (
-                operation.if_absent or operation.if_present or operation.if_version or operation.lease_token
-            )
-        case Delete(if_version=if_version):
-            return not if_version
-        case WriteCollection():
-            return operation.idempotent
-        case Get() | Touch() | Release() | Renew() | ReadCollection():
-            return True
+    if isinstance(operation, Set):
+        return not (
+            operation.if_absent or operation.if_present or operation.if_version or operation.lease_token
+        )
+    if isinstance(operation, Delete):
+        return not operation.if_version
+    if isinstance(operation, WriteCollection):
+        return operation.idempotent
+    return isinstance(operation, Touch) or not isinstance(operation, Write)
 
 
 def is_read_modify_write(operation: Operation) -> bool:
@@ -558,10 +554,11 @@ def is_read_modify_write(operation: Operation) -> bool:
 
 
 def keys_of(operations: Sequence[Operation]) -> list[str]:
-    """Returns all keys that the operations read or write, each once."""
-    keys: dict[str, None] = {}
+    """Returns the keys that the operations read or write, each once per operation."""
+    keys: list[str] = []
     for operation in operations:
-        keys[operation.key] = None
         if isinstance(operation, ReadCollection):
-            keys.update(dict.fromkeys(operation.others))
-    return list(keys)
+            keys.extend(dict.fromkeys([operation.key, *operation.others]))
+        else:
+            keys.append(operation.key)
+    return keys

@@ -145,7 +145,11 @@ class Batch(ABC):
         """Returns the rows of a batch of writes whose callers have been cancelled."""
         if self.is_multi_key:
             return range(len(self.keys) if self.receiver.is_done else 0)
-        return [row for row, future in enumerate(self.receiver.awaited()) if future.done()]
+        futures = self.receiver.awaited()
+        # This runs twice for each write, and `map` looks the method up only once.
+        if not (futures and any(map(type(futures[0]).done, futures))):
+            return ()
+        return [row for row, future in enumerate(futures) if future.done()]
 
     def traces(self) -> list[str]:
         """Returns the spans of the calls whose operations are in the batch, as W3C `traceparent`."""

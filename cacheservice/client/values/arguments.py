@@ -101,7 +101,7 @@ def _name(function: Callable[..., Any]) -> str:
 def checked_texts(name: str, texts: Iterable[str], kind: str) -> tuple[str, ...]:
     """Checks several texts. Raises TypeError for a single str, whose characters would count as texts."""
     check_iterable(name, texts)
-    return tuple(checked_text(kind, text) for text in texts)
+    return tuple([checked_text(kind, text) for text in texts])
 
 
 def check_iterable(name: str, given: object, of: str = "str") -> None:
@@ -177,10 +177,13 @@ def checked_milliseconds(name: str, duration: Duration) -> int:
 
     A time to live of timedelta(0) is refused: it says that no time is left, while 0 may mean no expiry.
     """
-    seconds = duration if type(duration) is int else checked_seconds(name, duration)
-    if not duration:
-        if name in ("ttl", "field_ttl") and isinstance(duration, timedelta):
+    if type(duration) is int:
+        seconds: float = duration
+    else:
+        seconds = checked_seconds(name, duration)
+        if not duration and name in ("ttl", "field_ttl") and isinstance(duration, timedelta):
             raise InvalidArgument.of(name, "a timedelta above 0, or None for the default", "an empty one")
+    if not duration:
         return 0
     if not 0 < seconds <= MAX_TTL_SECONDS:
         got = f"{checked_seconds(name, duration):.15g}"

@@ -32,7 +32,6 @@ from cacheservice.node.counters import added
 from cacheservice.node.operations import (
     ABSENCE,
     CHECK,
-    NO_WRITES,
     TO_LOAD,
     Change,
     CollectionOutcome,
@@ -393,7 +392,7 @@ class Shard:
     def _execute(self, operation: Operation) -> tuple[Success, Change | None]:
         if isinstance(operation, ReadCollection):
             return self._read_collection(operation), None
-        if not isinstance(operation, NO_WRITES):
+        if isinstance(operation, Write):
             kind = DELETE if isinstance(operation, Delete) else WRITE
             self._traffic.changed((operation.key,), kind, self._clock.now_ms())
         match operation:

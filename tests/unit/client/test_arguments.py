@@ -108,9 +108,9 @@ async def test_no_option_of_a_write_gets_lost_in_a_batch(name: str, monkeypatch:
     """The columns of plain writes have no such fields."""
     sent: list[pb.SetRequest] = []
 
-    async def send(_: Client, request: pb.SetRequest, size: int) -> None:
+    async def send(_: Client, operation: pb.KeyOperation, size: int) -> None:
         assert size == 1
-        sent.append(request)
+        sent.append(operation.set)
 
     monkeypatch.setattr(Client, "_set", send)
     async with Client("127.0.0.1:1") as cache:
