@@ -292,7 +292,7 @@ def forget(
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
-    """Give up the data of lost nodes, so that journaled and strict keys stop waiting for them.
+    """Give up the data of lost nodes, so that the cluster stops waiting for them.
 
     Acknowledged writes that only these nodes had are lost. Make sure that they are not running anywhere. The
     exit code is 1 if keys still wait for nodes.
@@ -315,7 +315,11 @@ def forget(
     if json:
         print_json({"awaited": awaited})
     else:
-        print(f"keys still wait for {', '.join(awaited)}" if awaited else "no key waits for a node")
+        print(
+            f"some keys are still unavailable, waiting for {', '.join(awaited)}"
+            if awaited
+            else "no keys are waiting for missing nodes"
+        )
     if awaited:
         raise typer.Exit(1)
 

@@ -165,7 +165,7 @@ def bench(
     if trace is not None:
         _reject_combination("--trace", keys=keys, distribution=distribution, zipf_alpha=zipf_alpha, mix=mix)
         if batch > 1:
-            _reject_option("--batch", "a log has operations of one key: must be 1 with --trace")
+            _reject_option("--batch", "must be 1 with --trace, which replays single keys")
     if zipf_alpha is not None and distribution is not Distribution.zipf:
         _reject_option("--zipf-alpha", "requires --distribution zipf")
     if rate is not None and not math.isfinite(rate):
@@ -419,7 +419,7 @@ def warnings_of(plan: Plan, progress: LoadProgress, report: Report) -> Iterator[
     if plan.rate is not None and report.not_started > plan.rate * _BEHIND_SECONDS:
         yield (
             f"the rate was not reached: in the end {pluralize(report.not_started, 'operation')} "
-            f"({report.not_started / plan.rate:.2f} s of load) were due and not begun"
+            f"({report.not_started / plan.rate:.2f} s of load) were still waiting to start"
         )
     if report.process_share >= _CPU_SATURATED:
         yield (

@@ -75,7 +75,7 @@ def _validate_tls(given: dict[str, str | None]) -> Tls | None:
     if ca is None:
         flags = [flag_of(name) for name, value in given.items() if value]
         if flags:
-            fail(f"without --tls-ca nothing is encrypted: {' and '.join(flags)} cannot be used", code=2)
+            fail(f"TLS is off without --tls-ca: {' and '.join(flags)} cannot be used", code=2)
         return None
     tls = Tls(ca, given["tls_cert"], given["tls_key"], given["tls_server_name"] or "", given["tls_token"])
     try:
@@ -214,12 +214,12 @@ def _was_relayed(failure: CallFailed) -> bool:
 
 def exit_without_results(failures: Mapping[str, str]) -> NoReturn:
     """Prints the nodes' distinct error messages, and exits with code 1."""
-    fail("no node gave a result: " + "; ".join(dict.fromkeys(failures.values())))
+    fail("the request failed on all nodes: " + "; ".join(dict.fromkeys(failures.values())))
 
 
 def exit_if_incomplete(failures: Mapping[str, str]) -> None:
     """If nodes gave no result, lists them on stderr and exits with code 1."""
     for node_id, why in failures.items():
-        print(f"{node_id} gave no result: {why}", file=sys.stderr)
+        print(f"{node_id}: request failed: {why}", file=sys.stderr)
     if failures:
         raise typer.Exit(1)

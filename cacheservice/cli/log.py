@@ -137,7 +137,7 @@ class BackgroundWriter(io.TextIOBase):
                 lost = self._lost if self._size <= MAX_WAITING_BYTES // 2 else 0
                 self._lost -= lost
             if lost:
-                _log.warning("%d messages are missing here, because nobody has read the log", lost)
+                _log.warning("%d log messages were dropped, because stderr was not read fast enough", lost)
 
     def _write(self, data: bytes) -> None:
         while data:

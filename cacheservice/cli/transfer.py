@@ -150,7 +150,11 @@ def import_(
     except typer.Exit:
         if tally.total:
             print_tally(
-                tally, opened.other_databases, time.monotonic() - started_at, json, ["the cluster has failed"]
+                tally,
+                opened.other_databases,
+                time.monotonic() - started_at,
+                json,
+                ["the cluster returned an error"],
             )
         raise
     has_begun = not problems or tally.total
@@ -226,7 +230,7 @@ def _open_source(source: str, selects: KeyFilter, page: int, database: int | Non
             )
         if database:
             raise typer.BadParameter(
-                "it is for files; for a server it is part of the address, as in redis://HOST:PORT/3",
+                "applies only to files; for a server it is part of the address, as in redis://HOST:PORT/3",
                 param_hint="--database",
             )
         if scheme in ("redis", "rediss"):
@@ -317,7 +321,7 @@ def mirror(
     problems: list[str] = []
     if not done.is_complete:
         reason = f": {done.problem}" if done.problem else ""
-        problems.append(f"stopped before the cluster had everything{reason}")
+        problems.append(f"stopped before the cluster had caught up{reason}")
     elif tally.left_out_count:
         problems.append(f"{pluralize(tally.left_out_count, 'key')} could not be copied")
     if done.other_databases and database is None:

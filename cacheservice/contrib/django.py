@@ -288,7 +288,7 @@ class CacheServiceCache(BaseCache):
             is_marked = data.startswith(_NO_COUNTER) and _is_integer(data.lstrip(_NO_COUNTER))
             return self._serializer.loads(data[len(_NO_COUNTER) :] if is_marked else data)
         except Exception as error:
-            _log.warning("a value that cannot be read counts as missing: %r", error)
+            _log.warning("treating an undecodable value as a miss: %r", error)
             return default
 
     def _read_many(self, names: Mapping[str, Any], found: Mapping[str, bytes]) -> dict[Any, Any]:

@@ -38,7 +38,7 @@ def unpickled(data: bytes) -> Any:
     try:
         return pickle.loads(data)
     except Exception as error:
-        _log.warning("a value that cannot be read counts as missing: %r", error)
+        _log.warning("treating an undecodable value as a miss: %r", error)
         raise CantDeserializeException from error
 
 

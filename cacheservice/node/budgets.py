@@ -92,7 +92,9 @@ class Budget:
             why = f"this node's {self.limit:,} bytes for {self.resource} are in use"
         else:
             held = self.held.get(account, 0)
-            why = f"{account} holds its share of this node's memory for {self.resource} ({held:,} bytes)"
+            why = (
+                f"{account} has used up its share of this node's memory for {self.resource} ({held:,} bytes)"
+            )
             if self._on_refusal is not None:
                 self._on_refusal(account, self.resource)
         raise Overloaded(why, resource=self.resource)

@@ -23,5 +23,5 @@ def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
 
 def _number(key: str, value: bytes) -> int:
     if not _COUNTER.fullmatch(value) or int(value) not in _INT64:
-        raise NotACounter(f"the value of {format_key(key)} is not a decimal int64")
+        raise NotACounter(f"the value of {format_key(key)} is not a 64-bit decimal integer")
     return int(value)

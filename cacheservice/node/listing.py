@@ -60,7 +60,7 @@ class Listing:
         if term in (0, self._ownership.term):
             return self._ownership.configuration
         if term not in self._ended:
-            raise NotReady("this node does not know the term in which the scan started; start it again")
+            raise NotReady("the cluster has changed too much since the scan started; start it again")
         return self._ended[term][0]
 
     async def page(

@@ -269,7 +269,7 @@ class Primary:
             elif position in unchanged or self._shard.is_repeatable(operation):
                 results[position] = ack
             else:
-                results[position] = OutcomeUnknown(f"{ack.message}; it may or may not have been done")
+                results[position] = OutcomeUnknown(f"{ack.message}; the operation may have been executed")
         return results
 
     def _apply_one(self, operation: Operation) -> tuple[Result, Change | None]:
@@ -334,7 +334,10 @@ def _acknowledged(operation: Operation, result: Result, replicas: int) -> Result
 
 
 def _contested() -> NotReady:
-    return NotReady("half of the nodes cannot be reached, and may be changing the same key")
+    return NotReady(
+        "no majority: half of the nodes cannot be reached, and may be changing the same key; "
+        "retry when they are back"
+    )
 
 
 def _too_few_replicas(operation: Set, replicas: int, state: str) -> TooFewReplicas:

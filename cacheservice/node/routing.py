@@ -127,7 +127,7 @@ class Router:
         if not failure.maybe_executed:
             return None
         if not self.may_retry(operation):
-            return OutcomeUnknown(f"{failure}; it may or may not have been done", node=failure.node_id)
+            return OutcomeUnknown(f"{failure}; the operation may have been executed", node=failure.node_id)
         if isinstance(operation, Write) and operation.request_id and operation.first_sent_at is None:
             operation.first_sent_at = sent_at
         return None

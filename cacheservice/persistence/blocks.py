@@ -86,8 +86,8 @@ ROUNDING_MS: Final = 2
 """Clock offsets up to this many milliseconds are rounding errors, and are ignored."""
 NO_ROOM: Final = "there is no room for them in max_memory, or in the share of their namespace"
 TOO_LARGE: Final = "each is larger than max_memory, or than the share of its namespace"
-FUTURE_VERSION: Final = "they were written in the future, by this machine's clock"
-SUPERSEDED: Final = "other nodes may have had later values"
+FUTURE_VERSION: Final = "their timestamps are ahead of this machine's clock"
+SUPERSEDED: Final = "other nodes may have had newer values"
 UNCERTAIN: Final = "they may have been written or moved while the node served"
 
 

@@ -61,7 +61,7 @@ _LOST_AND_FOUND: Final = "lost+found"
 """A root-owned folder at the top of every ext4 volume."""
 _MAX_LISTED: Final = 20
 _NO_RECEIPT: Final = (
-    "this node has no receipt for it (docs/operations/persistence.md#files-that-a-node-cannot-use)"
+    "this node has no record of writing it (docs/operations/persistence.md#files-that-a-node-cannot-use)"
 )
 
 _SET_ASIDE: Final = ".unused"
@@ -159,7 +159,7 @@ class Inventory:
         for (action, reason), paths in by_reason.items():
             _log.warning("%s %s, which will not be removed: %s", action, format_list(paths), reason)
         if earlier := [path for path in self.removable(SNAPSHOT) if path not in restored]:
-            _log.info("keeping %s in reserve: %s is later", format_list(earlier), restored[0].name)
+            _log.info("keeping %s as a fallback: %s is newer", format_list(earlier), restored[0].name)
 
     @contextmanager
     def creating(self, path: Path, taken: SnapshotTime, modified: int = 0) -> Iterator[None]:
@@ -358,7 +358,7 @@ def reason_of(error: Exception) -> str:
 def startup_error(reasons: Mapping[Path, str] | Mapping[str, str]) -> UnusableFiles:
     """Returns the error for files that a node needs and cannot use."""
     return UnusableFiles(
-        "the node does not start, because it would lack the contents of "
+        "cannot start, because it would lack the contents of "
         f"{format_list(f'{path}: {reason}' for path, reason in reasons.items())}. These files are unchanged. "
         f"Correct the cause (such as file access for user {os.geteuid()}, cluster_id, or the version of "
         "cacheservice). To do without these files, move them out of the folder, or start once with "
@@ -478,7 +478,7 @@ def _make_private(path: Path) -> None:
         try:
             path.chmod(mode & ~0o077)
         except OSError as error:
-            _log.warning("%s stays open to other users (mode %o): %s", path, mode, error.strerror)
+            _log.warning("%s remains accessible to other users (mode %o): %s", path, mode, error.strerror)
 
 
 class VolumeFull(OSError):
@@ -548,7 +548,7 @@ class DataFolder:
         self._listing = Lock()
         for copy, error in self.manifest.unusable.items():
             self.inventory.reject(copy, error)
-            self._set_aside(copy, "the node needs its name")
+            self._set_aside(copy, "a new file takes its place")
         for name in MANIFEST_FILES:
             with suppress(FileNotFoundError):
                 _make_private(path / name)

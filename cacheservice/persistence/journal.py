@@ -146,7 +146,7 @@ class JournalFlusher:
             self._stats.is_failing = False
             await self._mark_gap()
             self._needs_snapshot.set()
-            _log.warning("the journal is written again, after %d changes were lost", self._stats.lost)
+            _log.warning("the journal works again, after %d changes were lost", self._stats.lost)
 
     async def _mark_gap(self) -> bool:
         return await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))

@@ -90,11 +90,11 @@ def _read(path: Path) -> Manifest | None:
     if checksum != xxh3_64_hexdigest(text).encode():
         return None
     if first_line != _FIRST_LINE:
-        raise InvalidFile("it is of another version")
+        raise InvalidFile("it was written by another version")
     try:
         return Manifest.model_validate_json(text)
     except ValidationError:
-        raise InvalidFile("it is of another version") from None
+        raise InvalidFile("it was written by another version") from None
 
 
 def _overwrite(path: Path, data: bytes) -> None:

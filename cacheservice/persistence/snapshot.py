@@ -146,7 +146,7 @@ class Snapshots:
             if isinstance(error, UnusableFiles):
                 raise
             raise UnusableFiles(
-                f"the node does not start, because it cannot use {path}: {error}. It must be a folder that "
+                f"cannot start, because it cannot use {path}: {error}. It must be a folder that "
                 f"user {os.geteuid()} can list and write; correct its permissions or its volume, or data_dir"
             ) from None
 
@@ -294,7 +294,7 @@ class Snapshots:
         if earlier is not None and not earlier.done():
             await asyncio.wait((earlier,))
         if not self._is_complete or self.restorer.is_reading:
-            raise NotReady("this node has yet to receive entries; its earlier snapshot has more")
+            raise NotReady("this node is still receiving its entries, and keeps its earlier snapshot")
         if self._writing is None or self._writing is earlier:
             self._writing = asyncio.create_task(self._write(node, self._folder))
         try:

@@ -109,7 +109,7 @@ def check_deadline(call: Identity) -> int | None:
     deadline, now = header.partition(f"{CLOCK_ID}=")[2].partition(",")[0], clock_ms()
     if deadline.isdecimal() and len(deadline) < 19 and int(deadline) > now:
         return min(int(deadline) - now, 2**32 - 1)
-    reason = f"not executed, because {DEADLINE_HEADER} has no future time on this node's clock"
+    reason = f"not executed, because {DEADLINE_HEADER} is not a future time on this node's clock"
     raise FailedPrecondition(reason, clock_id=CLOCK_ID, clock_ms=str(now))
 
 

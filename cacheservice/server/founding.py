@@ -32,12 +32,13 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
         return ""
     if silent := await gossip.silent_seeds(statuses) or sorted(members - statuses.keys()):
         return (
-            f"this node knows no cluster, and waits for {format_list(silent)}, which may hold journaled or "
-            "strict keys. Start these nodes; to found a new cluster without them, remove them from seeds"
+            f"this node has no saved cluster state, and waits for {format_list(silent)}, which may hold "
+            "journaled or strict keys. Start these nodes; to start a new cluster without them, "
+            "remove them from seeds"
             f"{unused and f'. Also, {unused}'} ({_DOCS})"
         )
     if unused:
-        raise UnusableFiles(f"the node does not start, because {unused} ({_DOCS})")
+        raise UnusableFiles(f"cannot start, because {unused} ({_DOCS})")
     return ""
 
 

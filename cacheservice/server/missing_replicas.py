@@ -49,7 +49,9 @@ class MissingReplicasLog:
         if ring.replicas_missing:
             _log.warning("%s", ring.describe_missing_replicas())
         else:
-            _log.info("no replica is missing any longer: replication_factor is %d", ring.replication_factor)
+            _log.info(
+                "all entries can be fully replicated again: replication_factor is %d", ring.replication_factor
+            )
 
     def close(self) -> None:
         if self._start_timer is not None:

@@ -37,7 +37,12 @@ async def serve(
     address = await server.start()
     on_start()
     if settings.access_file is None:
-        _log.info("no access_file: every caller may do everything that a node may")
+        _log.info(
+            "%s has full access. Set access_file to restrict it (docs/operations/security.md)",
+            "Access control is off: anyone with a certificate signed by tls_ca"
+            if _tls(settings) == "required"
+            else "Authentication is off: anyone who can connect",
+        )
     server.own_process()
     stop_requested = asyncio.create_task(stopped.wait())
     joining = asyncio.create_task(_get_ready(server))

@@ -377,7 +377,7 @@ class BackupReader:
             self.header = Header.model_validate_json(header)
             self.entries = _Footer.model_validate_json(footer).entries
         except ValidationError:
-            raise UnusableBackup("its header or footer is not of this version") from None
+            raise UnusableBackup("its header or footer has an unsupported format") from None
 
     def pages(self) -> Iterator[BackupPage]:
         for kind, wall_ms, data in self._records():

@@ -71,7 +71,7 @@ def test_a_node_that_cannot_use_its_files_says_so_and_exits(tmp_path: Path, faul
         node.kill()
         folder.chmod(0o700)
     [error] = [line for line in node.log.read_text().splitlines() if line.startswith("error: ")]
-    assert "does not start" in error
+    assert "cannot start" in error
     assert str(named) in error
     assert "Traceback" not in node.log.read_text()
     assert contents(folder) == before

@@ -160,16 +160,19 @@ def test_commands_say_what_is_wrong_with_tls(cluster: ProcessCluster, tls: Tls, 
     for flag, value in (("--tls-cert", str(tls.cert)), ("--tls-server-name", NAME)):
         done = cli("get", "k", *target, flag, value)
         assert done.exit_code == 2
-        assert f"without --tls-ca nothing is encrypted: {flag} cannot be used" in done.stderr
+        assert f"TLS is off without --tls-ca: {flag} cannot be used" in done.stderr
 
 
 def test_the_log_says_whether_tls_is_required(
     cluster: ProcessCluster, shared_cluster: ProcessCluster
 ) -> None:
-    for nodes, words in ((cluster, "tls=required\n"), (shared_cluster, "tls=off\n")):
+    for nodes, words, who in (
+        (cluster, "tls=required\n", "with a certificate signed by tls_ca"),
+        (shared_cluster, "tls=off\n", "who can connect"),
+    ):
         for node in nodes.running:
             assert words in node.log.read_text()
-            assert "no access_file: every caller may do everything" in node.log.read_text()
+            assert f"is off: anyone {who} has full access" in node.log.read_text()
 
 
 def test_grpcurl_with_certificates(cluster: ProcessCluster, tls: Tls, tool: Callable[[str], str]) -> None:

@@ -124,7 +124,11 @@ class Members(Generic[Member]):
         """Converts a member to text. Raises TypeError for another type, even a bool in place of an int."""
         kind = self.kind
         if type(member) is not kind and (isinstance(member, bool) or not isinstance(member, kind)):
-            hint = "" if kind is not str else "; with `member=int`, or another type, a set takes others"
+            hint = (
+                ""
+                if kind is not str
+                else "; with `member=int`, or another type, a set accepts members of that type"
+            )
             raise TypeError(f"a member must be {kind.__name__}, not {type(member).__name__}{hint}")
         return checked_text("member", member if isinstance(member, str) else str(member))
 

@@ -355,7 +355,7 @@ class CallKeys:
     def _check_parameters(self, source: str, names: Iterable[str]) -> None:
         for name in names:
             if name not in self._signature.parameters:
-                raise ValueError(f"{source} names {name!r}, which is no parameter of {self._name}")
+                raise ValueError(f"{source} names {name!r}, which is not a parameter of {self._name}")
 
     def _check_complete(self, template: str, ignored: Sequence[str]) -> None:
         """Raises ValueError if the key template omits a parameter that is not ignored.

@@ -106,7 +106,7 @@ def raisable(error: BaseException) -> BaseException:
     """
     if not isinstance(error, StopIteration):
         return error
-    raised = RuntimeError("the function raised StopIteration, perhaps by `next` of something empty")
+    raised = RuntimeError("the function raised StopIteration, perhaps from next() on an empty iterator")
     raised.__cause__ = error
     return raised
 

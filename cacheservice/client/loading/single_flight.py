@@ -256,7 +256,9 @@ class SingleFlight:
                 is_done = now() - began + FIRST_PAUSE_SECONDS >= throttle_timeout
                 if is_done or not found.is_pending:
                     raise self._errors.failed(key, found.failure)
-        raise DeadlineExceeded(f"{format_key(key)} was not loaded by others within {seconds:g} s")
+        raise DeadlineExceeded(
+            f"{format_key(key)} was still being loaded by another caller after {seconds:g} s"
+        )
 
     async def _wait_for_remote(self, key: str, left: float) -> LeasedRead | Load | None:
         """Waits for another process's load. All callers in this process share one call.

@@ -23,7 +23,7 @@ def checked_text(name: str, text: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidArgument.of(name, "text that UTF-8 can express", format_key(text)) from None
+        raise InvalidArgument.of(name, "text that can be encoded as UTF-8", format_key(text)) from None
     return text
 
 

@@ -18,7 +18,7 @@ def checked_key(key: object) -> str:
     try:
         length = len(key.encode())
     except UnicodeEncodeError:
-        raise InvalidArgument.of("key", "text that UTF-8 can express", format_key(key)) from None
+        raise InvalidArgument.of("key", "text that can be encoded as UTF-8", format_key(key)) from None
     if not 1 <= length <= MAX_KEY_BYTES:
         raise InvalidArgument.of("key", f"1 to {MAX_KEY_BYTES} bytes of UTF-8", f"{length} bytes")
     return key

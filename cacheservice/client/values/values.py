@@ -101,7 +101,7 @@ class Values(Generic[Value]):
         elif isinstance(value, bytes):
             data = value
         else:
-            hint = "with codec=JsonCodec(), or through cache.typed(TYPE), a client takes other values"
+            hint = "with codec=JsonCodec(), or through cache.typed(TYPE), a client accepts other types"
             raise TypeError(f"a value must be bytes, not {type(value).__name__}; {hint}")
         return data if self._compress_above is None else compress(data, self._compress_above)
 

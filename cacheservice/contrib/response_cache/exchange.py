@@ -408,7 +408,7 @@ class Exchange:
                 lookup.response = None
                 self._status = _with_detail(self._status, "the response was invalidated while it was made")
             else:
-                self._status = _with_detail(self._status, "the cache did not take the response")
+                self._status = _with_detail(self._status, "the cache did not store the response")
 
     def _with_freshness(
         self, lookup: _Lookup, response: StoredResponse, headers: Headers

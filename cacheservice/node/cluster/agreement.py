@@ -570,5 +570,5 @@ def _log_change(before: Configuration, after: Configuration) -> None:
             after.term >> PROPOSER_BITS,
             ", ".join(sorted(after.members)),
             excluded and f"; keeping hints for {excluded}",
-            "; these nodes are no majority" if after.volatile.is_minority else "",
+            "; continuing without a majority" if after.volatile.is_minority else "",
         )

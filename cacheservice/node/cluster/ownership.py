@@ -37,7 +37,7 @@ class Holders:
 
 
 _UNKNOWN: Final = Holders()
-_UNKNOWN.refusal = "this node has not joined a cluster yet"
+_UNKNOWN.refusal = "this node has not joined a cluster yet; retry, or check its seeds"
 
 
 class Layout:
@@ -78,11 +78,14 @@ class Layout:
     ) -> Holders:
         placement, seats, holders = self._placement, self._configuration.seats, Holders()
         if self._guarantee is Guarantee.STRICT and Guarantee.STRICT not in self._configuration.placements:
-            holders.refusal = f"a strict namespace needs nodes in {MIN_STRICT_COPIES} failure domains"
+            holders.refusal = (
+                f"too few failure domains for a strict namespace ({self._target.failure_domain_count} of "
+                f"{MIN_STRICT_COPIES}); add nodes with another failure_domain"
+            )
             return holders
         if placement.term != self._configuration.term:
             voters = ", ".join(sorted([voter[0] for voter in placement.voters[-1]]))
-            holders.refusal = f"its namespace needs a majority of {voters}, with their data{_REMEDY}"
+            holders.refusal = f"no majority of the nodes ({voters}) is up with its data{_REMEDY}"
             return holders
         present = [each for each in placed if placement.is_present(each, seats)]
         in_sync = placement.in_sync(placed)
@@ -96,19 +99,21 @@ class Layout:
         elif in_sync or not holders.targets:
             away = ", ".join(in_sync or wanted)
             holders.refusal = (
-                f"no node that holds it could be reached ({away}){'' if is_volatile else _REMEDY}"
+                f"no node that holds it could be reached ({away}){_RETRY if is_volatile else _REMEDY}"
             )
         elif is_volatile:
             holders.primary = min(holders.targets, key=lambda each: seats[each].joined)
         else:
             holders.is_merging = True
-            holders.refusal = "a disk was lost, and the remaining copies are being merged"
+            holders.refusal = "a disk was lost, and the remaining copies are being merged; retry shortly"
         everyone = dict.fromkeys(holders.owners + list(reachable))
         holders.replicas = [each for each in everyone if each != holders.primary]
         return holders
 
 
-_REMEDY: Final = "; start the missing nodes, or give their data up with `cacheservice forget`"
+# Short, because a batch repeats its error for every key.
+_REMEDY: Final = "; bring the missing nodes back, or `cacheservice forget` them if gone for good"
+_RETRY: Final = "; retry, or check `cacheservice members`"
 
 
 class Ownership:
@@ -221,12 +226,12 @@ class Ownership:
 
     def no_lease(self) -> NotReady:
         """Returns the error for a request that this node cannot serve or route while it has no lease."""
-        return NotReady(f"{self._node_id} cannot reach most of the cluster; try another node")
+        return NotReady(f"no majority: {self._node_id} cannot reach most of the cluster{_REMEDY}")
 
     def no_primary(self, key: str) -> NoOwnerReachable:
         """Returns the error for a key whose primary is unknown or unreachable."""
         holders = self.holders(key)
-        reason = holders.refusal or f"no node that holds it could be reached ({holders.primary})"
+        reason = holders.refusal or f"no node that holds it could be reached ({holders.primary}){_RETRY}"
         return NoOwnerReachable(f"{format_key(key)} is unavailable: {reason}")
 
     def refusal(self) -> CacheServiceError | None:
@@ -238,7 +243,8 @@ class Ownership:
             members = self._member_count
         if members < required:
             return TooFewMembers(
-                f"writes need {required} nodes in the ring (min_members), this node knows of {members}",
+                f"writes need {required} nodes in the ring (min_members), this node knows of {members}; "
+                "start more nodes, or lower min_members",
                 members=str(members),
                 min_members=str(required),
             )

@@ -119,7 +119,10 @@ class Invalidations:
         covered = self._covered(fence)
         # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
         if not all(map(self._ownership.configuration.has_quorum, covered)):
-            raise NoOwnerReachable("not invalidated: some journaled or strict keys are unavailable")
+            raise NoOwnerReachable(
+                "not invalidated: no majority for some journaled or strict keys; "
+                "start the missing nodes and retry"
+            )
         self.record(fence)
         durable = self._wait_durable(fence, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
@@ -133,7 +136,9 @@ class Invalidations:
         await self._until_excluded(failed, deadline - timeout_ms // 10)
         if any(map(self._ownership.configuration.refuses_keys, covered)):
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
-            raise NoOwnerReachable("not invalidated everywhere: some keys are unavailable")
+            raise NoOwnerReachable(
+                "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry"
+            )
         unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
         if durable is not None:
             await durable.future

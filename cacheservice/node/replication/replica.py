@@ -148,7 +148,7 @@ class Replica:
         """
         self._agreement.admit(sender, term)
         if self._has_offers():
-            raise NotReady("this node has writes from a partition to offer first")
+            raise NotReady("this node is still merging writes that it accepted during a partition")
         self._shard.store.reserve(sender_entries)
         self._discard_unacknowledged(changes)
         is_drain = all(place.node_id != sender for place in self._ownership.configuration.target)

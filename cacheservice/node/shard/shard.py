@@ -365,7 +365,7 @@ class Shard:
             and first_sent_at <= completions.complete_since(key, now)
         ):
             completions.refused += 1
-            raise OutcomeUnknown("the node's records do not reach back to the first attempt of this write")
+            raise OutcomeUnknown("the node cannot tell whether the first attempt of this write was executed")
         result, change = self._execute(operation)
         if change is None:
             if first_sent_at is None:

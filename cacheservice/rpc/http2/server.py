@@ -348,7 +348,7 @@ class HandshakeFailureLog:
     def add(self, caller: str, error: OSError) -> None:
         """Logs a failed handshake. A plain disconnect, as from a port probe, is logged at DEBUG level."""
         if not isinstance(error, ssl.SSLError):
-            _log.debug("%s ended its handshake: %s", caller, error)
+            _log.debug("%s aborted the TLS handshake: %s", caller, error)
             return
         problem = _problem(error)
         now = self._clock()

@@ -340,9 +340,9 @@ class Access:
         return principal
 
     def _on_budget_exceeded(self, application: str, resource: str) -> None:
-        self.refuse(application, why=f"which holds its share of the memory for {resource}")
+        self.refuse(application, why=f"which has used up its share of the memory for {resource}")
 
-    def refuse(self, caller: str, count: int = 1, why: str = "which has no right to them") -> None:
+    def refuse(self, caller: str, count: int = 1, why: str = "which lacks the permission") -> None:
         """Counts refused operations. `why` follows the caller's name in the log."""
         if count:
             self.refused[caller] += count
@@ -350,7 +350,7 @@ class Access:
 
     def _wrong_role(self, caller: Principal, others: str) -> PermissionDenied:
         self.refuse(caller.name)
-        return PermissionDenied(f"only {others} may call this, and {caller.name} is none", caller=caller.name)
+        return PermissionDenied(f"only {others} may call this, not {caller.name}", caller=caller.name)
 
     def _log(self) -> None:
         now = time.monotonic()

@@ -8,6 +8,7 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from difflib import get_close_matches
 from functools import cached_property
 from operator import methodcaller
 from typing import Annotated, Any, BinaryIO, Literal, NamedTuple, Self
@@ -273,7 +274,7 @@ class AccessFile(WatchedFile[Rules]):
         except ValueError as error:
             self._refused = None
             self.reload_failed = True
-            _log.error("%s; the previous rules stay in force", error)
+            _log.error("%s; keeping the previous rules", error)
             return False
         rules = self.rules if has_changed else self._refused
         if rules is None:
@@ -283,8 +284,8 @@ class AccessFile(WatchedFile[Rules]):
             self.content, self._refused = before, rules
             self.reload_failed = True
             if has_changed:
-                why = f"{self._path} has no name of this node's certificate under [nodes]"
-                _log.error("access_file: %s (%s); the previous rules stay in force", why, ", ".join(names))
+                why = f"{self._path} does not list this node's certificate under [nodes]"
+                _log.error("access_file: %s (%s); keeping the previous rules", why, ", ".join(names))
             return False
         self.content, self._refused = rules, None
         self.reload_failed = False
@@ -303,4 +304,9 @@ def _problem(detail: Any) -> str:
     """Describes an error without its input, which may be a token that somebody forgot to hash."""
     where = ".".join(map(str, detail["loc"]))
     message = detail["msg"].removeprefix("Value error, ")
+    if detail["type"] == "extra_forbidden":
+        known = [*_Contents.model_fields] if len(detail["loc"]) == 1 else [*_Application.model_fields]
+        name = detail["loc"][-1]
+        similar = [each for each in get_close_matches(name, known, 1) if each != name]
+        message = "unknown key" + (f"; did you mean {similar[0]}?" if similar else "")
     return f"{where}: {message}" if where else message

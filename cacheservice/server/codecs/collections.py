@@ -184,7 +184,7 @@ class _Range:
         self._offset: int = request.offset
         self._limit = _limit("limit", request.limit, request.unlimited)
         if request.unlimited and request.HasField("values_under"):
-            raise InvalidArgument.of("unlimited", "false where values_under is present", "true")
+            raise InvalidArgument.of("unlimited", "false when values_under is present", "true")
         self._scores = _score_range(request.scores) if which == "scores" else None
         self._start, self._stop = _ranks(request.ranks) if which == "ranks" else (0, None)
 
@@ -382,7 +382,7 @@ def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
 def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
     limit, after, at_random = _limit("limit", request.limit), request.after.encode(), request.at_random
     if after and at_random:
-        raise InvalidArgument.of("after", "empty where at_random is true", repr(request.after[:64]))
+        raise InvalidArgument.of("after", "empty when at_random is true", repr(request.after[:64]))
 
     def read(stored: StoredCollection) -> tuple[Any, int]:
         found = _set(stored)
@@ -514,14 +514,14 @@ def _ranks(ranks: pb.RankRange) -> tuple[int, int | None]:
 def _keep(request: pb.SortedSetAddRequest | pb.SortedSetIncrementRequest) -> int:
     """Returns the number of members to keep: positive for the highest, negative for the lowest, 0 for all."""
     if request.keep_highest and request.keep_lowest:
-        raise InvalidArgument.of("keep_lowest", "0 where keep_highest is not", str(request.keep_lowest))
+        raise InvalidArgument.of("keep_lowest", "0 when keep_highest is set", str(request.keep_lowest))
     return request.keep_highest or -request.keep_lowest
 
 
 def _limit(field: str, limit: int, unlimited: bool = False) -> int:
     if unlimited:
         if limit:
-            raise InvalidArgument.of(field, "0 where unlimited is true", str(limit))
+            raise InvalidArgument.of(field, "0 when unlimited is true", str(limit))
         return MAX_COLLECTION_ELEMENTS
     if limit > MAX_BATCH:
         raise InvalidArgument.of(field, f"at most {MAX_BATCH}", str(limit))

@@ -108,7 +108,7 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
         bound = f"at most the replication factor, {bounds.replication_factor}"
         raise InvalidArgument.of("min_replicas", bound, str(request.min_replicas))
     if request.absent and value:
-        raise InvalidArgument.of("value", "empty where absent is true", f"{len(value)} bytes")
+        raise InvalidArgument.of("value", "empty when absent is true", f"{len(value)} bytes")
     if request.collection:
         check_size(len(value), bounds.max_collection_bytes)
         check(bytes(value))

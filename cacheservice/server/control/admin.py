@@ -179,7 +179,10 @@ class AdminServicer:
             if await node.agreement.forget(node_ids):
                 awaited = node.ownership.configuration.awaited()
                 if forgotten := sorted(node_ids.intersection(before.awaited()).difference(awaited)):
-                    _log.warning("an operator has given up the data of %s", ", ".join(forgotten))
+                    _log.warning(
+                        "`cacheservice forget` was run: no longer waiting for the data of %s",
+                        ", ".join(forgotten),
+                    )
                 return pb.ForgetResponse(awaited=awaited, ring_epoch=node.ring_epoch())
             await node.agreement.changed(HEARTBEAT_MS)
         raise NotReady("the nodes could not agree on a new configuration; try again")

@@ -133,7 +133,7 @@ class PeerExchange:
             return None
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         if waited_ms >= timeout_ms:
-            return self.error_response(request, DeadlineExceeded("its caller waits no longer"))
+            return self.error_response(request, DeadlineExceeded("the caller's deadline has passed"))
         request.timeout_ms = timeout_ms - waited_ms
         return None
 

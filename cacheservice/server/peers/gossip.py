@@ -50,7 +50,7 @@ This is longer than the pause between two attempts to reach a node.
 """
 MAX_REFUSALS = 100
 
-_NO_TLS_ADVICE = "start this node without TLS, or a second cluster with it"
+_NO_TLS_ADVICE = "start this node without TLS, or move to a new cluster that uses TLS"
 _ACCESS_ADVICE = "put a name of each node's certificate under [nodes] in the access_file of all nodes"
 _ADVICE: dict[type[CacheServiceError], str] = {
     ClusterIdMismatch: "start this node with their cluster_id, or stop all nodes before that is changed",

@@ -250,7 +250,7 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.store.limit",
             "By",
-            "Memory that the entries may use at present.",
+            "Current memory limit for entries.",
             each(lambda part: part.limit),
         )
         series.counter(
@@ -320,7 +320,7 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.load.waiting",
             "{caller}",
-            "Callers that wait for a value that another one is loading.",
+            "Callers waiting for another caller's load.",
             self._node.lease_waits.waiting,
         )
 
@@ -468,7 +468,7 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.keys.unavailable",
             "",
-            "1 while keys are refused because their majority or their holders are away, otherwise 0.",
+            "1 while keys are refused for lack of a majority or of a reachable copy, otherwise 0.",
             by("cacheservice.guarantee", unavailable),
         )
 

@@ -101,7 +101,7 @@ def call_if_allowed(client: AnyRedis, *command: str | bytes) -> Any:
 
 
 def is_refusal(error: Exception) -> bool:
-    """Whether the user lacks a right, or the command is renamed or switched off."""
+    """Whether the user lacks a permission, or the command is renamed or switched off."""
     return isinstance(error, redis.exceptions.NoPermissionError) or bool(_NO_SUCH_COMMAND.match(str(error)))
 
 
@@ -121,14 +121,14 @@ def redis_errors() -> Iterator[None]:
     except redis.AuthenticationError as error:
         raise SourceRefused(
             "the password is missing or wrong, or the user is disabled;"
-            f" the variable REDISCLI_AUTH can have the password ({_text_of(error)})"
+            f" the variable REDISCLI_AUTH can supply the password ({_text_of(error)})"
         ) from None
     except redis.BusyLoadingError:
         raise SourceStale(LOADING) from None
     except redis.exceptions.MasterDownError:
         raise SourceStale(CUT_OFF) from None
     except redis.exceptions.NoPermissionError as error:
-        raise SourceRefused(f"the user lacks a right: {_text_of(error)}") from None
+        raise SourceRefused(f"the user lacks a permission: {_text_of(error)}") from None
     except (redis.RedisError, hiredis.HiredisError, OSError, ValueError, OverflowError) as error:
         raise SourceFailed(f"{type(error).__name__}: {_text_of(error)}") from None
 
@@ -186,7 +186,7 @@ def status_of(client: AnyRedis) -> ServerStatus:
     # A replica calls its link "up" until `repl-timeout` is over, a minute by default.
     silent = int(info.get("master_last_io_seconds_ago", 0)) - _LATE_SECONDS
     if silent > _PING_SECONDS and silent > _ping_seconds(client):
-        raise SourceStale("the server is a replica whose primary has fallen silent")
+        raise SourceStale("the server is a replica whose primary has stopped responding")
     return ServerStatus(info, info.get("cluster_enabled") == "1")
 
 

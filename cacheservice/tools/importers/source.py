@@ -27,7 +27,7 @@ class SourceFailed(Exception):
 
 
 class SourceRefused(SourceFailed):
-    """The source does not accept the password, or the user lacks a right."""
+    """The source does not accept the password, or the user lacks a permission."""
 
 
 class SourceStale(SourceFailed):

@@ -87,7 +87,7 @@ def test_nodes_that_refuse_give_their_reason_once(tmp_path: Path) -> None:
     finally:
         cluster.stop()
     assert (done.exit_code, done.stdout) == (1, "")
-    assert done.stderr.startswith("error: no node gave a result: ")
+    assert done.stderr.startswith("error: the request failed on all nodes: ")
     assert done.stderr.count("it has no data_dir") == 1
 
 
@@ -97,6 +97,6 @@ def test_only_absent_nodes_can_be_forgotten() -> None:
             CliRunner().invoke(app, ["forget", node_id, "--target", cluster.addresses[0]])
             for node_id in ("n2", "n1")
         )
-    assert (absent.exit_code, absent.stdout) == (0, "no key waits for a node\n")
+    assert (absent.exit_code, absent.stdout) == (0, "no keys are waiting for missing nodes\n")
     assert member.exit_code == 1
     assert "cannot be forgotten: n1" in member.stderr

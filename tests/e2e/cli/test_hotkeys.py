@@ -49,7 +49,7 @@ def test_it_prints_as_many_as_wanted_with_what_each_node_serves(target: tuple[st
     done = cli("hotkeys", "--limit", "3", *target)
     assert (done.exit_code, done.stderr) == (0, "")
     header, *rows = done.stdout.splitlines()
-    assert header.split() == ["key", "operations", "a", "second", "nodes"]
+    assert header.split() == ["key", "operations/s", "nodes"]
     assert len(rows) == 3
     for row in rows:
         key, rate, node, its_rate = row.split()

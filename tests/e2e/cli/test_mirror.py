@@ -89,7 +89,7 @@ def test_stopped_too_early(node: NodeProcess, cache: SyncClient, server: RedisPr
         wait_until(lambda: any(cache.scan()), "a part is imported")
         process.send_signal(signal.SIGTERM)
         _, stderr = process.communicate()
-    assert (process.returncode, stderr) == (1, "error: stopped before the cluster had everything\n")
+    assert (process.returncode, stderr) == (1, "error: stopped before the cluster had caught up\n")
 
 
 @pytest.mark.usefixtures("cache")
@@ -108,7 +108,7 @@ def test_a_server_that_hangs_does_not_keep_it_from_stopping(node: NodeProcess, s
             _, stderr = process.communicate(timeout=20)
         finally:
             server.process.send_signal(signal.SIGCONT)
-    assert (process.returncode, stderr) == (1, "error: stopped before the cluster had everything\n")
+    assert (process.returncode, stderr) == (1, "error: stopped before the cluster had caught up\n")
 
 
 @pytest.mark.usefixtures("cache")

@@ -127,7 +127,7 @@ def test_what_does_not_fit_is_counted_in_its_place(
         return text.count(line) == fitting and bool(caplog.messages)
 
     wait_until(has_all, "everything is written that fitted")
-    assert caplog.messages == ["3 messages are missing here, because nobody has read the log"]
+    assert caplog.messages == ["3 log messages were dropped, because stderr was not read fast enough"]
     writer.write("later")
     writer.finish()
     assert read_all(reading) == "later"

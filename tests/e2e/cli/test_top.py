@@ -181,7 +181,7 @@ def test_it_ends_if_no_node_reports_at_first(
     monkeypatch.setattr(AllNodes, "ask", refused)
     done = cli("top", "--count", "1", "--target", cluster.nodes[0].address)
     assert (done.exit_code, done.stdout) == (1, "")
-    assert done.stderr == "error: no node gave a result: only operators may call this\n"
+    assert done.stderr == "error: the request failed on all nodes: only operators may call this\n"
 
 
 def test_it_continues_without_a_node_that_hangs(cluster: ProcessCluster) -> None:

@@ -265,7 +265,7 @@ def test_a_value_that_cannot_be_read_is_made_again(node: str, caplog: pytest.Log
     assert cache.get_many(["a", "b"]) == {}
     assert cache.get_or_set("a", "new") == "new"
     assert cache.get("a") == "new"
-    assert "cannot be read" in caplog.text
+    assert "undecodable value" in caplog.text
 
 
 class Json:

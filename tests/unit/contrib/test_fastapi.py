@@ -652,9 +652,11 @@ async def test_cache_status_says_stored_only_if_it_was(app: FastAPI, responses: 
     assert await statuses(app, "/changing", {}) == [
         'fwd=miss; detail="the response was invalidated while it was made"'
     ]
-    assert await statuses(app, "/refused", {}) == ['fwd=miss; detail="the cache did not take the response"']
+    assert await statuses(app, "/refused", {}) == ['fwd=miss; detail="the cache did not store the response"']
     down = Shop(ResponseCache(NOBODY, timeout=0.2))
-    assert await statuses(down.app, "/sync", {}) == ['fwd=miss; detail="the cache did not take the response"']
+    assert await statuses(down.app, "/sync", {}) == [
+        'fwd=miss; detail="the cache did not store the response"'
+    ]
     assert not await down.responses.invalidate("/sync")
 
 

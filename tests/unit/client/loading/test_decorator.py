@@ -54,7 +54,7 @@ async def test_a_method_is_cached(cache: Client) -> None:
 
 
 async def test_a_key_that_names_no_parameter_is_reported_at_once(cache: Client) -> None:
-    with pytest.raises(ValueError, match="which is no parameter of"):
+    with pytest.raises(ValueError, match="which is not a parameter of"):
 
         @cache.cached("user:{uid}")
         async def user(user_id: int) -> bytes:
@@ -236,7 +236,7 @@ def test_a_template_must_contain_or_ignore_every_parameter(kind: Any, template: 
 
 def test_mistakes_in_ignore_are_refused() -> None:
     cache = SyncClient("127.0.0.1:1")
-    with pytest.raises(ValueError, match="ignore names 'usr', which is no parameter"):
+    with pytest.raises(ValueError, match="ignore names 'usr', which is not a parameter"):
         cache.cached("a", ignore=["usr"])(report)
     with pytest.raises(TypeError, match="ignore must be a list"):
         cache.cached("a", ignore="user")

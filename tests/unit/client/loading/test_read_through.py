@@ -243,7 +243,7 @@ async def test_a_wait_times_out(connect: Connect) -> None:
     cache, other = await connect(), await connect()
     first = asyncio.create_task(cache.get_or_load("a", origin.load))
     await origin.has_been_called(1)
-    with pytest.raises(DeadlineExceeded, match=r"'a' was not loaded by others within 0\.05 s"):
+    with pytest.raises(DeadlineExceeded, match=r"'a' was still being loaded by another caller after 0\.05 s"):
         await other.get_or_load("a", origin.load, wait=0.05)
     origin.may_go_on.set()
     assert await first == b"1"
@@ -263,7 +263,7 @@ async def test_a_node_at_which_too_many_wait_is_not_asked_again_and_again(stack:
     waiting = asyncio.create_task(other.get_or_load("a", origin.load))
     await all_wait(*loading, waiting)
     before = await misses(address)
-    with pytest.raises(DeadlineExceeded, match="'b' was not loaded by others"):
+    with pytest.raises(DeadlineExceeded, match="'b' was still being loaded by another caller"):
         await other.get_or_load("b", origin.load, wait=0.5)
     assert await misses(address) - before < 30
     origin.may_go_on.set()

@@ -168,7 +168,7 @@ async def test_one_application_leaves_places_for_other_watchers(
     ):
         watches = [shop.nodes.at(address).cache.Watch(pb.WatchRequest()) for _ in range(3)]
         events = [await anext(aiter(watch)) for watch in watches[:2]]
-        with pytest.raises(CallFailed, match="shop holds its share of this node's memory for watchers"):
+        with pytest.raises(CallFailed, match="shop has used up its share of this node's memory for watchers"):
             await anext(aiter(watches[2]))
         watches.append(web.nodes.at(address).cache.Watch(pb.WatchRequest()))
         events.append(await anext(aiter(watches[3])))
@@ -464,7 +464,7 @@ async def test_a_mistake_under_nodes_does_not_split_the_cluster(
     one = await start(node_id="n1")
     await start(node_id="n2", seeds=(address_of(one),))
     write(rules, RULES.replace(f'"{NAME}"', '"mistyped.test"'))
-    await until(lambda: caplog.text.count("the previous rules stay in force") == 2)
+    await until(lambda: caplog.text.count("keeping the previous rules") == 2)
     async with Client(address_of(one), tls=identity("shop.test"), timeout=20) as shop:
         for number in range(20):
             assert (await shop.set(f"cart:{number}", b"")).replicas == 2

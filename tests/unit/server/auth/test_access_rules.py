@@ -39,7 +39,7 @@ TOKEN = hashlib.sha256(b"secret").hexdigest()
         (NODES + '[operators.a]\ntokens = ["secret"]\n', "operators.a.tokens.0: String should match"),
         (
             NODES + '[applications.a]\ncertificates = ["x"]\nraed = [""]\n',
-            "applications.a.raed: Extra inputs",
+            "applications.a.raed: unknown key; did you mean read",
         ),
         (
             NODES + '[applications.a]\ncertificates = ["x"]\nread = ""\n',
@@ -156,7 +156,7 @@ def test_a_file_that_becomes_unusable_changes_nothing(
     path.write_text("[nodes")
     assert not file.reload_if_changed()
     assert file.rules is rules
-    assert "the previous rules stay in force" in caplog.text
+    assert "keeping the previous rules" in caplog.text
     path.write_text(NODES + '[applications."*"]\nread = [""]\n')
     assert file.reload_if_changed()
     assert file.rules.caller((), "") is not None
@@ -170,7 +170,7 @@ def test_a_node_keeps_the_rules_by_which_it_is_one(tmp_path: Path, caplog: pytes
     path.write_text(NODES.replace("node.test", "mistyped"))
     assert not file.reload_if_changed()
     assert file.rules.is_node(["node.test"])
-    assert "no name of this node's certificate under [nodes] (127.0.0.1, node.test)" in caplog.text
+    assert "does not list this node's certificate under [nodes] (127.0.0.1, node.test)" in caplog.text
     path.write_text(NODES.replace('"node.test"', '"node.test", "new"'))
     assert file.reload_if_changed()
     assert file.rules.is_node(["new"])

@@ -77,7 +77,7 @@ async def test_open_calls_are_charged_to_their_caller(
     refused = await hold_calls(channels[0], TOO_MANY)
     assert not await hold_calls(channels[1], 20)
     error = from_call(*refused[0].status)
-    assert f"{account} holds its share of this node's memory for open calls" in error.message
+    assert f"{account} has used up its share of this node's memory for open calls" in error.message
     assert error.metadata["retry_after_ms"]
     assert not await hold_calls(connect(node, greedy), 1)  # Such as a health probe.
     for channel in channels:

@@ -72,5 +72,7 @@ async def test_one_application_leaves_places_for_other_subscribers(
         shop.subscribe("product:1"),
         web.subscribe("product:1"),
     ):
-        with pytest.raises(Overloaded, match="shop holds its share of this node's memory for subscribers"):
+        with pytest.raises(
+            Overloaded, match="shop has used up its share of this node's memory for subscribers"
+        ):
             await shop.subscribe("product:1").__aenter__()
