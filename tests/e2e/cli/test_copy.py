@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import Client, Outcome, SyncClient
-from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import ResumeFile
 from cacheservice.tools.importers.tally import KeyTally
@@ -25,19 +25,18 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.processes import patient_cluster
 
-Clusters = tuple[ProcessCluster, ProcessCluster]
+Clusters = tuple[LocalCluster, LocalCluster]
 Meddle = Callable[[], Awaitable[Any]]
 
 
 @pytest.fixture(scope="module")
-def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clusters]:
+def clusters() -> Iterator[Clusters]:
     """An old cluster of two nodes, and a new one, whose nodes have the same names."""
-    old = patient_cluster(tmp_path_factory.mktemp("old"), 2)
-    new = patient_cluster(tmp_path_factory.mktemp("new"), 2)
-    yield old, new
-    assert old.stop() + new.stop() == [0] * 4
+    with local_cluster(2) as old, local_cluster(2) as new:
+        yield old, new
 
 
 @pytest.fixture
@@ -158,7 +157,7 @@ def test_the_newer_entry_wins(old: SyncClient, new: SyncClient, flags: list[str]
 def test_the_newer_collection_wins(
     old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
 ) -> None:
-    def push(cluster: ProcessCluster, key: str, element: bytes) -> None:
+    def push(cluster: LocalCluster, key: str, element: bytes) -> None:
         with grpc.insecure_channel(cluster.addresses[0]) as channel:
             request = collections_pb2.ListPushRequest(key=key, elements=[element])
             CollectionServiceStub(channel).ListPush(request, timeout=10)
@@ -399,16 +398,13 @@ def test_without_a_node_there_is_none(flags: list[str], missing: int) -> None:
     assert "with --from or --to." in done.stderr
 
 
-def test_what_the_target_cannot_take_is_named(old: SyncClient, flags: list[str], tmp_path: Path) -> None:
+def test_what_the_target_cannot_take_is_named(old: SyncClient, flags: list[str]) -> None:
     old.set_many({"small": b"v", "large": bytes(20_000)})
-    small = patient_cluster(tmp_path, 1, "--max-value-bytes", "10000")
-    try:
+    with local_cluster(1, max_value_bytes=10_000) as small:
         done = CliRunner().invoke(app, [*flags[:3], "--to", small.addresses[0]])
         assert done.exit_code == 1
         assert done.stdout.startswith("copied 1 entry in ")
         assert "1 not copied, such as large: value must be" in done.stderr
-    finally:
-        small.stop()
 
 
 @pytest.mark.usefixtures("no_deaths")

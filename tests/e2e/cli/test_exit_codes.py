@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
-from cacheservice.testing import LocalCluster, ProcessCluster
+from cacheservice.testing import LocalCluster
 from tests.documents import ROOT
+from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.test_docs import COMMANDS
 
 
 @pytest.fixture(scope="module")
-def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    cluster = ProcessCluster(1, folder=tmp_path_factory.mktemp("cli"))
-    yield ("--target", cluster.addresses[0])
-    assert cluster.stop() == [0]
+def target() -> Iterator[tuple[str, str]]:
+    with local_cluster(1) as cluster:
+        yield ("--target", cluster.addresses[0])
 
 
 def test_the_table_has_all_commands() -> None:
@@ -80,12 +79,9 @@ def test_without_a_node_there_is_none(command: list[str]) -> None:
     assert "UNAVAILABLE" in done.stderr
 
 
-def test_nodes_that_refuse_give_their_reason_once(tmp_path: Path) -> None:
-    cluster = ProcessCluster(2, folder=tmp_path)
-    try:
+def test_nodes_that_refuse_give_their_reason_once() -> None:
+    with local_cluster(2) as cluster:
         done = CliRunner().invoke(app, ["snapshot", "--target", cluster.addresses[0]])
-    finally:
-        cluster.stop()
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr.startswith("error: the request failed on all nodes: ")
     assert done.stderr.count("it has no data_dir") == 1

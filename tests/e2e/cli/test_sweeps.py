@@ -1,4 +1,4 @@
-"""scan, invalidate, flush, drain and what stats tells of them, with nodes as processes."""
+"""scan, invalidate, flush, drain and what stats tells of them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until
+from cacheservice.testing import LocalCluster, NodeProcess, ProcessCluster, free_port, wait_until
 from cacheservice.v1.cache_pb2 import GetRequest, ScanRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.processes import patient_cluster
 
 
@@ -31,15 +32,14 @@ def figures_of(*arguments: str) -> dict[str, dict[str, int]]:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[LocalCluster]:
     """Two nodes, for tests that leave them as they were."""
-    made = patient_cluster(tmp_path_factory.mktemp("cli"), 2)
-    yield made
-    assert made.stop() == [0, 0]
+    with local_cluster(2) as made:
+        yield made
 
 
 @pytest.fixture
-def cache(cluster: ProcessCluster) -> Iterator[SyncClient]:
+def cache(cluster: LocalCluster) -> Iterator[SyncClient]:
     """A client of the two, empty nodes."""
     with SyncClient(cluster.addresses, timeout=10) as client:
         client.invalidate_prefix("cli:")
@@ -47,8 +47,8 @@ def cache(cluster: ProcessCluster) -> Iterator[SyncClient]:
 
 
 @pytest.fixture
-def target(cluster: ProcessCluster) -> tuple[str, str]:
-    return ("--target", cluster.nodes[0].address)
+def target(cluster: LocalCluster) -> tuple[str, str]:
+    return ("--target", cluster.addresses[0])
 
 
 @pytest.fixture
@@ -214,9 +214,15 @@ def test_stats_report_what_moves(cache: SyncClient, target: tuple[str, str]) -> 
     assert "left_to_hand_off" in cli("stats", *target).stdout
 
 
-def test_stats_report_what_the_cache_has_saved(own_cluster: ProcessCluster) -> None:
+@pytest.fixture
+def unused_cluster() -> Iterator[LocalCluster]:
+    with local_cluster(2) as made:
+        yield made
+
+
+def test_stats_report_what_the_cache_has_saved(unused_cluster: LocalCluster) -> None:
     """For the whole cluster, whichever node has the key. Nodes that had a load count only a sample."""
-    target = "--target", own_cluster.nodes[0].address
+    target = "--target", unused_cluster.addresses[0]
     with grpc.insecure_channel(target[1], [("grpc.primary_user_agent", "billing")]) as channel:
         stub = CacheServiceStub(channel)
         stub.Set(SetRequest(key="slow:k", value=b"v", load_seconds=90), timeout=10)
@@ -266,7 +272,7 @@ def test_commands_work_through_a_port_forward(tmp_path: Path) -> None:
 
 
 def test_one_forwarded_port_is_enough_for_all_nodes(
-    cluster: ProcessCluster, cache: SyncClient, monkeypatch: pytest.MonkeyPatch
+    cluster: LocalCluster, cache: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The nodes reach each other at their addresses, and the commands do not."""
     cache.set("big:1", bytes(50_000))

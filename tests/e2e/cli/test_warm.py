@@ -17,7 +17,8 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import JsonCodec, SyncClient
 from cacheservice.client.loading.warming import Warming
-from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing import wait_until
+from tests.e2e.cli.nodes import local_cluster
 
 ROOT = Path(__file__).resolve().parents[3]
 LOADERS = """
@@ -55,10 +56,9 @@ number = 7
 
 
 @pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    cluster = ProcessCluster(1, folder=tmp_path_factory.mktemp("cli"))
-    yield cluster.addresses[0]
-    assert cluster.stop() == [0]
+def address() -> Iterator[str]:
+    with local_cluster(1) as cluster:
+        yield cluster.addresses[0]
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,16 +14,15 @@ from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
-from cacheservice.testing import ProcessCluster
+from cacheservice.testing import LocalCluster
 from cacheservice.testing.processes import DEADLINE_SECONDS
-from tests.e2e.processes import patient_cluster
+from tests.e2e.cli.nodes import local_cluster
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
-    made = patient_cluster(tmp_path, 2)
-    yield made
-    made.stop()
+def cluster() -> Iterator[LocalCluster]:
+    with local_cluster(2) as made:
+        yield made
 
 
 def lines_of(target: str, *arguments: str) -> Iterator[str]:
@@ -42,8 +40,8 @@ def lines_of(target: str, *arguments: str) -> Iterator[str]:
                 process.kill()
 
 
-def test_watch_prints_what_happens_on_all_nodes(cluster: ProcessCluster) -> None:
-    address = cluster.nodes[0].address
+def test_watch_prints_what_happens_on_all_nodes(cluster: LocalCluster) -> None:
+    address = cluster.addresses[0]
     lines, plain = lines_of(address, "--json", "cli:"), lines_of(address, "cli:")
     gap: dict[str, Any] = json.loads(next(lines))
     assert (gap["node"], gap["kind"], gap["lost"]) == ("n2", "gap", 0)
