@@ -179,6 +179,11 @@ class Node:
         current = self.ownership.configuration
         return self.ownership.joined > 0 and not (current.is_moving or current.is_lagging)
 
+    @property
+    def is_purging(self) -> bool:
+        """Whether this node is still dropping the entries that the last handoff gave to other nodes."""
+        return self.handoff.has_unowned and self.is_settled and not self._is_handoff_paused()
+
     def awaited(self) -> list[str]:
         """Returns the nodes to name as awaited while the cluster is not settled; empty once it is."""
         others = {*self.ownership.configuration.seats, *self.peers.view.active} - {self.node_id}

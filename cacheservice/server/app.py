@@ -72,6 +72,8 @@ from cacheservice.server.watch import Watches
 
 _log = logging.getLogger(__name__)
 
+_PURGE_POLL_SECONDS = 0.05
+
 START_SECONDS = 0.5
 """Time for which calls wait at a starting node. Some proxies use a node as soon as it accepts connections."""
 _REFUSED_PAUSE_SECONDS = 1.0
@@ -408,6 +410,7 @@ class NodeServer:
         self._readiness.mark_leaving()
         left = 0.0 if self.name_taken.done() else self._drains_until - asyncio.get_running_loop().time()
         await self._snapshots.end_restoring(left / 2)
+        await self._finish_purge()
         await self._gossip.leave(final=False)
         handoff = self._node.handoff
         await self._hand_over()
@@ -421,6 +424,19 @@ class NodeServer:
         await self._gossip.leave(final=True)
         _log.info("handed off %d entries, left %d behind", drained.handed_off, drained.left_behind)
         return drained
+
+    async def _finish_purge(self) -> None:
+        """Waits for the cleanup after the previous handoff, for at most a third of the time to drain.
+
+        The other nodes clean up at the same time. Until they are done, they may lack the room for this node's
+        entries, and would drop replicas.
+        """
+        now = asyncio.get_running_loop().time
+        began = now()
+        while self._node.is_purging and not self.name_taken.done():
+            if now() - began >= (self._drains_until - began) / 3:
+                return
+            await asyncio.sleep(_PURGE_POLL_SECONDS)
 
     async def _hand_over(self) -> None:
         if self.name_taken.done():

@@ -113,6 +113,26 @@ async def test_a_drain_ends_with_the_shortest_time_that_it_was_given(stack: Asyn
         assert (await first.drain(0)).left_behind == (await long).left_behind > 0
 
 
+@pytest.mark.parametrize("is_cut_short", [False, True])
+async def test_a_node_leaves_only_after_the_cleanup_of_the_last_handoff(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, is_cut_short: bool
+) -> None:
+    """A rolling update stops the next node while large stores still drop their temporary replicas."""
+    server = await started(stack)
+    monkeypatch.setattr(server._node.handoff, "_purge", lambda *_, **__: asyncio.sleep(0))
+    server._node.handoff.has_unowned = True
+    draining = asyncio.create_task(server.drain(600))
+    assert await serving(server) == {LIVENESS}
+    assert server._node.ring.members
+    async with asyncio.timeout(20):
+        if is_cut_short:
+            await server.drain(0)
+        else:
+            server._node.handoff.has_unowned = False
+        await draining
+    assert not server._node.ring.members
+
+
 async def test_a_node_is_ready_after_its_time_whatever_is_in_the_way(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
